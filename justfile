@@ -64,7 +64,7 @@ bench-instructions *args:
 
 # The one module with unsafe code, and readers beside a writer, under AddressSanitizer. Needs a nightly toolchain.
 sanitize:
-    RUSTFLAGS=-Zsanitizer=address cargo +nightly test -p kvindex-core --target-dir target/sanitize --target "$(rustc -vV | sed -n 's/^host: //p')" --lib reader_lock
+    RUSTFLAGS=-Zsanitizer=address cargo +nightly test -p kvindex-core --target-dir target/sanitize --target "$(rustc -vV | sed -n 's/^host: //p')" --lib index::lock
     RUSTFLAGS=-Zsanitizer=address cargo +nightly test -p kvindex-core --target-dir target/sanitize --target "$(rustc -vV | sed -n 's/^host: //p')" --test it beside_a_writer
 
 # The log store's crash rounds: 20 each of killed processes, losses of power and torn writes. Needs a C compiler.

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 pub(crate) use crate::demo::Output;
 use crate::{
     ask, cluster, config, connect, demo, discover, doctor, dump, examples, explain, man, output, replay,
-    serve, token, top, watch, workers,
+    router, serve, token, top, watch, workers,
 };
 
 /// KV-cache index for LLM inference routers: shows how much of a prompt each worker has cached.
@@ -57,6 +57,8 @@ pub(crate) enum Command {
     Discover(Box<discover::DiscoverArgs>),
     /// Print changes of the index as they happen
     Watch(watch::WatchArgs),
+    /// Run the reference router, which sends each request to the engine with the least to compute
+    Router(router::RouterArgs),
     /// Publish a recording over ZeroMQ, as live engines would
     Replay(replay::ReplayArgs),
     /// Print the contents of a snapshot file

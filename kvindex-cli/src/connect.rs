@@ -1,4 +1,4 @@
-//! Connects to a node as the server flags say.
+//! Connects to a node using the server flags.
 
 use anyhow::Context;
 use kvindex_client::{Client, ClientConfig};

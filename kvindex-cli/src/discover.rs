@@ -20,7 +20,7 @@ pub(crate) struct DiscoverArgs {
     /// override it
     #[arg(long, value_name = "PATH", env = "KVINDEX_CONFIG")]
     config: Option<PathBuf>,
-    /// Show all pods, and the selector term or label because of which a pod is rejected
+    /// Show all pods, with the selector term or label that excludes each rejected one
     #[arg(long)]
     explain: bool,
     #[command(flatten)]
@@ -122,6 +122,6 @@ fn rows(reports: &[&PodReport]) -> String {
 /// Appends the selector terms that match nothing, with similar labels that exist.
 fn near(text: &mut String, kind: &str, terms: &[NearTerm]) {
     for term in terms.iter().filter(|term| term.matching == 0) {
-        let _ = write!(text, "\n{} ({kind}): {}", term.term, term.there_is);
+        let _ = write!(text, "\n{} ({kind}): {}", term.term, term.hint);
     }
 }

@@ -16,7 +16,7 @@ use crate::demo::Output;
 /// Arguments of `kvindex dump`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DumpArgs {
-    /// Snapshot file, as written by `serve` to its snapshot_path
+    /// Snapshot file, as written by `serve` to server.snapshot_path
     #[arg(long, value_name = "PATH")]
     snapshot: PathBuf,
     /// Print only the totals, not every block

@@ -5,7 +5,7 @@ use clap::{Command, CommandFactory};
 use crate::args::Cli;
 
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 27] = [
+const EXAMPLES: [(&[&str], &str); 31] = [
     (&["serve"], "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml"),
     (&["demo"], "kvindex demo --stay --listen 127.0.0.1:9590"),
     (
@@ -20,6 +20,10 @@ const EXAMPLES: [(&[&str], &str); 27] = [
          kvindex explain --model llama --tokens-file prompt.json --worker vllm-0 --table",
     ),
     (&["top"], "kvindex top --sort lag\n  kvindex top --once --filter suspect"),
+    (&["router"], "kvindex router try"),
+    (&["router", "try"], "kvindex router try"),
+    (&["router", "serve"], "kvindex router serve --index http://127.0.0.1:9590 --listen 127.0.0.1:8080"),
+    (&["router", "engine"], "kvindex router engine --id engine-0"),
     (&["workers"], "kvindex workers --model llama"),
     (
         &["register"],

@@ -20,6 +20,7 @@ mod paint;
 mod printable;
 mod prompt;
 mod replay;
+mod router;
 mod serve;
 mod tables;
 mod token;
@@ -59,6 +60,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Doctor(args) => doctor::run(&args, output),
         Command::Discover(args) => discover::run(&args, output),
         Command::Watch(args) => watch::run(args, output),
+        Command::Router(args) => router::run(args),
         Command::Replay(args) => replay::run(args, output),
         Command::Dump(args) => dump::run(args, output),
         Command::Token(args) => token::run(args, output),

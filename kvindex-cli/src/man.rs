@@ -26,6 +26,6 @@ pub(crate) fn run(args: &ManArgs) -> anyhow::Result<ExitCode> {
     let shown = dir.display();
     std::fs::create_dir_all(dir).with_context(|| format!("--dir: cannot create {shown}"))?;
     clap_mangen::generate_to(command, dir).with_context(|| format!("--dir: cannot write to {shown}"))?;
-    output::line(&format!("manual pages written to {shown}; `man {shown}/kvindex.1` shows the first"))?;
+    output::line(&format!("manual pages written to {shown}; start with `man {shown}/kvindex.1`"))?;
     Ok(ExitCode::SUCCESS)
 }

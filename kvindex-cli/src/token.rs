@@ -40,7 +40,7 @@ struct NewArgs {
     #[arg(long, value_name = "N", requires = "queries_per_s")]
     burst: Option<u64>,
     /// Time at which the token expires, such as 2027-01-31T00:00:00Z [default: never]
-    #[arg(long, value_name = "MOMENT")]
+    #[arg(long, value_name = "TIME")]
     expires: Option<String>,
 }
 

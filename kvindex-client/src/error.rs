@@ -113,7 +113,7 @@ impl Verdict {
         Self { outcome: Outcome::TimedOut, text: "no answer in time".into(), ..Self::answered() }
     }
 
-    /// Classifies a failed call with the timeout `within`.
+    /// Classifies a failed call that had the given timeout.
     pub(crate) fn of(status: &Status, error: &CallError, within: Duration) -> Self {
         let code = status.code();
         // An overloaded node sends a pushback time; a node that rejects an oversized query does not.

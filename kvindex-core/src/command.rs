@@ -220,7 +220,7 @@ pub enum Change {
     /// The event could not be decoded. It may have been a removal, so from here on the index may list blocks that the
     /// engine has removed. A clear, a restart or a purge corrects that.
     Unreadable,
-    /// One tier, or every tier, was cleared.
+    /// One tier, or every tier, was cleared. Its blocks leave the answers at once; freeing them takes O(blocks).
     Cleared {
         /// The cleared tier; `None` for every tier.
         tier: Option<Tier>,

@@ -31,7 +31,7 @@ impl EngineKind {
     }
 }
 
-/// What an engine and its release do. Support for another engine starts here, with an [`EngineKind`] and its answer in
+/// Behaviour of an engine release. Support for another engine starts here, with an [`EngineKind`] and a case in
 /// each method, and needs a decoder for its events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct EngineProfile {
@@ -59,19 +59,28 @@ impl EngineProfile {
     /// Returns true if requests can make the engine announce cache hits (vLLM's `kv_cache_report_mode`, 0.26 and
     /// later).
     pub(crate) fn may_announce_hits(&self) -> bool {
-        self.kind == EngineKind::Vllm && self.version.is_none_or(|version| version >= (0, 26, 0))
+        match self.kind {
+            EngineKind::Vllm => self.version.is_none_or(|version| version >= (0, 26, 0)),
+            EngineKind::Sglang => false,
+        }
     }
 
     /// Returns true if a group announced as a sliding window may belong to a speculative drafter, see
     /// [`GroupKind::DrafterWindow`].
     pub(crate) fn may_have_drafter_windows(&self) -> bool {
-        self.kind == EngineKind::Vllm && self.version.is_none_or(|version| version >= (0, 35, 0))
+        match self.kind {
+            EngineKind::Vllm => self.version.is_none_or(|version| version >= (0, 35, 0)),
+            EngineKind::Sglang => false,
+        }
     }
 
-    /// Returns true if tiers behind the device may take in several blocks at a time and use them only together (vLLM's
+    /// Returns true if offload tiers may store several blocks at a time and use them only together (vLLM's
     /// offloading).
     pub(crate) fn offloads_in_chunks(&self) -> bool {
-        self.kind == EngineKind::Vllm
+        match self.kind {
+            EngineKind::Vllm => true,
+            EngineKind::Sglang => false,
+        }
     }
 
     /// Returns what the engine's block hashes cover besides tokens, according to its release and an event's fields.
@@ -100,7 +109,10 @@ impl EngineProfile {
     /// Returns true if the engine's hashes cover only a block's content, not its prefix (SGLang before 0.5.6).
     #[must_use]
     pub fn hashes_content(&self) -> bool {
-        self.kind == EngineKind::Sglang && self.version.is_some_and(|version| version < (0, 5, 6))
+        match self.kind {
+            EngineKind::Vllm => false,
+            EngineKind::Sglang => self.version.is_some_and(|version| version < (0, 5, 6)),
+        }
     }
 }
 

@@ -7,8 +7,8 @@
 //! - Wrap the result in a [`Command`] and pass it to [`Index::apply`].
 //! - Query with [`find_matches`] or [`explain`].
 //!
-//! The crate has no async runtime, starts no threads and reads no clock. Timestamps are part of the commands, so the
-//! same commands always build the same index.
+//! Without the feature `replication`, the crate has no async runtime, starts no threads and reads no clock. Timestamps
+//! are part of the commands, so the same commands always build the same index.
 //!
 //! ```
 //! use kvindex_core::*;
@@ -53,12 +53,27 @@
 //! - **Tier**: the storage that holds a block: device, host, disk. **Group**: the layers of a hybrid model that share
 //!   one caching rule, such as the sliding-window layers.
 //! - **Owner**: one combination of worker, rank, tier and group. The index records which owners hold each block.
+//!   A **plain** stream has one owner, on the device, and needs every block for a hit.
 //! - **Namespace**: tenant, model, LoRA adapter, block size and hash scheme. Blocks of different namespaces never
 //!   match.
 //! - **Run**: a chain of consecutive blocks, stored together. A **segment** is a part of a run with one set of owners.
 //!
 //! Every match carries its [`Coverage`] and [`Doubts`], which state whether it is exact. Formats: [`Index::snapshot`]
 //! for snapshots, [`SequenceHash`] for hashes. Limits: [`limits`].
+//!
+//! # Concurrency
+//!
+//! An index has one writer. Other threads can query it in two ways:
+//!
+//! - Put it behind a read-write lock and apply commands with [`Index::step`], as a kvindex node does. A query then waits
+//!   for at most one step of about a thousand blocks.
+//! - Use a [`Scorer`], which waits for less than a microsecond, but returns only lengths, and only for plain streams.
+//!
+//! # Removals, explanations and snapshots
+//!
+//! ```
+#![doc = include_str!("../examples/embedded.rs")]
+//! ```
 
 mod columns;
 mod command;

@@ -18,7 +18,7 @@ pub struct FileWatcher<T> {
 }
 
 impl<T: Clone + PartialEq + Send + 'static> FileWatcher<T> {
-    /// Creates a watcher that returns contents different from `known`. `read` may block.
+    /// Creates a watcher that returns contents different from `initial`. `read` may block.
     #[must_use]
     pub fn new(known: T, read: impl Fn() -> T + Send + Sync + 'static) -> Self {
         Self { read: Arc::new(read), known: Some(known) }

@@ -47,7 +47,7 @@ pub fn event_batch(payload: &[u8]) -> bool {
 pub fn log_entry(entry: &[u8]) -> bool {
     let Ok(commands) = replication::decode(entry) else { return false };
     assert!(hashes(&commands) <= 17 * entry.len() / 8, "more hashes than the bytes justify");
-    let again = replication::encode(&commands).expect("what was read can be written");
+    let again = replication::encode(&commands).expect("decoded commands can be encoded");
     assert_eq!(replication::decode(&again).as_ref(), Ok(&commands));
     true
 }
@@ -199,7 +199,7 @@ fn read(kind: u8, body: &[u8], form: &Form) -> bool {
 }
 
 /// Queries an empty index.
-#[allow(clippy::needless_pass_by_value)] // as is_ok_and hands it over
+#[allow(clippy::needless_pass_by_value)] // is_ok_and passes it by value
 fn asked_of_nobody(question: ValidatedQuery<'_>) -> bool {
     find_matches(&Index::default().reader(), &question.query(), &mut Scratch::default()).is_ok()
 }
@@ -243,7 +243,7 @@ pub fn snapshot(input: &[u8]) -> bool {
     }
     let limits = IndexLimits { max_entries: 1 << 20, ..IndexLimits::default() };
     let Ok(index) = Index::restore(&bytes, limits) else { return false };
-    let again = Index::restore(&index.snapshot(), limits).expect("what was restored can be stored");
+    let again = Index::restore(&index.snapshot(), limits).expect("a restored index has a valid snapshot");
     assert_eq!(again.digest(), index.digest());
     true
 }

@@ -194,7 +194,7 @@ impl<R: Read> Reader<R> {
         self.limit(|| "number of engines".into(), engines as u64, MAX_ENGINES as u64)?;
         for (place, engine) in header.engines.iter().enumerate() {
             if engine.index as usize != place {
-                return Err(self.bad_header(format!("engine at place {place} has index {}", engine.index)));
+                return Err(self.bad_header(format!("engine at position {place} has index {}", engine.index)));
             }
             if engine.block_size == 0 || engine.hash_block_size() == 0 {
                 return Err(self.bad_header(format!("engine {place} has block size 0")));

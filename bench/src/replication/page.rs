@@ -115,7 +115,7 @@ fn setting(takers: Takers) -> &'static str {
         Takers::Alone => "one node, no cluster",
         Takers::Three("fsync") => "three nodes, `fsync`",
         Takers::Three(_) => "three nodes, `async`",
-        Takers::NoStandby => "three nodes, `async`, `standby = false`",
+        Takers::NoStandby => "three nodes, `async`, `cluster.standby = false`",
         Takers::OneShard => "three nodes, `async`, one shard",
     }
 }
@@ -188,7 +188,7 @@ fn own_machines(page: &mut String, rounds: &[Vec<Taken>]) {
         let _ = write!(page, " and **{}** with `fsync`", ratio(2).show(2));
     }
     page.push_str(
-        ". This is an estimate, not a measurement. The difference to `standby = false` is the cost of the followers' \
+        ". This is an estimate, not a measurement. The difference to `cluster.standby = false` is the cost of the followers' \
          own subscriptions to the engines, which prevent losses at a failover.\n",
     );
 }

@@ -21,7 +21,7 @@ pub(super) struct Plan {
     /// Description of the change.
     pub(super) what: String,
     /// Whether all affected shards can still accept writes.
-    pub(super) goes_on: bool,
+    pub(super) writable: bool,
     /// The affected shards.
     pub(super) shards: Vec<ShardPlan>,
     /// Further information.
@@ -41,7 +41,7 @@ pub(super) struct ShardPlan {
     answering_after: usize,
     /// How many of them must respond.
     quorum_after: usize,
-    goes_on: bool,
+    writable: bool,
 }
 
 impl Plan {
@@ -60,8 +60,8 @@ impl Plan {
         after.remove(&node);
         let mut plan = Self::with(format!("remove node {node} ({address})"), &after, view)?;
         plan.note_of_led(node, view);
-        plan.notes.push("its ID is never reused; to join again, the node needs an empty data_dir".into());
-        if !plan.goes_on {
+        plan.notes.push("its ID is never reused; to join again, it needs an empty server.data_dir".into());
+        if !plan.writable {
             plan.notes.push(match force {
                 true => {
                     "too few of the other voters respond: the shards accept no writes until they do".into()
@@ -116,7 +116,7 @@ impl Plan {
             plan.notes.push(format!(
                 "node {to} does not respond; if it cannot take over, the current leader stays"
             ));
-            plan.goes_on = false;
+            plan.writable = false;
         }
         Ok(plan)
     }
@@ -137,7 +137,7 @@ impl Plan {
                     voters_after: after.len(),
                     answering_after: answering,
                     quorum_after: quorum,
-                    goes_on: answering >= quorum && state.leader != 0,
+                    writable: answering >= quorum && state.leader != 0,
                 }
             })
             .collect();
@@ -152,7 +152,7 @@ impl Plan {
         if !headless.is_empty() {
             notes.push(format!("no known leader of shard {}", headless.join(", ")));
         }
-        Ok(Self { what, goes_on: shards.iter().all(|shard| shard.goes_on), shards, notes })
+        Ok(Self { what, writable: shards.iter().all(|shard| shard.writable), shards, notes })
     }
 
     fn note_of_led(&mut self, node: u64, view: &View) {
@@ -177,7 +177,7 @@ impl Plan {
                 cell(shard.voters_after),
                 cell(shard.answering_after),
                 cell(shard.quorum_after),
-                cell(if shard.goes_on { "writable" } else { "not writable" }),
+                cell(if shard.writable { "writable" } else { "not writable" }),
             ]);
         }
         let mut text = format!("{}\n{}", self.what, tables::lines(&rows));
@@ -238,14 +238,14 @@ mod tests {
     #[test]
     fn removal_counts_the_remaining_voters_that_respond() {
         let plan = Plan::of(Change::Remove { node: 3, force: false }, &view(3, 3, &[1, 2, 3])).unwrap();
-        assert!(plan.goes_on);
+        assert!(plan.writable);
         let shard = &plan.shards[0];
         assert_eq!(
             (shard.voters, shard.voters_after, shard.answering_after, shard.quorum_after),
             (3, 2, 2, 2)
         );
         let plan = Plan::of(Change::Remove { node: 3, force: false }, &view(3, 3, &[1, 3])).unwrap();
-        assert!(!plan.goes_on);
+        assert!(!plan.writable);
         let text = plan.text();
         assert!(text.contains("refused without --force") && text.contains("not writable"), "{text}");
         assert!(text.contains("node 2 does not respond to this machine at 10.0.0.2:9590"), "{text}");
@@ -275,9 +275,12 @@ mod tests {
     #[test]
     fn transfer_plan_shows_how_far_the_new_leader_is_behind() {
         let plan = Plan::of(Change::Transfer { shard: 0, to: 2 }, &view(3, 3, &[1, 2, 3])).unwrap();
-        assert!(plan.goes_on && plan.notes[0].contains("1 entries behind"), "{plan:?}");
+        assert!(plan.writable && plan.notes[0].contains("1 entries behind"), "{plan:?}");
         let plan = Plan::of(Change::Transfer { shard: 0, to: 2 }, &view(3, 3, &[1, 3])).unwrap();
-        assert!(!plan.goes_on && plan.notes.iter().any(|note| note.contains("does not respond")), "{plan:?}");
+        assert!(
+            !plan.writable && plan.notes.iter().any(|note| note.contains("does not respond")),
+            "{plan:?}"
+        );
         let plan = Plan::of(Change::Transfer { shard: 0, to: 1 }, &view(3, 3, &[1, 2, 3])).unwrap();
         assert!(plan.notes.iter().any(|note| note.contains("already")), "{plan:?}");
     }

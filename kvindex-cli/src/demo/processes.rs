@@ -106,7 +106,7 @@ impl Processes {
             let ended = node.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
             if ended.is_some() || started.elapsed() > PATIENCE {
                 let log = std::fs::read_to_string(self.log(number)).unwrap_or_default();
-                let last: Vec<&str> = log.lines().rev().take(5).collect();
+                let last: Vec<&str> = log.lines().skip(log.lines().count().saturating_sub(5)).collect();
                 bail!("node {} is not ready; end of its log:\n{}", number + 1, last.join("\n"));
             }
             tokio::time::sleep(POLL).await;

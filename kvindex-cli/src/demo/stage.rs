@@ -276,7 +276,7 @@ impl Stage {
         acts.shards = self.runtime.block_on(acts.processes.until_equal())?;
         let killed = match (acts.killed, acts.back) {
             (Some((node, at)), Some(back)) => {
-                format!("Node {} was killed at event batch {at} and came back at {back}.", node + 1)
+                format!("Node {} was killed at event batch {at} and restarted at {back}.", node + 1)
             }
             _ => bail!("no node was killed: the recording is too short"),
         };

@@ -32,7 +32,7 @@ fn allowed(way: Way, bar: Option<Bar>) -> Option<u64> {
 }
 
 impl Verdict {
-    /// Judges the counts. Without a bar, only differences that are not flagged count as failures.
+    /// Judges the counts. Without a baseline, only differences that are not flagged count as failures.
     pub(super) fn of(tally: &Tally, bar: Option<Bar>) -> Self {
         let mut verdict = Self::default();
         for way in Way::ALL {

@@ -9,22 +9,22 @@ use crate::tables;
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Verdict {
     /// The node would not start, or not work correctly.
-    Wrong,
+    Failed,
     /// May be intended, or may cause problems later.
-    Doubtful,
+    Warning,
     /// Not checked.
     Skipped,
     /// No problem found.
-    Well,
+    Ok,
 }
 
 impl Verdict {
     fn word(self) -> &'static str {
         match self {
-            Self::Wrong => "FAILED",
-            Self::Doubtful => "warning",
+            Self::Failed => "FAILED",
+            Self::Warning => "warning",
             Self::Skipped => "skipped",
-            Self::Well => "ok",
+            Self::Ok => "ok",
         }
     }
 }
@@ -43,11 +43,11 @@ pub(crate) struct Finding {
 
 impl Finding {
     pub(crate) fn wrong(check: &'static str, what: impl Into<String>, next: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Wrong, check, what: what.into(), next: next.into() }
+        Self { verdict: Verdict::Failed, check, what: what.into(), next: next.into() }
     }
 
     pub(crate) fn doubtful(check: &'static str, what: impl Into<String>, next: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Doubtful, check, what: what.into(), next: next.into() }
+        Self { verdict: Verdict::Warning, check, what: what.into(), next: next.into() }
     }
 
     pub(crate) fn skipped(check: &'static str, what: impl Into<String>) -> Self {
@@ -55,7 +55,7 @@ impl Finding {
     }
 
     pub(crate) fn well(check: &'static str, what: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Well, check, what: what.into(), next: String::new() }
+        Self { verdict: Verdict::Ok, check, what: what.into(), next: String::new() }
     }
 }
 
@@ -74,13 +74,13 @@ impl Findings {
 
     /// Returns true if any check failed.
     pub(crate) fn failed(&self) -> bool {
-        self.0.iter().any(|finding| finding.verdict == Verdict::Wrong)
+        self.0.iter().any(|finding| finding.verdict == Verdict::Failed)
     }
 
     /// Formats the results, failures first. Passed checks are included only with `all`.
     pub(crate) fn table(&self, all: bool) -> String {
         let mut shown: Vec<&Finding> =
-            self.0.iter().filter(|finding| all || finding.verdict != Verdict::Well).collect();
+            self.0.iter().filter(|finding| all || finding.verdict != Verdict::Ok).collect();
         shown.sort_by_key(|finding| finding.verdict);
         let mut rows = tables::table(&["", "check", "found", "next step"]);
         for finding in &shown {
@@ -89,8 +89,8 @@ impl Findings {
             );
         }
         let count = |verdict| self.0.iter().filter(|finding| finding.verdict == verdict).count();
-        let (wrong, doubtful) = (count(Verdict::Wrong), count(Verdict::Doubtful));
-        let (skipped, well) = (count(Verdict::Skipped), count(Verdict::Well));
+        let (wrong, doubtful) = (count(Verdict::Failed), count(Verdict::Warning));
+        let (skipped, well) = (count(Verdict::Skipped), count(Verdict::Ok));
         let summary = format!("{wrong} failed, {doubtful} with warnings, {skipped} skipped, {well} ok");
         if shown.is_empty() { summary } else { format!("{}\n{summary}", tables::lines(&rows)) }
     }

@@ -89,17 +89,14 @@ fn machine_memory() -> u64 {
 
 /// Writes a small file to the folder, and reports the duration of flushes and the free space.
 fn disk(key: &str, folder: &Path) -> Vec<Finding> {
-    let there = folder.ancestors().find(|folder| folder.exists());
     // The node creates a missing folder, so the closest existing parent must be writable.
-    let Some(there) = there.filter(|_| !folder.as_os_str().is_empty()).or(Some(Path::new("."))) else {
-        return Vec::new();
-    };
+    let there = folder.ancestors().find(|folder| folder.exists()).unwrap_or(Path::new("."));
     let name = folder.display();
     let mut found = Vec::new();
     match flushes(there) {
         Ok(median) if median > SLOW_FLUSH => {
             let what = format!("{name}: a flush takes {} ms (median of {FLUSHES})", median.as_millis());
-            found.push(Finding::doubtful("disk", what, "use a faster disk, or durability = async"));
+            found.push(Finding::doubtful("disk", what, "use a faster disk, or cluster.durability = async"));
         }
         Ok(median) => {
             let what = format!("{name} is writable; a flush takes {} µs", median.as_micros());

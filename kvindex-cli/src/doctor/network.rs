@@ -14,7 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 pub(super) async fn examine(config: &Config, findings: &mut Findings) {
     families(findings);
-    listen_address("listen", config.listen, findings).await;
+    listen_address("server.listen", config.listen, findings).await;
     if let Some(cluster) = &config.cluster {
         if let Some(listen) = cluster.listen {
             listen_address("cluster.listen", listen, findings).await;
@@ -89,7 +89,9 @@ async fn answers_as_kvindex(address: SocketAddr) -> bool {
         io::Result::Ok(String::from_utf8_lossy(&answer).into_owned())
     };
     let answer = tokio::time::timeout(PATIENCE, asked).await;
-    answer.is_ok_and(|answer| answer.is_ok_and(|answer| answer.contains("ready")))
+    answer.is_ok_and(|answer| {
+        answer.is_ok_and(|answer| answer.contains("ready") || answer.contains("this port requires TLS"))
+    })
 }
 
 /// Checks that the advertised addresses can be resolved, and that other machines can reach them.

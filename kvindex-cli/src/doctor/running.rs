@@ -32,7 +32,7 @@ pub(super) async fn examine(server: &ServerArgs, findings: &mut Findings) {
             }
         }
         Err(CallError::Refused { message, .. }) => {
-            findings.note(Finding::wrong("node", message, "use a token with the right read"));
+            findings.note(Finding::wrong("node", message, "use a token with the `read` right"));
         }
         Err(error) => {
             let next = "start the node, set --server, or use --offline to skip this check";

@@ -63,12 +63,12 @@ impl Logs {
 /// metrics count.
 pub(super) fn parse(filter: &str) -> anyhow::Result<EnvFilter> {
     let parsed = EnvFilter::try_new(filter)
-        .map_err(|error| failure::usage(format!("configuration: log_filter = {filter:?}: {error}")))?;
+        .map_err(|error| failure::usage(format!("configuration: server.log_filter = {filter:?}: {error}")))?;
     let silent = format!("{CALL_TARGET}=off");
     if filter.contains(CALL_TARGET) {
         return Ok(parsed);
     }
-    Ok(parsed.add_directive(silent.parse().context("the directive is well formed")?))
+    Ok(parsed.add_directive(silent.parse().context("invalid log filter directive")?))
 }
 
 fn provider(config: &TraceConfig) -> anyhow::Result<SdkTracerProvider> {

@@ -28,7 +28,7 @@ impl Reload<'_> {
         loop {
             tokio::select! {
                 Some(()) = hang_up.recv() => seen = read().or(seen),
-                // Half of a list of workers is valid too, and would unregister the other half.
+                // A partly written file may be valid, and would unregister the missing workers.
                 now = watcher.settled() => {
                     // The file is being replaced, or was loaded already on SIGHUP.
                     if now.is_none() || now == seen {

@@ -35,7 +35,7 @@ pub(super) struct NodeLine {
     pub(super) max_bytes: Option<u64>,
     pub(super) cpu_percent: Option<f64>,
     pub(super) batches_per_s: Option<f64>,
-    pub(super) questions_per_s: Option<f64>,
+    pub(super) queries_per_s: Option<f64>,
     pub(super) p50_ms: Option<f64>,
     pub(super) p99_ms: Option<f64>,
 }
@@ -85,7 +85,7 @@ pub(super) struct HotRow {
     pub(super) sequence_hash: String,
     pub(super) blocks: u64,
     pub(super) tokens: u64,
-    pub(super) questions_per_s: f64,
+    pub(super) queries_per_s: f64,
     /// Fraction of the tenant's queries, 0 to 1.
     pub(super) share: f64,
     pub(super) held_by: u64,
@@ -126,7 +126,7 @@ fn node_line(server: &str, now: &Sample, before: Option<(&Sample, f64)>, rows: &
     }
     // The node's own count is of the last minute and includes queries on streams, but not those of tenants that never
     // had a block in the index. The count of calls includes those, but no streams.
-    line.questions_per_s = now.hot.as_ref().map(|hot| hot.questions_per_s);
+    line.queries_per_s = now.hot.as_ref().map(|hot| hot.queries_per_s);
     let Ok(page) = &now.page else { return line };
     line.version = page.version.clone();
     line.bytes = page.bytes.map(|bytes| bytes as u64);
@@ -138,7 +138,7 @@ fn node_line(server: &str, now: &Sample, before: Option<(&Sample, f64)>, rows: &
     line.cpu_percent = spent.filter(|spent| *spent >= 0.0).map(|spent| spent / seconds * 100.0);
     if let Some(answered) = page.since(earlier) {
         let calls = answered.calls / seconds;
-        line.questions_per_s = Some(line.questions_per_s.map_or(calls, |counted| counted.max(calls)));
+        line.queries_per_s = Some(line.queries_per_s.map_or(calls, |counted| counted.max(calls)));
         line.p50_ms = answered.p50.map(|seconds| seconds * 1000.0);
         line.p99_ms = answered.p99.map(|seconds| seconds * 1000.0);
     }
@@ -153,7 +153,7 @@ fn hot_rows(now: &Sample) -> Vec<HotRow> {
         sequence_hash: format!("{:016x}", prefix.sequence_hash),
         blocks: prefix.blocks,
         tokens: prefix.tokens,
-        questions_per_s: prefix.per_s,
+        queries_per_s: prefix.per_s,
         share: prefix.share,
         held_by: prefix.held_by,
     };

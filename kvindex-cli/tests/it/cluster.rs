@@ -73,7 +73,7 @@ fn dry_run_prints_the_plan_and_changes_nothing() {
         assert!(plan.contains(part), "{part}: {plan}");
     }
     let plan = node.json(&["cluster", "promote", "1", "--dry-run"]);
-    assert_eq!((&plan["goes_on"], &plan["shards"][0]["quorum_after"]), (&json!(true), &json!(1)));
+    assert_eq!((&plan["writable"], &plan["shards"][0]["quorum_after"]), (&json!(true), &json!(1)));
     assert_eq!(plan["notes"], json!(["it is already a voter"]));
     assert_eq!(node.json(&["cluster", "status"])["shards"][0]["last"], before, "nothing was written");
     // Now without --dry-run.

@@ -15,5 +15,5 @@ fn answers_stay_equal_after_the_leader_is_killed() {
     assert_eq!((&cluster["nodes"], &cluster["equal_digests"]), (&3.into(), &true.into()), "{cluster}");
     assert!(cluster["answers_compared"].as_u64().unwrap() > 0, "{cluster}");
     let killed = cluster["killed"].as_str().unwrap();
-    assert!(killed.contains("was killed") && killed.contains("came back"), "{killed}");
+    assert!(killed.contains("was killed") && killed.contains("restarted"), "{killed}");
 }

@@ -25,7 +25,7 @@ fn examined(arguments: &[&str], prepare: impl FnOnce(Command) -> Command) -> (i3
 /// Returns description and next step of the only failed check, which must be `check`.
 #[track_caller]
 fn wrong((code, found): (i32, Vec<Value>), check: &str) -> String {
-    let wrong: Vec<&Value> = found.iter().filter(|finding| finding["verdict"] == "wrong").collect();
+    let wrong: Vec<&Value> = found.iter().filter(|finding| finding["verdict"] == "failed").collect();
     assert!(code == 1 && wrong.len() == 1 && wrong[0]["check"] == check, "{code} {check}: {wrong:#?}");
     assert!(!wrong[0]["next"].as_str().unwrap().is_empty(), "{wrong:?}");
     format!("{} / {}", wrong[0]["what"].as_str().unwrap(), wrong[0]["next"].as_str().unwrap())
@@ -98,10 +98,10 @@ fn correct_setup_has_no_failed_checks() {
         &format!("server.snapshot_path = {:?}\nlimits.max_index = \"100MB\"\n", folder.file("s")),
     );
     let (code, found) = examined(&["--config", &path, "--server", &node.server], as_is);
-    assert!(found.iter().all(|finding| finding["verdict"] != "wrong"), "{found:#?}");
+    assert!(found.iter().all(|finding| finding["verdict"] != "failed"), "{found:#?}");
     assert_eq!(code, 0);
-    for check in ["configuration", "open files", "memory", "disk", "listen", "node", "clock"] {
-        let well = |finding: &&Value| finding["check"] == check && finding["verdict"] == "well";
+    for check in ["configuration", "open files", "memory", "disk", "server.listen", "node", "clock"] {
+        let well = |finding: &&Value| finding["check"] == check && finding["verdict"] == "ok";
         assert!(found.iter().any(|finding| well(&finding)), "{check}: {found:#?}");
     }
     let (code, out, _) = node.run(&["doctor", "--listen", "127.0.0.1:0"]);
@@ -149,7 +149,10 @@ fn network_faults_are_reported() {
         assert_eq!(command.status.code(), Some(i32::from(is_wrong)), "{listen}");
         let found: Vec<Value> = serde_json::from_slice(&command.stdout).unwrap();
         if is_wrong {
-            assert_contains(&wrong((1, found), "listen"), &[&listen, "other than kvindex", "another port"]);
+            assert_contains(
+                &wrong((1, found), "server.listen"),
+                &[&listen, "other than kvindex", "another port"],
+            );
         }
     }
     let cluster = ["--offline", "--cluster-listen", "127.0.0.1:0", "--cluster-log-store", "memory"];
@@ -236,7 +239,7 @@ fn certificate_and_access_file_faults_are_reported() {
         files.put(&ca.sign(&["127.0.0.1"]));
         examined(&["--offline", "--tls-cert", &cert, "--tls-key", &key], as_is)
     };
-    let well = |finding: &Value| finding["check"] == "certificates" && finding["verdict"] != "wrong";
+    let well = |finding: &Value| finding["check"] == "certificates" && finding["verdict"] != "failed";
     assert!(code == 0 && found.iter().any(well), "{found:#?}");
 
     let folder = Folder::new("doctor-access");
@@ -257,7 +260,7 @@ fn discovery_faults_are_reported() {
     let (code, found) = ask("app=vllm");
     assert_eq!(code, 0, "{found:#?}");
     // One of the two pods has no label for its model.
-    let some = |finding: &Value| finding["check"] == "discovery" && finding["verdict"] == "doubtful";
+    let some = |finding: &Value| finding["check"] == "discovery" && finding["verdict"] == "warning";
     assert!(found.iter().any(some), "{found:#?}");
     assert_contains(
         &wrong(ask("app=vlm"), "discovery"),

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use crate::node::{Folder, kvindex, run};
 
-const COMMANDS: [&str; 18] = [
+const COMMANDS: [&str; 19] = [
     "serve",
     "demo",
     "match",
@@ -18,6 +18,7 @@ const COMMANDS: [&str; 18] = [
     "discover",
     "doctor",
     "watch",
+    "router",
     "replay",
     "dump",
     "token",

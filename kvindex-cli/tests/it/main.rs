@@ -17,6 +17,7 @@ mod odd_engines;
 mod picture;
 mod reload;
 mod round_trip;
+mod router;
 mod serve;
 mod tls;
 mod token;

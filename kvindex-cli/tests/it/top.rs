@@ -39,7 +39,7 @@ fn rates_cover_the_time_between_two_samples() {
         top.join().unwrap()
     });
     let line = &asking["node"];
-    assert!(line["questions_per_s"].as_f64().unwrap() > 0.0, "{asking}");
+    assert!(line["queries_per_s"].as_f64().unwrap() > 0.0, "{asking}");
     assert!(line["p50_ms"].as_f64().unwrap() > 0.0, "{asking}");
     assert!(line["p99_ms"].as_f64().unwrap() >= line["p50_ms"].as_f64().unwrap(), "{asking}");
     assert!(line["bytes"].as_u64().unwrap() > 0 && line["cpu_percent"].as_f64().is_some(), "{asking}");

@@ -27,7 +27,7 @@ const GOOD_PROBES: u32 = 4;
 /// How long an endpoint with stale answers is excluded.
 const BEHIND: Duration = Duration::from_secs(1);
 
-/// How usable an endpoint is. Better ranks are used first.
+/// How usable an endpoint is. Earlier variants are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
     Good,

@@ -107,7 +107,7 @@ impl Pool {
         due.or_else(|| self.pick(Rank::NotReady, &[]))
     }
 
-    /// Returns an endpoint of the best available rank, no worse than `worst` and not in `tried`.
+    /// Returns an endpoint of the best available health, no worse than `worst` and not in `tried`.
     ///
     /// Draws two endpoints and returns the one with the lower cost. If all clients chose the overall best one, they
     /// would overload it together.
@@ -128,7 +128,7 @@ impl Pool {
         Some(Arc::clone(if other.cost(now) < one.cost(now) { other } else { one }))
     }
 
-    /// Returns true if `endpoint` is not usable and another one has a better rank.
+    /// Returns true if `endpoint` is not usable and another one is healthier.
     pub(crate) fn is_better_elsewhere(&self, endpoint: &Arc<Endpoint>) -> bool {
         let now = Instant::now();
         let here = endpoint.rank(now);

@@ -11,7 +11,7 @@ use super::{Endpoint, Pool, same};
 use crate::config::ClientConfig;
 use crate::token::Bearer;
 
-/// Interval while all is well. Kubernetes DNS answers are valid for 5 to 30 s.
+/// Interval while all endpoints work. Kubernetes DNS answers are valid for 5 to 30 s.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Interval while a name has no address or an endpoint is excluded: it may have moved.

@@ -233,7 +233,7 @@ impl Entry {
 }
 
 impl Kept {
-    /// Returns the block sizes of the prompts in `space`.
+    /// Returns the block sizes of the prompts in a namespace.
     fn block_sizes(&mut self, space: u64) -> Vec<u32> {
         self.expire(Instant::now());
         let mut sizes: Vec<u32> =

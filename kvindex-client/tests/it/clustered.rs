@@ -85,6 +85,12 @@ async fn stale_node_is_excluded_with_max_age() {
         assert!(Instant::now() < deadline, "the cluster does not form");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    // A node that loses its quorum before it has caught up never becomes ready, and the client would not query it.
+    let ready = format!("http://{}/readyz", cluster[0].local_addr());
+    while tokio::task::block_in_place(|| ureq::get(&ready).call().is_err()) {
+        assert!(Instant::now() < deadline, "the first node is not ready");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
     // The remaining node has no quorum: it still answers, with growing age.
     cluster.pop().unwrap().shutdown().await.unwrap();
     cluster.pop().unwrap().shutdown().await.unwrap();

@@ -1,12 +1,13 @@
 //! Routing calls return [`Answer::Unknown`] within their deadline, whatever the server does.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvindex_client::{
     Answer, CallError, Client, ClientConfig, ConnectError, PromptTokens, UnknownReason, v1,
 };
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 pub(crate) const SHORT: Duration = Duration::from_millis(60);
 
@@ -69,7 +70,7 @@ async fn unreachable_server_gives_unknown() {
     assert!(matches!(answered.answer, Answer::Unknown { .. }));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn silent_server_costs_one_deadline() {
     let (_held, address) = silent_node().await;
     let client = hasty(&address);
@@ -78,12 +79,12 @@ async fn silent_server_costs_one_deadline() {
         let answer = client.match_tokens(&prompt()).await;
         let took = started.elapsed();
         assert_eq!(answer, Answer::Unknown { reason: UnknownReason::TimedOut { after: SHORT } });
-        assert!(took >= SHORT && took < SHORT * 5, "took {took:?}");
+        assert!(took >= SHORT && took < SHORT * 2, "took {took:?}");
     }
     let started = Instant::now();
     let answers = client.match_batch(vec![(&prompt()).into(); 3]).await;
     assert!(answers.iter().all(|answer| answer.clone().known().is_none()) && answers.len() == 3);
-    assert!(started.elapsed() < SHORT * 5);
+    assert!(started.elapsed() < SHORT * 2);
 }
 
 #[tokio::test]

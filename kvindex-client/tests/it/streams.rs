@@ -125,16 +125,16 @@ async fn proxy(node: SocketAddr) -> (watch::Sender<bool>, SocketAddr) {
     (hold, address)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn silent_node_costs_one_deadline_per_query() {
     let (_held, address) = silent_node().await;
     let mut stream = hasty(&address).match_stream();
-    let started = Instant::now();
+    let started = tokio::time::Instant::now();
     let id = stream.send((&PromptTokens::new("llama", &tokens(16))).into()).await;
     let answered = stream.next().await.unwrap();
     assert_eq!(answered.id, id);
     assert!(matches!(answered.answer, Answer::Unknown { reason: UnknownReason::TimedOut { .. } }));
-    assert!(started.elapsed() < SHORT * 5, "took {:?}", started.elapsed());
+    assert!(started.elapsed() < SHORT * 3, "took {:?}", started.elapsed());
     assert_eq!(stream.next().await, None);
 }
 

@@ -70,7 +70,7 @@ pub(crate) enum Incident {
     Generation { generation: Generation, at_ms: u64 },
 }
 
-/// Maximum number of entries in `Journal::former`.
+/// Maximum number of entries in `Journal::freed_schemes`.
 const MAX_FORMER: usize = 8;
 
 #[derive(Debug)]
@@ -79,10 +79,10 @@ pub(crate) struct Journal {
     /// Block sizes and hash schemes of freed namespaces, newest last. Needed to look up their blocks in the journal.
     former: VecDeque<(u32, HashScheme)>,
     max: usize,
-    /// Tiers by number, each with its number of departures. Kept here because the owner may be gone when a departure is
+    /// Tiers by number, each with its number of removals. Kept here because the owner may be gone when a removal is
     /// explained.
     tiers: Vec<(Tier, usize)>,
-    /// Departures up to this time may be missing, in milliseconds since the Unix epoch.
+    /// Removals up to this time may be missing, in milliseconds since the Unix epoch.
     pub(crate) forgotten_until_ms: Option<u64>,
 }
 
@@ -99,7 +99,7 @@ impl Journal {
         }
     }
 
-    /// Adds the departure of a block from `tier`. Discards the oldest departure if the journal is full.
+    /// Adds the removal of a block from `tier`. Discards the oldest removal if the journal is full.
     pub(crate) fn note(&mut self, mut departure: Departure, tier: &Tier) {
         if self.max == 0 || departure.cause() == Cause::Unregistered {
             return;
@@ -134,7 +134,7 @@ impl Journal {
         self.former.iter().copied()
     }
 
-    /// Counts a departure from a tier. Returns the tier's number, or [`MAX_NAMED_TIERS`] if all numbers are in use.
+    /// Counts a removal from a tier. Returns the tier's number, or [`MAX_NAMED_TIERS`] if all numbers are in use.
     fn count_tier(&mut self, tier: &Tier) -> usize {
         let known = self.tiers.iter().position(|(known, _)| known == tier);
         let unused = || self.tiers.iter().position(|(_, departures)| *departures == 0);
@@ -157,7 +157,7 @@ impl Journal {
         self.tiers.get(departure.tier()).map(|(tier, _)| tier)
     }
 
-    /// Returns the departures, newest first.
+    /// Returns the removals, newest first.
     pub(crate) fn newest_first(&self) -> impl Iterator<Item = &Departure> {
         self.departures.iter().rev()
     }
@@ -187,7 +187,7 @@ mod tests {
         for at in 0..max {
             journal.note(departure(at), &medium(at / 4));
         }
-        // Numbers of tiers without remaining departures are reused.
+        // Numbers of tiers without remaining removals are reused.
         for at in max..5 * max {
             journal.note(departure(at), &medium(at / 4));
             assert!(journal.newest_first().all(|d| journal.tier(d) == Some(&medium(d.at_ms / 4))));

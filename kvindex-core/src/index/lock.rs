@@ -30,7 +30,7 @@ struct Shared<T> {
     value: UnsafeCell<T>,
 }
 
-// SAFETY: the value is changed only by `Writer::edit`, which holds all words exclusively, and a `Reader` refers to it
+// SAFETY: the value is changed only by `WriteHandle::edit`, which holds all words exclusively. A reader refers to it
 // only while it holds a word. The writer reads without a word, but there is only one writer, and its references end
 // before it edits. So threads share only `&T`, which requires `T: Sync`. Any thread may drop the value, which requires
 // `T: Send`.
@@ -38,7 +38,7 @@ unsafe impl<T: Send + Sync> Sync for Shared<T> {}
 // SAFETY: as above.
 unsafe impl<T: Send> Send for Shared<T> {}
 
-/// Write access, of which there is one. Reads the value without locking.
+/// The only write handle. Reads the value without locking.
 pub(crate) struct Writer<T>(Arc<Shared<T>>);
 
 /// Read access for other threads.
@@ -107,7 +107,7 @@ impl<'a> AllWords<'a> {
 impl Drop for AllWords<'_> {
     fn drop(&mut self) {
         for Word(word) in self.words.iter().take(self.taken) {
-            // SAFETY: `take` locked this word, and only this line unlocks it.
+            // SAFETY: `lock` locked this word, and only this line unlocks it.
             unsafe { word.unlock_exclusive() };
         }
     }
@@ -146,7 +146,7 @@ impl<T> Deref for Look<'_, T> {
 
 impl<T> Drop for Look<'_, T> {
     fn drop(&mut self) {
-        // SAFETY: `look` locked this word, and only this line unlocks it.
+        // SAFETY: `read` locked this word, and only this line unlocks it.
         unsafe { self.word.unlock_shared() };
     }
 }

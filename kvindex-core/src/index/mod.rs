@@ -1,4 +1,4 @@
-//! The index: a plain value that only commands change. It reads no clock, socket or random source, so replicas that
+//! The index: a plain value that commands change. It reads no clock, socket or random source, so replicas that
 //! apply the same commands return the same results.
 //!
 //! **A stored block** arrives as `Command::Events` in [`Index::apply`], which calls:
@@ -7,16 +7,18 @@
 //! 2. `apply/mod.rs`: finds or creates the owner (`workers/owners.rs`), and distinguishes a repeated hit from a new
 //!    copy (`apply/report_mode.rs`).
 //! 3. `engine_hashes/`: finds the parent's position by its engine hash.
-//! 4. `apply/store.rs`: adds the chain to the tree below its parent. Special cases: `apply/place.rs` if the parent is
-//!    unknown or the event lists blocks without tokens, `apply/hybrid.rs` for hybrid models, `apply/content_hashes.rs`
+//! 4. `apply/place.rs`: adds the chain to the tree below its parent, or lets it wait if the parent is unknown.
+//!    `apply/store.rs` is its fast path. Special cases: `apply/hybrid.rs` for hybrid models, `apply/content_hashes.rs`
 //!    for engines that hash a block without its prefix.
 //! 5. `tree/`: adds the owner to the holders of these blocks.
 //!
-//! **A removed block** is handled by `apply/remove.rs`, or by `apply/mod.rs` if it has several copies. With the last
-//! copy the owner leaves the block's position. The run is shortened if its last blocks have no owner left, and
-//! `journal.rs` records the cause for `explain`.
+//! **A removed block** is handled by `apply/remove.rs`, or by `apply/mod.rs` if it has several copies or a private hash.
+//! With the last copy the owner leaves the block's position. The run is shortened if its last blocks have no owner
+//! left, and `journal.rs` records the cause for `explain`.
 //!
-//! **A query** is answered by the module `query`, which reads through `reader.rs`.
+//! **A query** reads through `reader.rs`. In `query/`, `prepared.rs` hashes the prompt, `path.rs` finds its runs,
+//! `prefix.rs` measures each owner's prefix, `groups.rs` combines the owners of a stream that is not plain, and
+//! `matches.rs` builds the result.
 //!
 //! `memory/` counts bytes and selects blocks to evict, `snapshot/` serializes the index, `containers/` has its
 //! collections, and `lock.rs` lets other threads read while a command is applied.
@@ -128,7 +130,7 @@ impl Index {
     }
 
     /// Applies a command. Commands cannot fail: invalid ones are ignored and counted in the [`Outcome`]. A large
-    /// command can be applied in [steps](Self::step).
+    /// command can be applied in [steps](Self::step). O(blocks that it lists, drops or places).
     pub fn apply(&mut self, command: &Command) -> Outcome {
         let mut progress = Progress::new(command);
         while !self.step(&mut progress, None) {}
@@ -136,6 +138,19 @@ impl Index {
     }
 
     /// Applies a command and calls `on_change` for each change, in order.
+    ///
+    /// ```
+    /// use kvindex_core::{ChangeEvent, Command, Index, WorkerId, WorkerSpec};
+    /// let command = Command::register(WorkerSpec::new(WorkerId::new("vllm-0")?, "llama"));
+    /// let mut registered = Vec::new();
+    /// Index::default().apply_observed(&command, &mut |event| {
+    ///     if let ChangeEvent::Registered { worker } = event {
+    ///         registered.push(worker.to_string());
+    ///     }
+    /// });
+    /// assert_eq!(registered, ["vllm-0"]);
+    /// # Ok::<(), kvindex_core::NameError>(())
+    /// ```
     pub fn apply_observed(
         &mut self,
         command: &Command,

@@ -45,7 +45,7 @@ pub struct WorkerStreams {
     pub streams: Vec<(DpRank, StreamStamp, usize)>,
 }
 
-/// Shared, read-only access to an [`Index`].
+/// Shared, read-only access to an [`Index`]. Methods that state no cost are O(log workers) at most.
 #[derive(Debug, Clone, Copy)]
 pub struct IndexReader<'a> {
     index: &'a Index,
@@ -64,7 +64,8 @@ impl<'a> IndexReader<'a> {
         &self.index.registry
     }
 
-    /// Returns the namespaces that have blocks, in no particular order.
+    /// Returns the namespaces that have blocks, in no particular order. For tests.
+    #[doc(hidden)]
     pub fn all_namespaces(&self) -> impl Iterator<Item = &'a Namespace> {
         self.namespaces().all()
     }
@@ -112,7 +113,7 @@ impl<'a> IndexReader<'a> {
         self.registry().worker(worker).map(|worker| worker.registration)
     }
 
-    /// Returns the number of (block, owner) entries of a worker; 0 if it is not registered.
+    /// Returns the number of (block, owner) entries of a worker; 0 if it is not registered. O(its owners).
     #[must_use]
     pub fn entries_of(&self, worker: &WorkerId) -> usize {
         let registry = self.registry();
@@ -124,7 +125,7 @@ impl<'a> IndexReader<'a> {
             .sum()
     }
 
-    /// Returns all registered workers, ordered by id.
+    /// Returns all registered workers, ordered by id. O(workers + owners).
     pub fn workers(&self) -> impl Iterator<Item = WorkerStreams> + 'a {
         let registry = self.registry();
         registry.workers().map(move |worker| {

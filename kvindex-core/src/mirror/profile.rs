@@ -33,6 +33,7 @@ impl HashProfile {
     /// assert_eq!(error.field, "hash_seed");
     /// ```
     ///
+    /// # Errors
     /// Returns an error if the algorithm is unknown or not available in the release, if the seed or the hash is
     /// malformed, if both are given, or if neither is given although the engine's seed is random.
     pub fn parse(

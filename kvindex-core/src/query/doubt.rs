@@ -135,13 +135,19 @@ impl Doubts {
         ALL.into_iter().filter(move |doubt| self.contains(*doubt))
     }
 
-    /// Adds `doubt` if `reason` is true.
+    /// Adds `doubt` if `applies` is true.
     pub(crate) fn add(&mut self, doubt: Doubt, reason: bool) {
         self.0 |= if reason { Self::bit(doubt) } else { 0 };
     }
 
     fn bit(doubt: Doubt) -> u8 {
         1 << (doubt as u8)
+    }
+}
+
+impl FromIterator<Doubt> for Doubts {
+    fn from_iter<I: IntoIterator<Item = Doubt>>(doubts: I) -> Self {
+        Self(doubts.into_iter().fold(0, |bits, doubt| bits | Self::bit(doubt)))
     }
 }
 

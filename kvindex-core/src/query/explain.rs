@@ -94,7 +94,7 @@ pub enum Reason {
         need: String,
     },
     /// No event of this stream was applied yet.
-    NothingHeard,
+    NoEvents,
     /// Not stored since `since_ms`. Older journal entries were discarded.
     BeforeJournal {
         /// Time of the newest discarded journal entry.
@@ -127,7 +127,7 @@ impl fmt::Display for Reason {
             Self::GroupLacks { group, need } => {
                 write!(f, "KV-cache group {group} lacks the data for a longer match: {need}")
             }
-            Self::NothingHeard => write!(f, "no event received from this engine yet"),
+            Self::NoEvents => write!(f, "no event received from this engine yet"),
             Self::BeforeJournal { since_ms } => {
                 write!(f, "not stored since {since_ms} ms; older journal entries were discarded")
             }
@@ -136,6 +136,8 @@ impl fmt::Display for Reason {
 }
 
 /// Explains for each stream where its match ends and why. With engine hashes, the reason is not available.
+/// Costs a match plus a search of the journal and of the model's other namespaces. The [crate documentation](crate) has
+/// an example.
 ///
 /// # Errors
 /// Returns an error if the query is invalid, see [`QueryError`].
@@ -225,10 +227,10 @@ impl Explainer<'_> {
             return Reason::Complete;
         };
         let Some(stream) = self.stream(&worker.matched) else {
-            return Reason::NothingHeard;
+            return Reason::NoEvents;
         };
         if stream.stamp.applied.is_none() && stream.stamp.generation == Generation(0) {
-            return Reason::NothingHeard;
+            return Reason::NoEvents;
         }
         if let Some((group, need)) = self.lacking_group(stream, &worker.matched) {
             return Reason::GroupLacks { group, need };

@@ -85,16 +85,13 @@ pub struct TierMatch {
 /// this is the longest prefix that every KV-cache group can serve. The result is exact for streams with
 /// [`Coverage::Complete`](crate::Coverage::Complete) and no [`Doubts`].
 ///
+/// O(tokens + segments along the prompt + streams of the model).
+///
 /// # Errors
 /// Returns an error if the query is invalid, see [`QueryError`].
 ///
-/// ```
-/// use kvindex_core::{Index, Query, Scratch, find_matches};
-/// let index = Index::default();
-/// let found = find_matches(&index.reader(), &Query::tokens("llama", &[1, 2, 3]), &mut Scratch::default())?;
-/// assert!(found.workers.is_empty());
-/// # Ok::<(), kvindex_core::QueryError>(())
-/// ```
+/// # Examples
+/// See the [crate documentation](crate).
 pub fn find_matches(
     reader: &IndexReader<'_>,
     query: &Query<'_>,

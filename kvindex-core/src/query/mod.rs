@@ -2,8 +2,8 @@
 //! provided by the caller.
 //!
 //! [`path`] finds the prompt's blocks in the index, and [`prefix`] measures how many of them each owner holds from the
-//! start on. For a stream with a single owner, that is the match. For streams with several tiers or KV-cache groups,
-//! [`groups`] combines the owners.
+//! start on. For a plain stream, that is the match. For streams with several tiers or KV-cache groups, [`groups`]
+//! combines the owners. `Scratch::match_stream` chooses between the two.
 
 mod doubt;
 mod elsewhere;

@@ -12,7 +12,7 @@ use crate::index::{IndexReader, NamespaceId, NamespaceKey};
 use crate::worker::HashScheme;
 
 /// How a prompt is split into blocks and hashed in a namespace. Does not include the adapter's name, so most namespaces
-/// share one recipe.
+/// use the same one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct BlockHashing {
     /// Tokens per block.
@@ -46,14 +46,14 @@ pub struct PreparedQuery<'q> {
 #[derive(Debug)]
 struct HashedPrompt<'q> {
     hashing: BlockHashing,
-    /// Whether the prompt's own namespaces use this recipe, or used it before they were removed.
+    /// Whether the prompt's own namespaces use this hashing, or used it before they were removed.
     is_own: bool,
     /// `None` until [`PreparedQuery::hash`] is called.
     hashes: Option<Cow<'q, [SequenceHash]>>,
 }
 
 impl<'q> PreparedQuery<'q> {
-    /// Checks a query and selects the recipes for its prompt. O(namespaces of its model and adapter).
+    /// Checks a query and selects how its prompt is hashed. O(namespaces of its model and adapter).
     ///
     /// # Errors
     /// Returns an error if the query is invalid, see [`QueryError`].
@@ -75,7 +75,7 @@ impl<'q> PreparedQuery<'q> {
         Ok(prepared)
     }
 
-    /// Hashes the prompt. O(tokens) per recipe (block size and hash scheme).
+    /// Hashes the prompt. O(tokens) per block size and hash scheme.
     pub fn hash(&mut self) {
         for prompt in self.prompts.iter_mut().filter(|prompt| prompt.hashes.is_none()) {
             prompt.hashes = Some(self.query.sequence_hashes(prompt.hashing));
@@ -99,14 +99,14 @@ impl<'q> PreparedQuery<'q> {
         super::explain::explain_hashed(reader, self, &others, scratch)
     }
 
-    /// Selects the recipes of the namespaces that may hold the prompt.
+    /// Selects the hashing of the namespaces that may hold the prompt.
     fn select(&mut self, reader: &IndexReader<'_>) {
         for (_, hashing) in namespaces_of(reader, self.query) {
             self.add(hashing, true);
         }
     }
 
-    /// Selects the recipes of removed namespaces, to search the journal, and of the other namespaces that may hold the
+    /// Selects the hashing of removed namespaces, to search the journal, and of the other namespaces that may hold the
     /// same tokens. Returns the latter.
     fn select_others<'r>(&mut self, reader: &IndexReader<'r>) -> Vec<OtherNamespace<'r>> {
         if !matches!(self.query.prompt, Prompt::EngineHashes(_)) {
@@ -128,7 +128,7 @@ impl<'q> PreparedQuery<'q> {
         }
     }
 
-    /// Returns the prompt's hashes for a recipe; empty if the recipe was not selected.
+    /// Returns the prompt's hashes for `hashing`; empty if it was not selected.
     pub(super) fn hashes(&self, hashing: BlockHashing) -> &[SequenceHash] {
         let known = self.prompts.iter().find(|prompt| prompt.hashing == hashing);
         known.and_then(|prompt| prompt.hashes.as_deref()).unwrap_or_default()

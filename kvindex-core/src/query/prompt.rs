@@ -249,7 +249,7 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// Returns the prompt's sequence hashes for one recipe; empty if the query has engine hashes.
+    /// Returns the prompt's sequence hashes for `hashing`; empty if the query has engine hashes.
     pub(super) fn sequence_hashes(&self, hashing: BlockHashing) -> Cow<'a, [SequenceHash]> {
         let BlockHashing { block_size, scheme, without_extras } = hashing;
         let (tokens, salt, items) = match self.prompt {

@@ -93,7 +93,7 @@ impl Candidates {
 
 /// Returns the length of the prefix that each stream holds, longest first; streams that hold nothing are left out. The
 /// lengths are those of [`find_matches`](super::find_matches), without tiers, stream state and doubts. Equal scores are
-/// in no particular order.
+/// in no particular order. O(segments along the chain + results) if all streams are plain.
 ///
 /// # Errors
 /// Returns an error if the block size is 0 or too large, or if the chain is longer than the maximum prompt.
@@ -203,7 +203,9 @@ fn score_others(
             if !wanted || stream.slots.iter().all(|slot| reader.view().slots.is_plain(*slot)) {
                 continue;
             }
-            let blocks = scratch.match_stream(reader, &prepared, stream, &worker.spec).matched_blocks;
+            // The match of a hybrid model may be counted in smaller blocks than the query.
+            let tokens = scratch.match_stream(reader, &prepared, stream, &worker.spec).matched_tokens;
+            let blocks = tokens / query.block_size as usize;
             if let Some(blocks) = u32::try_from(blocks).ok().filter(|blocks| *blocks > 0) {
                 scratch.scores.push(Score { stream: StreamSlot(number), blocks });
             }
@@ -283,8 +285,8 @@ impl<'a> IndexReader<'a> {
         self.registry().stream(slot.0).map(|stream| &stream.id)
     }
 
-    /// Creates a set of candidates for [`ScoreQuery`]. Unknown streams are ignored. The set can be reused until workers
-    /// are registered or unregistered.
+    /// Creates a set of candidates for [`ScoreQuery`]. Streams that have not received a command yet are ignored. Create
+    /// the set again when a stream starts or a worker is unregistered. O(streams).
     pub fn candidates<'b>(&self, streams: impl IntoIterator<Item = &'b StreamId>) -> Candidates {
         let mut candidates = Candidates::default();
         for id in streams {

@@ -16,11 +16,11 @@ use crate::index::{Index, Reader, View};
 /// use kvindex_core::{Index, ScoreQuery, Scratch};
 /// let index = Index::default();
 /// let scorer = index.scorer();
-/// let asking = std::thread::spawn(move || {
+/// let handle = std::thread::spawn(move || {
 ///     let query = ScoreQuery::new("llama", 16, &[]);
 ///     scorer.score(&query, &mut Scratch::default()).map(|found| found.map(<[_]>::len))
 /// });
-/// assert_eq!(asking.join().unwrap(), Ok(Some(0)));
+/// assert_eq!(handle.join().unwrap(), Ok(Some(0)));
 /// ```
 #[derive(Debug, Clone)]
 pub struct Scorer {

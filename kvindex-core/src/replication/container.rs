@@ -97,7 +97,7 @@ pub(crate) fn unpack(shard: ShardId, bytes: &Bytes) -> Result<(SnapshotMeta, Vec
     if of != shard {
         return Err(ContainerError::OtherShard(of));
     }
-    let mut rest = &content[12..];
+    let mut rest = content.get(start.len()..).ok_or(damaged("truncated"))?;
     let head = take(&mut rest).and_then(|len| cut(&mut rest, len)).ok_or(damaged("truncated header"))?;
     let Head(last, membership) = rmp_serde::from_slice(head).map_err(|_| damaged("invalid header"))?;
     let count = take(&mut rest).ok_or(damaged("truncated"))?;

@@ -164,3 +164,14 @@ fn damaged_foreign_and_newer_snapshots_are_refused() {
             .contains("has format version 9, this program reads up to 1: upgrade this node first")
     );
 }
+
+#[test]
+fn short_snapshots_with_a_valid_checksum_are_refused() {
+    let whole = include_bytes!("../../tests/golden/shard-snapshot-v1.bin");
+    for length in 4..whole.len() - 8 {
+        let checksum = xxhash_rust::xxh3::xxh3_64(&whole[..length]).to_le_bytes();
+        let bytes = [&whole[..length], &checksum].concat();
+        let shard = ShardId(u16::from_le_bytes([bytes[10], bytes[11]]));
+        assert!(unpack(shard, &bytes.into()).is_err(), "{length} bytes were accepted");
+    }
+}

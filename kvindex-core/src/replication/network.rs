@@ -96,6 +96,8 @@ pub(crate) enum CallError {
     Reply(#[from] ReplyError),
     #[error("unexpected kind of response")]
     Kind,
+    #[error("{0}")]
+    Failed(String),
     #[error("its log lacks entries that it acknowledged, up to {0}; the node must rejoin with a new id")]
     LogLoss(LogId),
 }
@@ -126,7 +128,11 @@ impl PeerLink {
         read: impl FnOnce(Response) -> Option<T>,
     ) -> Result<T, RPCError<Raft>> {
         let answer = self.call(request, timeout).await;
-        match answer.and_then(|response| read(response).ok_or(CallError::Kind)) {
+        let answer = answer.and_then(|response| match response {
+            Response::Failed(reason) => Err(CallError::Failed(reason)),
+            response => read(response).ok_or(CallError::Kind),
+        });
+        match answer {
             Ok(answer) => Ok(answer),
             Err(CallError::Transport(TransportError::Timeout { .. })) => Err(RPCError::Timeout(Timeout {
                 action: kind,
@@ -160,6 +166,7 @@ impl PeerLink {
             match self.call(&request, timeout).await? {
                 Response::SnapshotTaken(None) if end < snapshot.len() => offset = end,
                 Response::SnapshotTaken(Some(vote)) => return Ok(vote.into()),
+                Response::Failed(reason) => return Err(CallError::Failed(reason)),
                 // The receiver restarted, or another transfer replaced this one. openraft retries later.
                 _ => return Err(CallError::Kind),
             }

@@ -115,8 +115,8 @@ impl Replica {
     ) -> Result<(), StartError> {
         let ReplicaDeps { logs, snapshots, machine, transport } = surroundings;
         if logs.tail_may_be_gone() {
-            let why = "the machine restarted before the log was flushed (durability), so acknowledged entries may be \
-                       missing. The node must rejoin with an empty data directory and a new id";
+            let why = "the machine restarted before the log was flushed (cluster.durability), so acknowledged \
+                       entries may be missing. The node must rejoin with an empty data directory and a new id";
             return Err(StartError::Damaged(why.into()));
         }
         for shard in (0..self.identity.shards).map(ShardId) {

@@ -1,7 +1,8 @@
 //! Hybrid models: effects of single events of several KV-cache groups. For random events see `layouts.rs`.
 
 use kvindex_core::{
-    BlockStored, Doubt, Group, GroupKind, Index, IndexLimits, KvEvent, Query, Scratch, WorkerMatch, explain,
+    BlockHasher, BlockStored, Doubt, Group, GroupKind, Index, IndexLimits, KvEvent, Query, ScoreQuery,
+    Scratch, SequenceHash, WorkerMatch, explain, score,
 };
 
 use crate::rig::{BLOCK, MODEL, Rig, ask, compare_scores, engine_hash, tokens};
@@ -76,6 +77,19 @@ fn groups_with_different_block_sizes_match_across_batches() {
     rig.send("a", vec![KvEvent::BlockStored(one(1, Some(GroupKind::Mamba), b"xy", &[1, 2], 2))]);
     let found = only(&rig, b"xy");
     assert_eq!((found.block_size, found.matched_tokens), (BLOCK, 4));
+}
+
+#[test]
+fn scores_count_blocks_of_the_query_when_a_group_has_smaller_ones() {
+    let mut rig = Rig::new(&["a"]);
+    let large =
+        |group| BlockStored { block_size: 2 * BLOCK, ..one(group, Some(GroupKind::Full), b"xy", &[2], 2) };
+    rig.send("a", vec![KvEvent::BlockStored(large(0)), KvEvent::BlockStored(large(1))]);
+    rig.send("a", vec![KvEvent::BlockStored(one(1, Some(GroupKind::Full), b"z", &[1], 1))]);
+    let hashes = [SequenceHash::chain(None, BlockHasher::new().local(&tokens(b"xy"), &[]))];
+    let query = ScoreQuery::new(MODEL, 2 * BLOCK, &hashes);
+    let scores = score(&rig.index.reader(), &query, &mut Scratch::default()).unwrap().to_vec();
+    assert_eq!(scores.iter().map(|score| score.blocks).collect::<Vec<_>>(), [1]);
 }
 
 #[test]

@@ -89,7 +89,7 @@ fn blocks_held_for_another_adapter_are_reported() {
 #[test]
 fn workers_without_events_are_reported() {
     let rig = Rig::new(&["a"]);
-    assert_eq!(why(&rig, "xy").reason, Reason::NothingHeard);
+    assert_eq!(why(&rig, "xy").reason, Reason::NoEvents);
 }
 
 #[test]

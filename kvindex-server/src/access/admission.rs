@@ -93,7 +93,7 @@ impl WaitLimit {
     }
 }
 
-/// Returns the units of work of `questions` queries whose prompts have `bytes` in total.
+/// Returns the units of work of `queries` queries whose prompts have `bytes` in total.
 pub(crate) fn units(questions: usize, bytes: usize) -> u64 {
     u64::try_from(questions.max(1) + bytes / UNIT_BYTES).unwrap_or(u64::MAX)
 }

@@ -327,7 +327,7 @@ impl RawToken {
 }
 
 /// Checks a tenant's name. It must not contain a slash, which separates the tenant from the rest of a worker id, see
-/// `Caller::may_name`.
+/// `Caller::check_worker_id`.
 fn tenant_name(field: &'static str, name: &str) -> Result<(), Wrong> {
     check_name(field, name).map_err(|error| Wrong::new(field, error.to_string()))?;
     if name.contains('/') {

@@ -57,8 +57,8 @@ impl<T: DeserializeOwned> FromRequest<Arc<Api>> for JsonQuery<T> {
     }
 }
 
-/// Reads and parses the body of a query. Its size is limited to `most` or `limits.max_body`, whichever is smaller. Long
-/// bodies are parsed in a query slot.
+/// Reads and parses the body of a query. Its size is limited to `call_limit` or `limits.max_body`, whichever is
+/// smaller. Long bodies are parsed in a query slot.
 pub(crate) async fn question<T, E: From<ApiError>>(
     api: &Api,
     request: Request,
@@ -114,7 +114,7 @@ pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     if bytes.trim_ascii_start().first() != Some(&b'{') {
         return Err(ApiError::new(Kind::Invalid, "the body must be a JSON object"));
     }
-    // Tracking the field's path makes parsing half as expensive again, so it is done only after an error.
+    // Tracking the field's path makes parsing about 50% slower, so it is done only after an error.
     serde_json::from_slice(bytes).or_else(|_| parse_with_path(bytes))
 }
 

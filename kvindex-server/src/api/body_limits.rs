@@ -67,7 +67,7 @@ impl BodyLimits {
                 Some(has) if free > 0 && !leaves_room(*has, free) => {
                     return Err(full(format!(
                         "this token has {has} open calls, and the last {free} of {} are reserved for other tokens \
-                         (max_open_calls)",
+                         (limits.max_open_calls)",
                         self.max_calls
                     )));
                 }
@@ -78,7 +78,7 @@ impl BodyLimits {
         if self.calls.fetch_add(1, Ordering::Relaxed) >= self.max_calls {
             self.close(token);
             let limit = self.max_calls;
-            return Err(full(format!("{limit} calls are open, which is the limit (max_open_calls)")));
+            return Err(full(format!("{limit} calls are open, which is the limit (limits.max_open_calls)")));
         }
         Ok(())
     }
@@ -114,7 +114,7 @@ impl CallBudget {
     /// Counts one more open call, also for `token` if the caller has one.
     ///
     /// # Errors
-    /// Returns an error if `max_open_calls` is reached, or if the remaining calls are reserved for other tokens.
+    /// Returns an error if `limits.max_open_calls` is reached, or the remaining calls are reserved for other tokens.
     pub(super) fn new(
         open: Gauge,
         room: &Arc<BodyLimits>,

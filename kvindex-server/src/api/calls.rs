@@ -82,7 +82,11 @@ impl Api {
         self.wait_fresh_batch(request).await?;
         let bytes = request.requests.iter().map(|r| bytes_of(r.prompt.as_ref(), &r.candidates)).sum();
         let _slot = self.query_slot(found, bytes, arrived).await?;
-        let answer = |request| match self.find_now(caller, request, decode_us) {
+        let find = |request: &v1::MatchRequest| {
+            super::cluster::level(&request.consistency)?;
+            self.find_now(caller, request, decode_us)
+        };
+        let answer = |request| match find(request) {
             Ok(answer) => v1::MatchResult { response: Some(answer.message()), error: None },
             Err(error) => v1::MatchResult { response: None, error: Some(error.to_message()) },
         };

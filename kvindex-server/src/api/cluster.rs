@@ -19,7 +19,7 @@ const FRESH: Duration = Duration::from_secs(3);
 const THE_CLUSTER: &str = "the cluster";
 
 /// Parses a request's `consistency`.
-fn level(consistency: &str) -> Result<ReadLevel, ApiError> {
+pub(super) fn level(consistency: &str) -> Result<ReadLevel, ApiError> {
     match consistency {
         "" | "local" => Ok(ReadLevel::Local),
         "lease" => Ok(ReadLevel::Lease),

@@ -340,6 +340,7 @@ pub(super) async fn readyz(State(api): State<Arc<Api>>) -> (StatusCode, String) 
     if api.is_ready() && waits_for.is_empty() {
         return (StatusCode::OK, "ready\n".into());
     }
-    let colon = if waits_for.is_empty() { "" } else { ": " };
-    (StatusCode::SERVICE_UNAVAILABLE, format!("not ready{colon}{waits_for}\n"))
+    let reason =
+        if waits_for.is_empty() { "the node is starting, catching up or stopping" } else { &waits_for };
+    (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n"))
 }

@@ -171,8 +171,8 @@ impl Bounds {
     pub(super) fn count(&self, field: &Field, found: usize) -> Result<(), ApiError> {
         let (most, key) = match field.limit {
             Limit::Once | Limit::Numbers | Limit::Together => return Ok(()),
-            Limit::Batch => (self.batch, " (max_batch)"),
-            Limit::Candidates => (self.candidates, " (max_candidates)"),
+            Limit::Batch => (self.batch, " (limits.max_batch)"),
+            Limit::Candidates => (self.candidates, " (limits.max_candidates)"),
             Limit::Fixed(most) => (most, ""),
         };
         if found <= most {
@@ -182,7 +182,7 @@ impl Bounds {
         Err(ApiError::of_field(Kind::TooLarge, field.name, message))
     }
 
-    /// Adds one element of a field to `taken`, the message's decoded size. Fails above the limit.
+    /// Adds one element of a field to `decoded_bytes`, the message's decoded size. Fails above the limit.
     pub(super) fn add(&self, field: &Field, taken: &mut usize) -> Result<(), ApiError> {
         self.grow(field.bytes, taken)
     }

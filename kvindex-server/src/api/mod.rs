@@ -109,7 +109,7 @@ impl Api {
         &self.dialects
     }
 
-    /// Calls `look` for each registered worker that the caller may see. Takes no query slot.
+    /// Calls `visit` for each registered worker that the caller may see. Takes no query slot.
     pub(crate) fn each_worker(&self, caller: &Caller, mut look: impl FnMut(&WorkerDefinition)) {
         self.node.each_worker(|worker| {
             if caller.sees(&worker.spec.tenant) {

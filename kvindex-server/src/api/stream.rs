@@ -1,5 +1,5 @@
-//! Long-lived calls: match streams and watchers. Each is a task with a bounded queue to its client. `max_streams`
-//! limits their number.
+//! Long-lived calls: match streams and watchers. Each is a task with a bounded queue to its client.
+//! `limits.max_streams` limits their number.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,7 +111,7 @@ impl Api {
         })?;
         let permit = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
             let message =
-                format!("{0} streams are open, which is the limit (max_streams)", self.limits.streams);
+                format!("{0} streams are open, which is the limit (limits.max_streams)", self.limits.streams);
             ApiError::new(Kind::Exhausted, message)
         })?;
         let metrics = self.node.metrics().clone();

@@ -48,8 +48,9 @@ impl Listeners {
     /// # Errors
     /// Returns an error if an address cannot be bound.
     pub fn bind(config: &Config) -> Result<Self, ListenError> {
-        let public = bind("listen", config.listen)?;
-        let metrics = config.net.metrics_listen.map(|address| bind("metrics_listen", address)).transpose()?;
+        let public = bind("server.listen", config.listen)?;
+        let metrics =
+            config.net.metrics_listen.map(|address| bind("server.metrics_listen", address)).transpose()?;
         Ok(Self { public, metrics })
     }
 }

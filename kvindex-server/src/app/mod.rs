@@ -111,7 +111,7 @@ impl App {
         let access = Arc::new(Access::open(&config.access, counters)?);
         let tokenizers = Tokenizers::open(&config.dialects, config.access.slots())?;
         if let (None, Some(wanted)) = (&listeners.metrics, config.net.metrics_listen) {
-            listeners.metrics = Some(listeners::bind("metrics_listen", wanted)?);
+            listeners.metrics = Some(listeners::bind("server.metrics_listen", wanted)?);
         }
         let metrics_addr = listeners.metrics.as_ref().and_then(|listener| listener.local_addr().ok());
         let tls = listeners::tls_modes(&config, node.metrics(), &stopping)?;

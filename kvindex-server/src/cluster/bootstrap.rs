@@ -26,7 +26,7 @@ const GREETING: Duration = Duration::from_secs(1);
 const STAYING: Duration = Duration::from_secs(1);
 /// How long a node waits for an up-to-date directory. It then announces its address even if the directory may have it.
 const FRESH: Duration = Duration::from_secs(2);
-/// An unchanged obstacle is logged again after this number of rounds.
+/// An unchanged reason for waiting is logged again after this number of rounds.
 const TELL_EVERY: u32 = 30;
 
 /// Joins or founds a cluster, finishes the bootstrap on the founding node, and then watches this node's membership.
@@ -36,7 +36,7 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
         if let Err(obstacle) = cluster.join_or_found().await {
             rounds += 1;
             if cluster.set_obstacle(&obstacle) || rounds.is_multiple_of(TELL_EVERY) {
-                tracing::info!(%obstacle, "not a member of a cluster yet");
+                tracing::info!(reason = %obstacle, "not a member of a cluster yet");
             }
         }
         tokio::time::sleep(PAUSE).await;
@@ -107,7 +107,7 @@ impl Cluster {
                 }
                 Ok(NodeResponse::Hello(_)) => {}
                 Ok(NodeResponse::Dismissed) => heard.removed_by = Some(address.clone()),
-                Ok(other) => heard.silent.push(format!("{address}: {other:?}")),
+                Ok(other) => heard.silent.push(format!("{address}: {}", other.into_reason())),
                 Err(reason) => heard.silent.push(reason),
             }
         }
@@ -137,7 +137,7 @@ impl Cluster {
         let request = NodeRequest::Join { address: self.settings.address.clone(), nonce: self.run };
         let answer = self.ask(address, &request, self.settings.patience).await?;
         let NodeResponse::Joined { cluster, node, shards } = answer else {
-            return Err(format!("{address} did not admit this node: {answer:?}"));
+            return Err(format!("{address} did not admit this node: {}", answer.into_reason()));
         };
         self.check_shards(shards)?;
         let identity = Identity { cluster, node, shards };

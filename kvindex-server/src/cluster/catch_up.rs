@@ -14,7 +14,7 @@ use super::messages::{NodeRequest, NodeResponse};
 /// Minimum age of a subscription. It then covers all events that the index still lacks, because it is longer than an
 /// election and than the time that events are queued on a busy node.
 pub(super) const CAUGHT_UP: Duration = Duration::from_secs(5);
-/// Timeout of the question to another node. The shard's streams wait meanwhile.
+/// Timeout of the request to another node. The shard's streams wait meanwhile.
 const ASK: Duration = Duration::from_millis(200);
 
 impl Cluster {

@@ -176,7 +176,7 @@ impl Cluster {
             Ok(NodeResponse::Changed(answer)) => Ok(answer),
             Ok(NodeResponse::NotLeader(_)) => Err(no_leader("leadership is changing")),
             Ok(NodeResponse::Refused(reason)) => Err(ClusterError::Refused(reason)),
-            Ok(other) => Err(ClusterError::Unsure { reason: format!("{other:?}") }),
+            Ok(other) => Err(ClusterError::Unsure { reason: other.into_reason() }),
             Err(reason) => Err(ClusterError::Unsure { reason }),
         }
     }
@@ -304,7 +304,7 @@ impl Cluster {
         let request = NodeRequest::HandOver { cluster: replica.identity().cluster, shard, to };
         match self.ask(address, &request, self.settings.patience).await {
             Ok(NodeResponse::Done) => Ok(()),
-            Ok(other) => Err(refused(format!("{other:?}"))),
+            Ok(other) => Err(refused(other.into_reason())),
             Err(reason) => Err(ClusterError::Unsure { reason }),
         }
     }

@@ -1,7 +1,7 @@
 //! Eviction: keeps every node's index below that node's memory cap.
 //!
 //! Replicas must stay equal, so only the leader of shard 0 selects the blocks to evict. It proposes their removal as
-//! ordinary entries of their shards. Memory use differs between nodes (tables, names, caps), the number of index
+//! ordinary entries of their shards. Memory use differs between nodes (tables, hashes, caps), the number of index
 //! entries does not: a node above its cap computes how many entries it can hold, and asks the leader to keep no more.
 //! Repeated and concurrent requests contain the same number and, with equal indexes, select the same blocks, so nothing
 //! is evicted twice.

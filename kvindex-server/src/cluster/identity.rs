@@ -27,8 +27,8 @@ pub enum IdentityError {
     },
     /// The identity file is malformed.
     #[error(
-        "{path} is not a node's identity: {reason}. Set data_dir to this node's own directory, or to an empty one \
-         to let the node join with a new id"
+        "{path} is not a node's identity: {reason}. Set server.data_dir to this node's own directory, or to an \
+         empty one to let the node join with a new id"
     )]
     Foreign {
         /// Path of the identity file.

@@ -90,6 +90,17 @@ pub(crate) enum NodeResponse {
     Dismissed,
 }
 
+impl NodeResponse {
+    /// Returns the error text for a response that the caller did not want.
+    pub(crate) fn into_reason(self) -> String {
+        match self {
+            Self::Unsure(reason) | Self::Refused(reason) => reason,
+            Self::NotLeader(_) => "the node does not lead the shard".into(),
+            other => format!("unexpected response: {other:?}"),
+        }
+    }
+}
+
 /// Returns true for a node message, and false for a shard's message.
 pub(crate) fn is_node_message(bytes: &[u8]) -> bool {
     bytes.first() == Some(&NODE)

@@ -69,7 +69,7 @@ pub enum JoinError {
     /// Another process runs as this node.
     #[error(
         "{node} of this cluster already runs at {address}: stop that process, or start this one with an empty \
-         data_dir to let it join as a new node"
+         data directory to let it join as a new node"
     )]
     Twice {
         /// Id that both processes use.
@@ -79,8 +79,8 @@ pub enum JoinError {
     },
     /// The stored data and the contacted peer belong to different clusters.
     #[error(
-        "data_dir belongs to cluster {ours}, but {address} belongs to cluster {theirs}: correct cluster.peers, or \
-         empty data_dir to let this node join there"
+        "server.data_dir belongs to cluster {ours}, but {address} belongs to cluster {theirs}: correct \
+         cluster.peers, or empty the data directory to let this node join there"
     )]
     OtherCluster {
         /// Cluster of the stored data.
@@ -237,7 +237,7 @@ impl Cluster {
         if logs.tail_may_be_gone() && self.goes_on_without_tail(identity).await {
             tracing::warn!(
                 "the host restarted before the log was flushed; continuing with the remaining log, the last \
-                 acknowledged changes may be lost (see durability)"
+                 acknowledged changes may be lost (see cluster.durability)"
             );
             logs.accept_tail().map_err(StorageError::from)?;
         }
@@ -380,7 +380,7 @@ impl Cluster {
                 tracing::error!(%damage, aside, "moved damaged data aside; the next start joins as a new node");
             }
             Err(error) => {
-                tracing::error!(%damage, %error, "cannot move damaged data aside; empty data_dir by hand");
+                tracing::error!(%damage, %error, "cannot move damaged data aside; empty the data directory by hand");
             }
         }
     }

@@ -27,9 +27,9 @@ impl Cluster {
         if let Some((address, _)) = heard.greetings.values().find(|(_, greeting)| greeting.member == me) {
             return Err(JoinError::Twice { node, address: address.clone() });
         }
-        if let Some(told_by) = heard.removed_by {
+        if let Some(reported_by) = heard.removed_by {
             let aside = self.home.put_aside()?;
-            tracing::warn!(%node, told_by, aside, "removed from cluster; moved data aside, joining as a new node");
+            tracing::warn!(%node, reported_by, aside, "removed from cluster; moved data aside, joining as a new node");
             return Ok(());
         }
         let clusters = heard.greetings.values().filter_map(|(at, greeting)| Some((at, greeting.member?.0)));

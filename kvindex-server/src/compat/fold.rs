@@ -62,7 +62,7 @@ pub(super) fn instance(worker: &v1::WorkerMatch) -> &str {
     worker.labels.get(INSTANCE).unwrap_or(&worker.worker_id)
 }
 
-/// Returns whether a worker's block size differs from `asked`. The size in its events takes precedence over the
+/// Returns whether a worker's block size differs from `requested`. The size in its events takes precedence over the
 /// registered one.
 pub(super) fn has_other_block_size(worker: &v1::WorkerMatch, asked: u32) -> bool {
     let registered = || worker.labels.get(BLOCK_SIZE_LABEL)?.parse().ok();

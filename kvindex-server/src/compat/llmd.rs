@@ -2,7 +2,7 @@
 //! weighted by tier as in llm-d.
 
 use axum::Router;
-use axum::extract::{Request as Call, State};
+use axum::extract::{Request as HttpRequest, State};
 use kvindex_core::limits::MAX_NAME_BYTES;
 use kvindex_proto::dialects::llmd as wire;
 use kvindex_proto::servers::llmd::indexer_service_server::{IndexerService, IndexerServiceServer};
@@ -13,12 +13,12 @@ use tonic::{Request, Response, Status};
 use super::ordered::first_of_each;
 use super::texts::{Tokenizers, refused};
 use super::tokenizer::TextTokenizer;
-use super::{Call as Known, Route};
+use super::{Call, Route};
 use crate::access::{Caller, Right};
 use crate::api::{Api, ApiError, Kind, bounded, origin};
 use crate::config::ApiLimits;
 
-const SCORES: Known = Known::grpc("llmd_get_pod_scores");
+const SCORES: Call = Call::grpc("llmd_get_pod_scores");
 
 /// Routes.
 pub(super) const ROUTES: [Route; 1] = [("POST", "/indexer.v1.IndexerService/GetPodScores", SCORES)];
@@ -36,7 +36,7 @@ pub(super) fn router(api: &Arc<Api>, tokenizers: Tokenizers) -> Router {
         .layer(axum::middleware::map_request_with_state(*api.limits(), walk))
 }
 
-async fn walk(State(limits): State<ApiLimits>, request: Call) -> Call {
+async fn walk(State(limits): State<ApiLimits>, request: HttpRequest) -> HttpRequest {
     bounded(request, SCORES.name, &limits)
 }
 

@@ -68,7 +68,7 @@ impl Fields {
                 prompt.token_ids = values;
             }
             Some(List::Bytes(bytes)) if bytes.len() % 4 != 0 => {
-                let message = format!("{} bytes is not a multiple of 4, one token each", bytes.len());
+                let message = format!("{} bytes is not a multiple of 4, the size of a token id", bytes.len());
                 return Err(Refusal::of(name, "invalid_value", message));
             }
             Some(List::Bytes(bytes)) => prompt.token_ids_le = bytes.into(),
@@ -109,7 +109,7 @@ fn check(
         return Err(Refusal::of(name, reason, format!("value {index} is invalid, must be {what}")).at(index));
     }
     if found > limit {
-        let message = format!("{found} of them, the limit is {limit} (max_prompt_tokens)");
+        let message = format!("{found} values, the limit is {limit} (limits.max_prompt_tokens)");
         let status = StatusCode::PAYLOAD_TOO_LARGE;
         return Err(Refusal { status, ..Refusal::of(name, "out_of_range", message) });
     }

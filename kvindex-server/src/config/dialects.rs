@@ -53,7 +53,7 @@ pub struct TokenizerFile {
 /// The two JSON formats of Mooncake's API. Requests do not tell which one the client expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MooncakeJson {
-    /// As in the published documents: by tenant, with block counts for each medium.
+    /// As in the published documents: by tenant, with token counts for each medium.
     Rfc,
     /// As in the conductor's C++ program: cumulative counts.
     Conductor,

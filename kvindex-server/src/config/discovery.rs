@@ -87,7 +87,7 @@ impl DiscoveryConfig {
     pub(super) fn check(&self, from: &Reader) -> Result<(), ConfigError> {
         if self.enabled && self.service_selector.is_none() && self.pod_selector.is_none() {
             let reason = "needs discovery.pod_selector or discovery.service_selector, or both: without them every pod \
-                          would be taken for an engine";
+                          would be treated as an engine";
             return Err(from.invalid("discovery.source", "kubernetes", reason));
         }
         Ok(())

@@ -129,7 +129,7 @@ impl Form<String> for HttpPath {
         let reason = if path.is_empty() {
             return Ok(String::new());
         } else if !path.starts_with('/') || path.len() < 2 || !path.chars().all(is_plain) {
-            "must be a path such as /hitrate, of letters, digits and the signs / _ - ."
+            "must be a path such as /hitrate, with only letters, digits and / _ - ."
         } else if path.len() > MAX_LEN {
             "must have at most 128 bytes"
         } else if TAKEN.contains(&path) || TAKEN_BEGINNINGS.iter().any(|taken| path.starts_with(taken)) {

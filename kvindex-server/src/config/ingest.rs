@@ -11,7 +11,7 @@ use super::load::Reader;
 /// Key whose default depends on the memory limit of the process.
 pub(super) const BACKLOG: &str = "limits.max_backlog";
 
-/// Minimum. A single large batch may need more than less.
+/// Minimum size of the backlog, so that a single large batch fits.
 const MIN_BACKLOG_BYTES: u64 = 16 << 20;
 
 const GAP_POLICIES: [(&str, GapPolicy); 2] =

@@ -33,7 +33,7 @@ impl Changes {
 }
 
 impl LiveConfig {
-    /// Creates it with the configuration with which the node started.
+    /// Creates a live configuration with the values at startup.
     #[must_use]
     pub fn new(config: Config) -> Self {
         Self { current: watch::Sender::new(config) }
@@ -84,7 +84,7 @@ impl Config {
         }
     }
 
-    /// Takes over the values of the keys that are marked `live`; a test compares them. All other keys configure
+    /// Copies the values of the keys that are marked `live`; a test compares them. All other keys configure
     /// components that are created once, when the node starts. Discovery is restarted.
     fn take_live(&mut self, new: &Self) {
         self.log.filter.clone_from(&new.log.filter);

@@ -41,7 +41,7 @@ pub enum Test {
 /// Error for a text that is not a valid selector.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{term:?} {reason}; write terms such as a=b, a!=b, a in (b,c), a notin (b,c), a or !a, with commas between"
+    "{term:?} {reason}; write terms such as a=b, a!=b, a in (b,c), a notin (b,c), a or !a, separated by commas"
 )]
 pub struct SelectorError {
     term: String,

@@ -18,7 +18,7 @@ pub(crate) enum Condition {
     SelectsNothing,
     /// The selectors match pods, but none of them is an engine.
     FindsNoEngine,
-    /// Some engines could not be registered, for example because there are more than `max_workers`.
+    /// Some engines could not be registered, for example because there are more than `limits.max_workers`.
     NotRegistered,
 }
 
@@ -66,7 +66,7 @@ impl Condition {
             Self::SelectsNothing | Self::FindsNoEngine => {
                 "run kvindex discover --explain to see why each pod is not an engine"
             }
-            Self::NotRegistered => "retrying; check max_workers and the state of the kvindex cluster",
+            Self::NotRegistered => "retrying; check limits.max_workers and the state of the kvindex cluster",
         }
     }
 }

@@ -150,7 +150,7 @@ fn address(pod: &Pod, config: &DiscoveryConfig, notes: &mut Vec<String>) -> Opti
     let first = *addresses.clone().next()?;
     let preferred = addresses.find(|address| config.family.has(address)).copied();
     if preferred.is_none() {
-        notes.push(format!("the pod has no address of the family set by ip_family; using {first}"));
+        notes.push(format!("the pod has no address of the family set by server.ip_family; using {first}"));
     }
     Some(preferred.unwrap_or(first))
 }

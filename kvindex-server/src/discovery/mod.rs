@@ -1,6 +1,6 @@
 //! Finds the workers to register: `static_workers` in the configuration file, all other modules in Kubernetes.
 //!
-//! `kubernetes` reads objects from the API into the plain types of `seen`, `engines` derives the workers from them,
+//! `kubernetes` reads objects from the API into the plain types of `objects`, `engines` derives the workers from them,
 //! `plan` compares these with the registered workers, and `reconciler` applies the difference. Only `kubernetes`
 //! depends on the API client, so the other modules are tested without it.
 

@@ -20,7 +20,7 @@ pub struct NearTerm {
     /// Number of objects that pass the term.
     pub matching: usize,
     /// Similar existing labels as text; empty if any object passes the term.
-    pub there_is: String,
+    pub hint: String,
 }
 
 /// Compares each term of a selector with the labels of all objects.
@@ -32,8 +32,8 @@ pub(crate) fn nearest(selector: &Selector, all: &[&BTreeMap<String, String>]) ->
     }
     let near = |term: &crate::config::selector::Term| {
         let matching = all.iter().filter(|labels| term.holds(labels)).count();
-        let there_is = if matching > 0 { String::new() } else { instead(&term.key, &term.test, &values) };
-        NearTerm { term: term.to_string(), matching, there_is }
+        let hint = if matching > 0 { String::new() } else { instead(&term.key, &term.test, &values) };
+        NearTerm { term: term.to_string(), matching, hint }
     };
     selector.terms().iter().map(near).collect()
 }
@@ -85,7 +85,7 @@ mod tests {
             .map(|labels| labels.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect())
             .collect();
         let near = nearest(&selector.parse().unwrap(), &pods.iter().collect::<Vec<_>>());
-        near.into_iter().map(|term| (term.matching, term.there_is)).collect()
+        near.into_iter().map(|term| (term.matching, term.hint)).collect()
     }
 
     #[test]

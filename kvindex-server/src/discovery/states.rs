@@ -56,7 +56,7 @@ struct Seen {
 }
 
 impl States {
-    /// Updates the state of every engine. `is_heard` returns whether any event of the engine has been applied, `port`
+    /// Updates the state of every engine. `has_events` returns whether any event of the engine has been applied, `port`
     /// returns the state of its event port.
     pub(crate) fn look(
         &mut self,

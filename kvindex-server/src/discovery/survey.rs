@@ -90,7 +90,7 @@ fn text_of(pod_terms: &[NearTerm], service_terms: &[NearTerm], is_without_pods: 
     let mut text = String::new();
     for (kind, terms) in [("pod", pod_terms), ("Service", service_terms)] {
         for term in terms.iter().filter(|term| term.matching == 0) {
-            let _ = write!(text, "; {} ({kind}): {}", term.term, term.there_is);
+            let _ = write!(text, "; {} ({kind}): {}", term.term, term.hint);
         }
     }
     if is_without_pods {

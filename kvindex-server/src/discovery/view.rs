@@ -19,7 +19,7 @@ pub(crate) struct View {
 #[derive(Debug)]
 pub(crate) struct Kind<T> {
     known: BTreeMap<Name, Arc<T>>,
-    /// List that is being received. It replaces `known` when it is complete.
+    /// List that is being received. It replaces `objects` when it is complete.
     coming: Option<BTreeMap<Name, Arc<T>>>,
     standing: Standing,
 }

@@ -37,7 +37,7 @@ impl Budget {
         self.held.saturating_add(self.came) >= self.limit
     }
 
-    /// Recalculates the buffered bytes, including `under_way` bytes of commands in flight, and drops batches if they
+    /// Recalculates the buffered bytes, including `in_flight` bytes of commands in flight, and drops batches if they
     /// exceed the limit.
     pub(super) fn enforce_limit<'a, B: Clone + 'a>(
         &mut self,

@@ -37,7 +37,7 @@ pub(super) struct Lookup {
 pub(super) fn start() -> io::Result<mpsc::Sender<Lookup>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
     let (lookups, asked) = mpsc::channel(QUEUE);
-    std::thread::Builder::new().name("ingest-guide".into()).spawn(move || {
+    std::thread::Builder::new().name("ingest-resolver".into()).spawn(move || {
         runtime.block_on(answer(asked));
         // Do not wait for DNS lookups that still run.
         runtime.shutdown_background();

@@ -27,7 +27,7 @@ use crate::net::Endpoint;
 
 /// Submits the commands of one poll round and lane, in order. Called from the ingest threads, one call at a time for
 /// each lane. The result is reported through [`Taken`], at once or later. The call should not block, because the
-/// streams of other lanes would wait, and must not call back into the [`Handle`]. Commands reported as taken must
+/// streams of other lanes would wait, and must not call back into the [`Handle`]. Commands reported as accepted must
 /// eventually be applied.
 pub type Sink = Arc<dyn Fn(Vec<Command>, Taken) + Send + Sync>;
 
@@ -46,7 +46,7 @@ pub type Fresh = Arc<dyn Fn(&StreamId) -> bool + Send + Sync>;
 /// Must not call back into the [`Handle`].
 pub type FellBack = Arc<dyn Fn(&[StreamId]) + Send + Sync>;
 
-/// Commands that a sink did not take. Some of them may still be applied. Submitting them again is safe, because each
+/// Commands that a sink rejected. Some of them may still be applied. Submitting them again is safe, because each
 /// batch is applied once per generation and sequence number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NotTaken {
@@ -84,7 +84,7 @@ pub struct Wiring {
 }
 
 impl Wiring {
-    /// Creates the wiring for an index that takes all commands, so that no stream moves to standby.
+    /// Creates the hooks for an index that takes all commands, so that no stream moves to standby.
     pub fn to(take: impl Fn(Vec<Command>) + Send + Sync + 'static) -> Self {
         Self {
             sink: Arc::new(move |commands, taken: Taken| {
@@ -102,7 +102,7 @@ impl Wiring {
 
 impl fmt::Debug for Wiring {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Wiring").finish_non_exhaustive()
+        f.debug_struct("IngestHooks").finish_non_exhaustive()
     }
 }
 
@@ -213,10 +213,10 @@ pub(super) struct Thread {
     pub(super) join: JoinHandle<()>,
 }
 
-/// Capacity of a thread's order queue.
+/// Capacity of a thread's control queue.
 const ORDER_QUEUE: usize = 256;
 
-/// Pause between two attempts to send an order to a thread that is busy or being replaced.
+/// Pause between two attempts to send a control message to a thread that is busy or being replaced.
 const RETRY: Duration = Duration::from_millis(10);
 
 /// Starts the service.
@@ -474,8 +474,8 @@ impl Service {
         (0..self.threads.len()).min_by_key(load).unwrap_or(0)
     }
 
-    /// Sends an order to a thread, or to its replacement. Blocks while the queue is full. Returns the heartbeat of the
-    /// thread that received the order.
+    /// Sends a control message to a thread, or to its replacement. Blocks while the queue is full. Returns the
+    /// heartbeat of the thread that received the message.
     pub(super) fn order(&self, thread: usize, mut order: Order) -> Result<Arc<Heartbeat>, IngestError> {
         while !self.is_stopping() {
             match self.try_order(thread, order) {
@@ -487,7 +487,7 @@ impl Service {
         Err(IngestError::ShutDown)
     }
 
-    /// Like [`Service::order`], but without blocking. Returns the order if the thread has ended or its queue is full.
+    /// Like [`Service::order`], but without blocking. Returns the message if the thread has ended or its queue is full.
     pub(super) fn try_order(&self, thread: usize, order: Order) -> Result<Arc<Heartbeat>, Order> {
         let Some(thread) = self.threads.get(thread) else { return Err(order) };
         let thread = thread.lock();
@@ -571,7 +571,7 @@ impl Service {
     }
 }
 
-/// Waits until the thread has executed an order, has ended or was replaced.
+/// Waits until the thread has executed a control message, has ended or was replaced.
 fn wait_for(done: &Receiver<()>, heartbeat: &Heartbeat) {
     while done.recv_timeout(RETRY) == Err(RecvTimeoutError::Timeout) && !heartbeat.is_replaced() {}
 }

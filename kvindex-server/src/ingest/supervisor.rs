@@ -46,8 +46,8 @@ pub(super) fn caught<T>(call: impl FnOnce() -> T) -> io::Result<T> {
 #[derive(Debug, Default)]
 pub(super) struct Heartbeat {
     beats: AtomicU64,
-    /// True if another thread has taken over, or if the thread was abandoned at shutdown. Locked while the thread calls
-    /// the node.
+    /// True if another thread has taken over, or if the thread was abandoned at shutdown. Locked while the thread
+    /// calls the node.
     replaced: Mutex<bool>,
 }
 
@@ -62,12 +62,12 @@ impl Heartbeat {
         self.replaced.try_lock().is_some_and(|replaced| *replaced)
     }
 
-    /// Wraps `wiring` for the thread. Calls reach the node only until the thread is replaced.
+    /// Wraps `hooks` for the thread. Calls reach the node only until the thread is replaced.
     pub(super) fn guard(self: &Arc<Self>, wiring: &Wiring) -> Wiring {
         let Wiring { sink, lane, applied, fresh, fell_back, replicated } = wiring.clone();
         let [taking, asking, dating, telling] = [(); 4].map(|()| Arc::clone(self));
         Wiring {
-            // If the call is rejected, `taken` is dropped, which reports the commands as not taken.
+            // If the call is rejected, `completion` is dropped, which reports the commands as rejected.
             sink: Arc::new(move |commands, taken| {
                 taking.call(|| sink(commands, taken));
             }),
@@ -89,7 +89,7 @@ impl Heartbeat {
         answer
     }
 
-    /// Cuts the thread off from the node if it made no progress since the last check of `watch`. Returns false if it
+    /// Cuts the thread off from the node if it made no progress since the last check of `detector`. Returns false if it
     /// did, or if it is calling the node.
     pub(super) fn replace(&self, watch: &Watch) -> bool {
         let Some(mut replaced) = self.replaced.try_lock() else { return false };

@@ -56,7 +56,7 @@ impl Waiting {
         }
     }
 
-    /// Returns when a response has waited for longer than `patience`.
+    /// Returns when a response has waited for longer than `timeout`.
     pub(super) async fn too_long(&self, patience: Duration) {
         let mut rounds = interval(patience / CUT);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -65,8 +65,8 @@ impl Waiting {
         loop {
             rounds.tick().await;
             let round = self.round.fetch_add(1, Ordering::Relaxed) + 1;
-            // Responses that began to wait before the last `CUT` whole rounds. Their counter is reused in the next
-            // round.
+            // Responses that began to wait before the last `ROUNDS_PER_TIMEOUT` whole rounds. Their counter is
+            // reused in the next round.
             let old = round.wrapping_sub(CUT as usize + 1);
             if self.count(old).is_some_and(|count| count.load(Ordering::Relaxed) > 0) {
                 return;

@@ -48,7 +48,7 @@ fn recognised(head: &[u8]) -> Option<First> {
     }
 }
 
-/// Sends the reason `why` to a client in its protocol, and closes the connection.
+/// Sends `reason` to a client in its protocol, and closes the connection.
 pub(crate) async fn send_away(mut stream: TcpStream, speaks: First, why: &str) {
     let words = match speaks {
         First::Http2 => goaway(why),

@@ -31,7 +31,7 @@ pub(super) struct Sender<S> {
 struct Inner<S> {
     stream: S,
     written: Vec<u8>,
-    /// Number of bytes of `written` that are sent.
+    /// Number of bytes of `buffer` that are sent.
     sent: usize,
     /// Error that ended sending.
     broken: Option<io::ErrorKind>,

@@ -47,7 +47,7 @@ struct Open {
     by_address: HashMap<IpAddr, usize>,
 }
 
-/// Permit for a connection. Dropping it frees the connection.
+/// Permit for a connection. Released when dropped.
 #[derive(Debug)]
 pub(crate) struct Pass {
     listener: &'static str,
@@ -131,8 +131,8 @@ impl Drop for Pass {
     }
 }
 
-/// Returns true if a holder of `has` items of a limited resource may get another one while `free` are left. The rest is
-/// reserved for holders with fewer.
+/// Returns true if a holder of `held` items of a limited resource may get another one while `free` are left. The rest
+/// is reserved for holders with fewer.
 pub(crate) fn leaves_room(has: usize, free: usize) -> bool {
     has < free.saturating_mul(PER_FREE)
 }

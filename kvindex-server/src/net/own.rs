@@ -110,7 +110,7 @@ fn choose(
     found.ok_or_else(|| {
         let wanted = match (family, bound) {
             (IpFamily::Ipv6, IpAddr::V4(_)) => {
-                "ip_family is ipv6, and the node listens on IPv4 only".to_owned()
+                "server.ip_family is ipv6, but the node listens on IPv4 only".to_owned()
             }
             (IpFamily::Any, _) => "no interface has an address that others can reach".to_owned(),
             (family, _) => format!("no interface has an {} address that others can reach", family.name()),

@@ -13,7 +13,7 @@ const UNSENT: u32 = 128 << 10;
 const PEER_UNACKNOWLEDGED: Duration = Duration::from_secs(3);
 
 /// The same for clients, which may be far away. Also closes an HTTP/1 connection whose client has stopped reading; for
-/// HTTP/2 see `answer.rs`.
+/// HTTP/2 see `response_body.rs`.
 const CLIENT_UNACKNOWLEDGED: Duration = Duration::from_secs(30);
 
 /// Idle time before the first keep-alive probe, and interval between probes.

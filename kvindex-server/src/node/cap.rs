@@ -100,8 +100,8 @@ impl Node {
         })
     }
 
-    /// Returns commands that evict blocks of the workers selected by `of`, so that the index keeps `keep` entries.
-    /// Evicts at most `at_once` entries.
+    /// Returns commands that evict blocks of the workers selected by `filter`, so that the index keeps `keep` entries.
+    /// Evicts at most `max_evicted` entries.
     pub(crate) fn plan_eviction(
         &self,
         keep: u64,

@@ -185,7 +185,7 @@ impl Node {
         subscriptions(known).collect()
     }
 
-    /// Calls `ask` with the handle of ingest; returns `None` if ingest does not run.
+    /// Calls `f` with the handle of ingest; returns `None` if ingest does not run.
     pub(crate) fn with_ingest<T>(&self, ask: impl FnOnce(&Handle) -> T) -> Option<T> {
         self.engines.handle.get().map(ask)
     }

@@ -142,7 +142,7 @@ impl Node {
         outcome
     }
 
-    /// Calls `look` with the index between two commands. Meanwhile queries continue and changes wait.
+    /// Calls `f` with the index between two commands. Meanwhile queries continue and changes wait.
     pub fn look<T>(&self, look: impl FnOnce(&Index) -> T) -> T {
         in_place(|| {
             let _unchanged = self.changes.lock();

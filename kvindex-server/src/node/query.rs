@@ -153,7 +153,7 @@ impl Node {
         })
     }
 
-    /// Returns the prefixes that this node's queries contain most often, for each tenant whose name `sees` accepts.
+    /// Returns the prefixes that this node's queries contain most often, for each tenant that `is_visible` accepts.
     #[must_use]
     pub fn hot(&self, sees: impl Fn(&str) -> bool) -> Vec<HotTenant> {
         self.hot.list(sees)
@@ -168,7 +168,7 @@ impl Node {
             .map(|known| {
                 let found = heard.binary_search_by(|w| w.worker.id.cmp(&known.definition.spec.id)).ok();
                 let heard = found.and_then(|at| heard.get(at)).map_or(&[][..], |w| w.streams.as_slice());
-                // Anew for each worker: its locks would delay queries for the whole list.
+                // One lookup per worker: holding its locks would delay queries for the whole list.
                 listed(known.definition, heard, &self.links())
             })
             .collect()

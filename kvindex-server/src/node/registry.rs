@@ -1,5 +1,5 @@
 //! The registered workers and their sources. Single nodes and clusters change them by [`Node::apply_change`]. A single
-//! node also subscribes to a worker's streams here: after it is added to the index, and until before it is removed.
+//! node also subscribes to a worker's streams here, only while the worker is in the index.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ pub struct KnownWorker {
     pub definition: WorkerDefinition,
     /// Source of the registration.
     pub origin: Origin,
-    /// Number of the last change after which the worker's streams had to be followed anew: its log entry, or a counter
+    /// Number of the last change after which the worker's streams had to be resubscribed: its log entry, or a counter
     /// if there is no log.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub since: u64,
@@ -84,7 +84,7 @@ pub enum RegisterError {
         differences: Vec<String>,
     },
     /// The limit of registered workers is reached.
-    #[error("{limit} workers are registered, which is the limit (max_workers)")]
+    #[error("{limit} workers are registered, which is the limit (limits.max_workers)")]
     TooMany {
         /// The limit.
         limit: usize,
@@ -244,7 +244,7 @@ impl Node {
         self.index.read().reader().registration(&definition.spec.id).unwrap_or(number)
     }
 
-    /// Checks the limit of workers for a registration while `coming` other workers are being registered.
+    /// Checks the limit of workers for a registration while `pending` other workers are being registered.
     ///
     /// # Errors
     /// Returns an error if the limit is reached.
@@ -307,7 +307,7 @@ impl Node {
         self.registry.read().all().filter(|known| known.definition.spec.tenant == tenant).count()
     }
 
-    /// Calls `look` for every registered worker, without copying. `look` must not access the registry, which is locked.
+    /// Calls `visit` for every registered worker, without copying. `visit` must not access the locked registry.
     pub(crate) fn each_worker(&self, mut look: impl FnMut(&WorkerDefinition)) {
         self.registry.read().all().for_each(|known| look(&known.definition));
     }

@@ -33,7 +33,7 @@ impl Node {
     }
 
     /// Replaces the workers of a shard and their blocks: removes the workers in `before`, adds `workers` and imports
-    /// `shares`.
+    /// `parts`.
     pub(crate) fn take_shares(
         &self,
         before: &[WorkerId],

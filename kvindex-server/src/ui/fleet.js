@@ -45,14 +45,14 @@ export function drawTiles(workers, streams, hot) {
   const rates = streams.map((stream) => stream.rate).filter((value) => value !== undefined);
   const batches = rates.length > 0 ? rates.reduce((sum, value) => sum + value, 0) : undefined;
   const live = counts[STATES.indexOf("live")][1];
-  addPoint(charts.queries, hot?.questions_per_s);
+  addPoint(charts.queries, hot?.queries_per_s);
   addPoint(charts.batches, batches);
   const tiles = [
     { key: "workers", name: "workers", value: number(workers.length), details: modelsOf(workers) },
     { key: "live", name: "live streams", value: `${number(live)} of ${number(streams.length)}`, details: notLive.join(", ") },
     { key: "lag", name: "largest lag", value: time(lag), details: lag === 0 ? "no batches waiting" : "age of the oldest batch not yet applied" },
     { key: "blocks", name: "cached blocks", value: compact(blocks), details: "all workers and tiers" },
-    { key: "queries", name: "queries/s", value: rate(hot?.questions_per_s), details: "this node", points: [...charts.queries] },
+    { key: "queries", name: "queries/s", value: rate(hot?.queries_per_s), details: "this node", points: [...charts.queries] },
     { key: "batches", name: "event batches/s", value: rate(batches), details: "all streams", points: [...charts.batches] },
   ];
   updateChildren(byId("tiles"), tiles, tile);

@@ -30,7 +30,7 @@ async fn hot_prefixes_include_their_number_of_holders() {
         server.register(name).await;
         server.push(name, 0, vec![stored(blocks)]).await;
     }
-    assert_eq!(hot(&server, "").await, json!({"prefixes": [], "questions_per_s": 0.0}), "no queries yet");
+    assert_eq!(hot(&server, "").await, json!({"prefixes": [], "queries_per_s": 0.0}), "no queries yet");
     for number in 0..8 {
         server.find(extended_prompt(6, number)).await;
     }
@@ -46,7 +46,7 @@ async fn hot_prefixes_include_their_number_of_holders() {
     assert!((first["share"].as_f64().unwrap() - 0.9).abs() < 0.01, "nine of ten: {answer}");
     assert_eq!((&first["tokens"], &first["block_size"]), (&json!(96), &json!(16)), "{answer}");
     assert_eq!((&first["tenant"], &first["model"]), (&json!("default"), &json!("llama")), "{answer}");
-    assert!(answer["questions_per_s"].as_f64().unwrap() > 0.1, "{answer}");
+    assert!(answer["queries_per_s"].as_f64().unwrap() > 0.1, "{answer}");
     // The prefix is identified by the same hash as in the index and in `watch`.
     let by_hash =
         v1::Prompt { sequence_hashes: hashes_of(&server).await, block_size: BLOCK, ..prompt(Vec::new()) };

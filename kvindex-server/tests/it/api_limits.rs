@@ -74,7 +74,7 @@ async fn empty_messages_are_limited() {
     let mut server = with(|c| (c.limits.body_bytes, c.limits.batch) = (1 << 20, 2)).await;
     let requests = vec![v1::MatchRequest::default(); 3];
     let status = server.query.match_batch(v1::MatchBatchRequest { requests }).await.unwrap_err();
-    is_over(&status, "more than 2 entries, the limit is 2 (max_batch)");
+    is_over(&status, "more than 2 entries, the limit is 2 (limits.max_batch)");
     let batch = |count| v1::PublishRequest {
         worker_id: "a".into(),
         generation: 1,

@@ -31,6 +31,36 @@ fn every_file_in_architecture_md_exists() {
     assert!(files.len() > 200 && missing.is_empty(), "{} files, missing: {missing:?}", files.len());
 }
 
+/// Adds the structs, enums and traits at the top level of all source files in `folder`. Ignores tests.
+fn read_types(folder: &Path, types: &mut BTreeMap<String, Vec<PathBuf>>) {
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        let file = path.file_name().unwrap().to_str().unwrap();
+        if path.is_dir() {
+            read_types(&path, types);
+        } else if file.ends_with(".rs") && !file.contains("test") {
+            for line in std::fs::read_to_string(&path).unwrap().lines() {
+                let mut words = line.split(' ').skip_while(|word| word.starts_with("pub"));
+                if let (Some("struct" | "enum" | "trait"), Some(rest)) = (words.next(), words.next()) {
+                    let name = rest.chars().take_while(char::is_ascii_alphanumeric).collect();
+                    types.entry(name).or_default().push(path.clone());
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn no_crate_has_two_types_with_one_name() {
+    for folder in ["kvindex-core", "kvindex-server", "kvindex-client", "kvindex-cli", "kvindex-gateway"] {
+        let mut types = BTreeMap::new();
+        read_types(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder).join("src"), &mut types);
+        assert!(types.len() > 10, "{folder}: {types:?}");
+        types.retain(|_, files| files.len() > 1);
+        assert!(types.is_empty(), "{types:#?}");
+    }
+}
+
 /// Top-level modules, each with those that it imports.
 type Imports = BTreeMap<String, BTreeSet<String>>;
 

@@ -54,7 +54,7 @@ async fn data_of_another_cluster_is_rejected() {
     theirs.stop(0).await;
     copy(theirs.slots[0].data.path(), rig.slots[1].data.path());
     let error = start_error(&mut rig, 1).await;
-    assert_has(&error, &[&ours, &other, &rig.peer_address(0), "cluster.peers", "empty data_dir"]);
+    assert_has(&error, &[&ours, &other, &rig.peer_address(0), "cluster.peers", "empty the data directory"]);
     // Peer messages of the other cluster are rejected too.
     let cluster = u128::from_str_radix(&other, 16).unwrap().to_le_bytes();
     let message = [&[1], &cluster[..], &7u64.to_le_bytes(), &1u64.to_le_bytes(), &[0, 0]].concat();
@@ -179,7 +179,7 @@ async fn second_node_with_the_same_id_is_rejected() {
     rig.start_as(0, |cluster| cluster.size = 1).await.unwrap();
     rig.wait_ready().await;
     let error = start_error(&mut rig, 1).await;
-    assert_has(&error, &["already runs at", &rig.peer_address(0), "empty data_dir"]);
+    assert_has(&error, &["already runs at", &rig.peer_address(0), "empty data directory"]);
     // The running node rejects peer messages with its own id.
     let cluster = u128::from_str_radix(&rig.status(0).await.cluster_id, 16).unwrap().to_le_bytes();
     let message = [&[1], &cluster[..], &1u64.to_le_bytes(), &1u64.to_le_bytes(), &[0, 0]].concat();

@@ -86,6 +86,14 @@ async fn every_node_accepts_changes_and_answers_queries() {
         let status = ask(&mut rig, slot, 48, "nonsense").await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
         assert!(status.message().contains("consistency: must be local, lease or linearizable"), "{status}");
+        let misspelt = v1::MatchRequest {
+            prompt: Some(prompt(tokens(48))),
+            consistency: "nonsense".into(),
+            ..Default::default()
+        };
+        let batch =
+            rig.node(slot).query.match_batch(v1::MatchBatchRequest { requests: vec![misspelt] }).await;
+        assert_eq!(batch.unwrap().get_ref().results[0].error.as_ref().unwrap().field, "consistency");
     }
     // A worker removed through one node is removed on all.
     let gone = v1::UnregisterRequest { worker_id: "w4".into() };

@@ -185,7 +185,7 @@ fn inconsistent_recordings_are_rejected() {
         ("\"vllm\"", "\"trt\"", "unknown variant `trt`"),
         ("0.33.0rc1", "latest", "does not start with MAJOR.MINOR"),
         ("\"block_size\":16", "\"block_size\":0", "block size 0"),
-        ("\"index\":0", "\"index\":3", "place 0 has index 3"),
+        ("\"index\":0", "\"index\":3", "position 0 has index 3"),
         ("00ff", "00+f", "not hexadecimal"),
     ] {
         let message = error_of(&gzip(&head(&HEADER.replace(from, to))));

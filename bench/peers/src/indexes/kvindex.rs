@@ -5,10 +5,11 @@ use std::hint::black_box;
 
 use kvindex_core::{
     Batch, BatchSeq, Change, Command, DpRank, EngineBlockHash, Generation, Group, HashScheme, HiddenIdentity,
-    Index, IndexLimits, LocalBlockHash, Registration, Score, ScoreQuery, Scorer, Scratch, SequenceHash,
-    StoredRun, StreamEvents, StreamId, Tier, WorkerId, WorkerSpec,
+    Index, IndexLimits, LocalBlockHash, Progress, Prompt, Query, Registration, Score, ScoreQuery, Scorer,
+    Scratch, SequenceHash, StoredRun, StreamEvents, StreamId, Tier, WorkerId, WorkerMatch, WorkerSpec,
+    find_matches,
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
 use super::KvIndex;
 use crate::work::Credit;
@@ -25,7 +26,7 @@ thread_local! {
 
 /// The index, and each worker's stream with its next batch number.
 pub(crate) struct Kvindex {
-    index: Mutex<Index>,
+    index: RwLock<Index>,
     scorer: Scorer,
     streams: Mutex<Vec<(StreamId, u64)>>,
     /// True if each engine uses its own block hashes.
@@ -36,7 +37,7 @@ impl Kvindex {
     pub(crate) fn new(private: bool) -> Self {
         let index = Index::new(IndexLimits::default());
         let scorer = index.scorer();
-        Self { index: Mutex::new(index), scorer, streams: Mutex::default(), private }
+        Self { index: RwLock::new(index), scorer, streams: Mutex::default(), private }
     }
 
     fn engine_hash(&self, worker: u32, hash: u64) -> EngineBlockHash {
@@ -51,7 +52,7 @@ impl Kvindex {
         while let Some(stream) = stream(streams.len() as u32).filter(|_| streams.len() <= worker as usize) {
             let spec = WorkerSpec::new(stream.worker.clone(), MODEL);
             let spec = WorkerSpec { hidden_identity: HiddenIdentity::Unused, ..spec };
-            let mut index = self.index.lock();
+            let mut index = self.index.write();
             index.apply(&Command::register(spec));
             // Opens the stream, so that stream numbers equal worker numbers.
             let generation = Generation(0);
@@ -137,7 +138,7 @@ impl KvIndex for Kvindex {
     }
 
     fn apply(&self, event: Command) {
-        black_box(self.index.lock().apply(&event));
+        black_box(self.index.write().apply(&event));
     }
 
     fn find(&self, query: &Vec<SequenceHash>) -> Vec<Score> {
@@ -151,6 +152,52 @@ impl KvIndex for Kvindex {
     fn credits(answer: &Vec<Score>) -> Vec<Credit> {
         let mut credits: Vec<Credit> =
             answer.iter().map(|score| (score.stream.number(), score.blocks)).collect();
+        credits.sort_unstable();
+        credits
+    }
+}
+
+/// The index as a node uses it: commands are applied in steps, and queries return whole matches.
+pub(crate) struct Node(pub(crate) Kvindex);
+
+impl KvIndex for Node {
+    type Event = Command;
+    type Query = Vec<SequenceHash>;
+    type Answer = Vec<WorkerMatch>;
+
+    fn store(&self, worker: u32, id: u64, parent: Option<u64>, blocks: &[Block]) -> Command {
+        self.0.store(worker, id, parent, blocks)
+    }
+
+    fn remove(&self, worker: u32, id: u64, hashes: &[u64]) -> Command {
+        self.0.remove(worker, id, hashes)
+    }
+
+    fn query(&self, locals: &[u64]) -> Vec<SequenceHash> {
+        self.0.query(locals)
+    }
+
+    fn apply(&self, event: Command) {
+        let (mut index, mut progress) = (self.0.index.write(), Progress::new(&event));
+        while !index.step(&mut progress, None) {
+            RwLockWriteGuard::bump(&mut index);
+        }
+        RwLockWriteGuard::unlock_fair(index);
+    }
+
+    fn find(&self, hashes: &Vec<SequenceHash>) -> Vec<WorkerMatch> {
+        let prompt = Prompt::SequenceHashes(hashes);
+        let query =
+            Query { prompt, block_size: Some(BLOCK_SIZE), min_blocks: 1, ..Query::tokens(MODEL, &[]) };
+        let found =
+            SCRATCH.with_borrow_mut(|scratch| find_matches(&self.0.index.read().reader(), &query, scratch));
+        found.map(|found| found.workers).unwrap_or_default()
+    }
+
+    fn credits(answer: &Vec<WorkerMatch>) -> Vec<Credit> {
+        let number = |found: &WorkerMatch| found.worker.id.as_str()[1..].parse().unwrap_or(u32::MAX);
+        let mut credits: Vec<Credit> =
+            answer.iter().map(|found| (number(found), found.matched_blocks as u32)).collect();
         credits.sort_unstable();
         credits
     }

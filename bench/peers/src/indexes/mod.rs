@@ -52,6 +52,8 @@ pub(crate) enum Implementation {
     Kvindex,
     /// kvindex-core, with different hashes per engine.
     KvindexPrivate,
+    /// kvindex-core as a node uses it: `find_matches` behind a read-write lock.
+    Node,
     /// Dynamo's `ConcurrentRadixTreeCompressed` behind one writer thread.
     Crtc,
     /// Dynamo's single-threaded `RadixTree`.
@@ -67,9 +69,10 @@ pub(crate) enum Implementation {
 }
 
 impl Implementation {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Kvindex,
         Self::KvindexPrivate,
+        Self::Node,
         Self::Crtc,
         Self::Radix,
         Self::Pos,
@@ -82,6 +85,7 @@ impl Implementation {
         match self {
             Self::Kvindex => "kvindex",
             Self::KvindexPrivate => "kvindex-private",
+            Self::Node => "node",
             Self::Crtc => "crtc",
             Self::Radix => "radix",
             Self::Pos => "pos",
@@ -92,7 +96,7 @@ impl Implementation {
     }
 
     pub(crate) fn is_ours(self) -> bool {
-        matches!(self, Self::Kvindex | Self::KvindexPrivate)
+        matches!(self, Self::Kvindex | Self::KvindexPrivate | Self::Node)
     }
 
     /// Returns true if targets refer to this implementation. The baselines are excluded: they assume that all engines
@@ -141,6 +145,7 @@ pub(crate) fn visit(which: Implementation, visitor: &mut impl Visitor) -> anyhow
     match which {
         Is::Kvindex => visitor.visit(which, &|| kvindex::Kvindex::new(false), Shared::new()),
         Is::KvindexPrivate => visitor.visit(which, &|| kvindex::Kvindex::new(true), Shared::new()),
+        Is::Node => visitor.visit(which, &|| kvindex::Node(kvindex::Kvindex::new(false)), Shared::new()),
         Is::Crtc => visitor.visit(which, &dynamo::compressed, Shared::new()),
         Is::Radix => visitor.visit(which, &dynamo::Radix::default, None),
         Is::Pos => visitor.visit(which, &dynamo::positional, Shared::new()),

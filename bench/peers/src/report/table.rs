@@ -21,7 +21,7 @@ pub(crate) fn number(value: f64) -> String {
 }
 
 fn columns() -> impl Iterator<Item = Implementation> {
-    Implementation::ALL.into_iter().filter(|which| !which.is_ours())
+    Implementation::ALL.into_iter().filter(|which| !which.is_ours() || *which == Implementation::Node)
 }
 
 fn heading(first: &[&'static str], last: &[&'static str]) -> String {

@@ -58,7 +58,7 @@ fn rates_cover_the_time_between_two_samples() {
     let node = &board.node;
     assert_eq!((node.workers, node.live, node.blocks, node.leads), (4, 4, 400, 1));
     assert_eq!(
-        (node.batches_per_s, node.questions_per_s, node.cpu_percent),
+        (node.batches_per_s, node.queries_per_s, node.cpu_percent),
         (Some(2.0), Some(20.0), Some(25.0))
     );
     assert_eq!((node.p50_ms, board.notes.len()), (None, 0));
@@ -68,7 +68,7 @@ fn rates_cover_the_time_between_two_samples() {
 fn first_sample_has_no_rates() {
     let board = Board::new("http://n", &sample(Instant::now(), &[("a", 1, Some(3))], Some(1)), None);
     assert_eq!((board.workers[0].batches_per_s, board.node.batches_per_s), (None, None));
-    assert_eq!((board.shards[0].entries_per_s, board.node.questions_per_s), (None, None));
+    assert_eq!((board.shards[0].entries_per_s, board.node.queries_per_s), (None, None));
 }
 
 #[test]
@@ -96,9 +96,9 @@ fn hot_prefixes_and_query_rate_come_from_the_node() {
         held_by: 2,
         ..v1::HotPrefix::default()
     };
-    now.hot = Some(v1::HotPrefixesResponse { prefixes: vec![prefix], questions_per_s: 30.0 });
+    now.hot = Some(v1::HotPrefixesResponse { prefixes: vec![prefix], queries_per_s: 30.0 });
     let board = Board::new("http://n", &now, None);
-    assert_eq!(board.node.questions_per_s, Some(30.0));
+    assert_eq!(board.node.queries_per_s, Some(30.0));
     let hot = &board.hot[0];
     assert_eq!((hot.sequence_hash.as_str(), hot.blocks, hot.held_by), ("00000000000000ab", 3, 2));
 }

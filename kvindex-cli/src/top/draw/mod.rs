@@ -128,7 +128,7 @@ fn node_lines(node: &NodeLine) -> Text<'static> {
         Line::from(format!(
             "batches {}/s   queries {}/s   p50 {}   p99 {}",
             rate(node.batches_per_s),
-            rate(node.questions_per_s),
+            rate(node.queries_per_s),
             milliseconds(node.p50_ms),
             milliseconds(node.p99_ms)
         )),
@@ -291,7 +291,7 @@ fn hot_table(frame: &mut Frame<'_>, area: Rect, hot: &[HotRow]) {
             None => prefix.model.clone(),
         };
         Row::new(vec![
-            right(rate(Some(prefix.questions_per_s))),
+            right(rate(Some(prefix.queries_per_s))),
             right(format!("{:.0} %", prefix.share * 100.0)),
             right(count(prefix.tokens)),
             right(count(prefix.blocks)),

@@ -85,7 +85,7 @@ fn hot_prefixes_have_their_own_section() {
         sequence_hash: "00000000000000ab".into(),
         blocks: 3,
         tokens: 48,
-        questions_per_s: 7.5,
+        queries_per_s: 7.5,
         share: 0.25,
         held_by: 2,
     };

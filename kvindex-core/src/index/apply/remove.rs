@@ -1,5 +1,5 @@
 //! Fast path for the ordinary removal: consecutive blocks that are held by shared hashes in one copy each are removed
-//! together. Engines evict chains from their ends, block by block, so most events contain a single such row.
+//! together. Engines evict chains from their ends, block by block, so most events contain a single such range.
 
 use crate::hash::EngineBlockHash;
 use crate::ids::{Group, Tier};
@@ -31,7 +31,7 @@ impl Row {
 }
 
 impl Applying<'_> {
-    /// Removes as many of `hashes` as form one row of blocks held by shared hashes in one copy each. Returns their
+    /// Removes as many of `hashes` as form one range of blocks held by shared hashes in one copy each. Returns their
     /// number; 0 if the first block needs the general path.
     pub(crate) fn remove_row(
         &mut self,
@@ -67,7 +67,7 @@ impl Applying<'_> {
         row.n
     }
 
-    /// Returns the longest row that `hashes` start with, if the owner holds all of it by shared hashes in one copy
+    /// Returns the longest range that `hashes` start with, if the owner holds all of it by shared hashes in one copy
     /// each.
     fn row(&self, slot: OwnerSlot, hashes: &[EngineBlockHash]) -> Option<Row> {
         let index = &*self.index;

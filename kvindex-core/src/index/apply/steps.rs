@@ -34,6 +34,17 @@ const MAX_SEARCHED: usize = STEP;
 const POSITIONS: usize = 16;
 
 /// A command that is being applied in steps; see [`Index::step`].
+///
+/// ```
+/// use kvindex_core::{Command, Index, Progress, WorkerId, WorkerSpec};
+/// let index = parking_lot::RwLock::new(Index::default());
+/// let command = Command::register(WorkerSpec::new(WorkerId::new("vllm-0")?, "llama"));
+/// let mut progress = Progress::new(&command);
+/// // The lock is released after each step, so queries can run.
+/// while !index.write().step(&mut progress, None) {}
+/// assert_eq!(index.read().stats().workers, 1);
+/// # Ok::<(), kvindex_core::NameError>(())
+/// ```
 #[derive(Debug)]
 pub struct Progress<'c> {
     command: &'c Command,

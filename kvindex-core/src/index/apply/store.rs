@@ -1,6 +1,6 @@
 //! Fast path for the ordinary store: a chain with a known parent is added to the tree stretch by stretch, by shared
 //! hashes if the owner uses the same ones. All other cases are handled block by block in
-//! [`apply::position`](crate::index::apply::place).
+//! [`apply::place`](crate::index::apply::place).
 
 use crate::command::StoredRun;
 use crate::hash::{EngineBlockHash, SequenceHash};

@@ -110,7 +110,7 @@ impl Part {
         if at + 1 == self.buckets.len() { 0 } else { at + 1 }
     }
 
-    /// Returns the bucket and slot of a number with this hash for which `is_it` returns true.
+    /// Returns the bucket and slot of a number with this hash for which `is_match` returns true.
     #[inline(always)]
     fn find(&self, hash: u64, is_it: impl Fn(u64) -> bool) -> Option<(usize, usize)> {
         let home = self.home(hash);
@@ -253,8 +253,8 @@ impl NumberTable {
         self.put_part(new, go);
     }
 
-    /// Returns how many numbers a part has when it is divided next, plus a margin. With `shares` equal parts, part `n` is
-    /// divided when there are `n + shares` parts.
+    /// Returns how many numbers a part has when it is split next, plus a margin. With `shares` equal parts, part `n` is
+    /// split when there are `n + shares` parts.
     fn room_of(&self, part: usize) -> usize {
         let shares = self.parts.len().next_power_of_two();
         PART * (part + shares) / shares * 17 / 16
@@ -276,7 +276,7 @@ impl NumberTable {
         }
     }
 
-    /// Removes the last part, and moves its numbers to the part that it was divided from.
+    /// Removes the last part, and moves its numbers to the part that it was split from.
     #[cold]
     fn merge<K: Hash>(&mut self, key_of: &impl Fn(u64) -> K) {
         let Some(last) = self.parts.pop() else { return };

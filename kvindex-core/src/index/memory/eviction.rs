@@ -18,7 +18,7 @@ use crate::index::{Index, IndexReader};
 const BLOCKS_PER_COMMAND: usize = 16_384;
 
 impl IndexReader<'_> {
-    /// Returns commands that evict the entries in `budget` from the workers selected by `of`, least recently touched
+    /// Returns commands that evict the entries in `budget` from the workers selected by `filter`, least recently touched
     /// ones first. The commands have the same effect on every index that holds the same blocks of these workers,
     /// whatever it holds of others. O(index).
     ///

@@ -42,7 +42,7 @@ pub(crate) struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    /// Creates a plan that evicts at least `budget` entries of each tenant, as far as the workers selected by `of` hold
+    /// Creates a plan that evicts at least `budget` entries of each tenant, as far as the workers selected by `filter` hold
     /// that many.
     pub(crate) fn new(
         reader: IndexReader<'a>,

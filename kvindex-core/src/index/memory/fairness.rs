@@ -12,8 +12,8 @@ pub type EvictionBudget = BTreeMap<String, usize>;
 
 impl IndexReader<'_> {
     /// Returns how many entries to evict so that the index takes at most `target` bytes. This is an estimate, because
-    /// the memory per entry varies: check again after the eviction. `of` selects the workers whose blocks may be
-    /// evicted.
+    /// the memory per entry varies: check again after the eviction. `filter` selects the workers whose blocks may be
+    /// evicted. Costs about as much as [`usage`](Self::usage).
     #[must_use]
     pub fn eviction_to_bytes(&self, target: usize, of: impl Fn(&WorkerId) -> bool) -> EvictionBudget {
         let tenants = self.givers(of);
@@ -24,8 +24,8 @@ impl IndexReader<'_> {
         budget(&tenants, level)
     }
 
-    /// Returns how many entries to evict so that the index holds at most `target` entries. `of` selects the workers
-    /// whose blocks may be evicted.
+    /// Returns how many entries to evict so that the index holds at most `target` entries. `filter` selects the workers
+    /// whose blocks may be evicted. Costs about as much as [`usage`](Self::usage).
     #[must_use]
     pub fn eviction_to_entries(&self, target: usize, of: impl Fn(&WorkerId) -> bool) -> EvictionBudget {
         let tenants = self.givers(of);

@@ -31,13 +31,13 @@ fn sum(digests: impl Iterator<Item = u64>) -> u64 {
 
 impl IndexReader<'_> {
     /// Returns a digest of the content: workers, streams, and every held block with its copies. Indexes that applied
-    /// the same commands have equal digests, even if commands of different streams came in another order.
+    /// the same commands have equal digests, even if commands of different streams came in another order. O(entries).
     #[must_use]
     pub fn digest(&self) -> u64 {
         self.digest_of(|_| true)
     }
 
-    /// Returns the [`digest`](Self::digest) of some workers. It does not depend on any other worker.
+    /// Returns the [`digest`](Self::digest) of some workers. It does not depend on any other worker. O(their entries).
     #[must_use]
     pub fn digest_of(&self, keep: impl Fn(&WorkerId) -> bool) -> u64 {
         let registry = self.registry();

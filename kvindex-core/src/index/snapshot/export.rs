@@ -15,7 +15,7 @@ const NONE: u32 = u32::MAX;
 struct Extent {
     run: u32,
     part: Part,
-    /// Index of its first hash in `Export::names`.
+    /// Index of its first hash in `Export::private_hashes`.
     names: usize,
 }
 

@@ -100,7 +100,7 @@ impl Import {
     pub fn read(bytes: &[u8]) -> Result<Self, SnapshotError> {
         let mut snapshot = Snapshot::read(bytes)?;
         let workers = snapshot.workers.iter().map(|worker| worker.spec.id.clone()).collect();
-        // `Importing::advance` takes them from the end.
+        // `Importer::advance` takes them from the end.
         snapshot.workers.reverse();
         Ok(Self {
             workers,
@@ -120,7 +120,18 @@ impl Index {
     /// Imports bytes from [`IndexReader::export`](crate::IndexReader::export). They replace everything that the index
     /// holds of the snapshot's workers; other workers do not change. Returns the snapshot's workers.
     ///
-    /// No change events are reported: subscribers that follow these workers must start again.
+    /// No change events are reported: subscribers that follow these workers must start again. O(entries imported or
+    /// replaced).
+    ///
+    /// ```
+    /// use kvindex_core::{Command, Index, WorkerId, WorkerSpec};
+    /// let (mut source, mut target) = (Index::default(), Index::default());
+    /// let worker = WorkerId::new("vllm-0")?;
+    /// source.apply(&Command::register(WorkerSpec::new(worker.clone(), "llama")));
+    /// target.import(&source.reader().export(&[worker]))?;
+    /// assert_eq!(target.digest(), source.digest());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     ///
     /// # Errors
     /// Returns an error if the bytes are not a snapshot, have another format version, or are damaged; the index is

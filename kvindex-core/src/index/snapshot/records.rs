@@ -119,7 +119,7 @@ impl Index {
     /// Restores a stream from its record, without owners, and returns its number.
     pub(crate) fn restore_stream(&mut self, id: &StreamId, record: StreamRecord) -> Option<u32> {
         let stream = self.registry.open_stream(id, Registration(0)).ok()?;
-        // The journal has no departures from before the snapshot.
+        // The journal has no removals from before the snapshot.
         let before = self.journal.forgotten_until_ms.unwrap_or(0);
         self.journal.forgotten_until_ms = Some(before.max(record.applied_at_ms));
         let state = self.registry.stream_mut(stream)?;

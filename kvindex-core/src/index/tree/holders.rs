@@ -206,7 +206,7 @@ impl Holders {
     }
 
     /// Makes `offset` a segment border. Returns the index of the segment that starts there, and adds the memory of a
-    /// new owner set to `more`.
+    /// new owner set to `delta`.
     fn cut(&mut self, offset: u32, more: &mut isize) -> usize {
         let segments = self.segments();
         let at = find(segments, offset);

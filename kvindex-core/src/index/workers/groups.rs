@@ -117,7 +117,7 @@ impl Groups {
         shapes
     }
 
-    /// Returns true if `is_it` returns true for one of the groups.
+    /// Returns true if `predicate` returns true for one of the groups.
     pub(crate) fn any(&self, configured: &[GroupSpec], is_it: impl Fn(&Shape) -> bool) -> bool {
         if !configured.is_empty() {
             return self.shapes(configured).iter().any(is_it);

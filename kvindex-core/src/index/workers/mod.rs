@@ -115,7 +115,7 @@ pub(crate) struct Owner {
 
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
-    /// Places in `entries`.
+    /// Index in `entries` of each worker.
     workers: BTreeMap<WorkerId, u32>,
     entries: Vec<Option<WorkerEntry>>,
     free_entries: Vec<u32>,

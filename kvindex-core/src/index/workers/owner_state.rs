@@ -259,7 +259,7 @@ impl OwnerBlocks {
         self.waiting.get_or_default(parent).insert(orphan.block, orphan);
     }
 
-    /// Removes and returns up to `most` blocks that wait for `parent`.
+    /// Removes and returns up to `max` blocks that wait for `parent`.
     pub(crate) fn take_waiting(&mut self, parent: EngineBlockHash, most: usize) -> Vec<Orphan> {
         let Some(list) = self.waiting.get_mut(parent) else { return Vec::new() };
         let orphans: Vec<Orphan> =

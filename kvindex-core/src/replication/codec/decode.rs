@@ -110,7 +110,7 @@ impl Decoder<'_> {
     fn worker(&mut self) -> Result<WorkerId, CodecError> {
         let before = self.streams.last().map(Stream::name);
         let shared = match before {
-            Some(before) => self.head.at_most(before.len() as u64, "a name's shared beginning")? as usize,
+            Some(before) => self.head.at_most(before.len() as u64, "a name's shared prefix")? as usize,
             None => 0,
         };
         let beginning = before.and_then(|before| before.get(..shared)).unwrap_or_default();
@@ -251,7 +251,7 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    /// Reads the number of spelled blocks.
+    /// Reads the number of literal blocks.
     fn length(&mut self, form: u64) -> Result<usize, CodecError> {
         match form {
             0 => Ok(1),

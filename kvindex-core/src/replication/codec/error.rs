@@ -43,7 +43,7 @@ pub enum CodecError {
     TooManyCopies {
         /// Number of repeated hashes.
         copied: usize,
-        /// Number of hashes spelled before them.
+        /// Number of literal hashes before them.
         literal: usize,
     },
     /// Bytes remain after the last command.

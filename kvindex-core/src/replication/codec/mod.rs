@@ -6,13 +6,13 @@
 //! `version` (one byte, 1), `length of the head` (number), `head`, `words`.
 //!
 //! - A *number* is unsigned LEB128 of at most 64 bits.
-//! - A *step* is a number that encodes a value as its distance from an expected value: the wrapped 64-bit difference,
+//! - A *delta* is a number that encodes a value as its distance from an expected value: the wrapped 64-bit difference,
 //!   zigzag.
 //! - *Bytes* and *text* are their length (number), followed by their content.
 //! - *Words* are 8 little-endian bytes each: every hash in the order of its first use.
-//! - `n` *spelled* hashes are the next `n` unused words.
+//! - `n` *literal* hashes are the next `n` unused words.
 //! - `n` *repeated* hashes are `n` words that were used before. The head contains the distance from the next unused
-//!   word back to the first of them (number). An entry may repeat at most 16 words for each word spelled before.
+//!   word back to the first of them (number). An entry may repeat at most 16 words for each earlier literal word.
 //!
 //! Every byte of the head and every word must be used.
 //!
@@ -20,26 +20,26 @@
 //!
 //! | tag bit | meaning |
 //! |---|---|
-//! | 1 | there is a payload digest: one spelled word, before those of the batches |
-//! | 2 | the generation is not the stream's last one in this entry (initially 0): it follows as a step from that |
+//! | 1 | there is a payload digest: one literal word, before those of the batches |
+//! | 2 | the generation is not the stream's last one in this entry (initially 0): it follows as a delta from that |
 //! | 3 | the number of batches is not 1: it follows after the time |
 //! | 4 and up | the stream: its number in this entry, or the next free number, followed by the stream's description |
 //!
 //! The description of a *stream* is its worker's name, its rank (number), and the worker's registration number as a
-//! step from that of the previous stream (initially 0). The name is the length of the prefix that it shares with the
+//! delta from that of the previous stream (initially 0). The name is the length of the prefix that it shares with the
 //! previous stream's (number, missing for the first stream), followed by the rest (bytes).
 //!
-//! The tag is followed by the generation if it differs, the time as a step from the last time in the entry (initially
+//! The tag is followed by the generation if it differs, the time as a delta from the last time in the entry (initially
 //! 0), the number of batches if it is not 1, and the batches. A batch starts with a number: twice its number of
 //! changes, plus 1 if its sequence number is not the next one of the stream in this entry (initially 0). In that case
-//! the sequence number follows, as a step from the next one. Then come the changes.
+//! the sequence number follows, as a delta from the next one. Then come the changes.
 //!
 //! A change starts with a number. Bit 0 is 0 for a stored run and 1 for other changes. A stored run:
 //!
 //! | bits | meaning |
 //! |---|---|
-//! | 1–2 | parent: 0 none, 1 the last block of the run that the stream stored before in this entry, 2 spelled, 3 repeated |
-//! | 3–4 | hashes: 0 one block and its `stride` local hashes, spelled; 1 the same for many blocks, their number follows; 2 both as columns |
+//! | 1–2 | parent: 0 none, 1 the last block of the run that the stream stored before in this entry, 2 literal, 3 repeated |
+//! | 3–4 | hashes: 0 one block and its `stride` local hashes, literal; 1 the same for many blocks, their number follows; 2 both as columns |
 //! | 5 and up | the shape: its number in this entry, or the next free number, followed by the new shape |
 //!
 //! Engine hashes come before local hashes. A *column* is a number, twice its length plus 1 if it is repeated, followed
@@ -66,8 +66,8 @@
 //! |---|---|---|
 //! | 1 | register | the worker's description as msgpack (bytes), so that fields can be added; its registration |
 //! | 3 | unregister | worker (text) |
-//! | 5 | new generation | stream (number, as above), generation (step), time (step) |
-//! | 7 | gap | stream, generation (step), first lost batch (step from the next one), last lost batch (step from the first), policy (0 purge, 1 keep), time (step) |
+//! | 5 | new generation | stream (number, as above), generation (delta), time (delta) |
+//! | 7 | gap | stream, generation (delta), first lost batch (delta from the next one), last lost batch (delta from the first), policy (0 purge, 1 keep), time (delta) |
 //! | 9 | command of the host application | bytes |
 //! | 11 | forget | the owner and its blocks as msgpack (bytes) |
 //!

@@ -7,13 +7,13 @@ use super::CodecError;
 use super::head::{Head, put_number};
 use crate::columns::{Column, Word};
 
-/// Maximum number of repeated words per spelled word. Bounds the memory that a few bytes can request.
+/// Maximum number of repeated words per literal word. Bounds the memory that a few bytes can request.
 const MAX_COPIES_PER_WORD: usize = 16;
 
 /// Slots of the hash table that finds repeated words: twice the number of words in a full entry of 16 KiB.
 const SLOTS: usize = 4096;
 
-/// Returns whether an entry may repeat `copied` words in total after it has spelled `literal` words.
+/// Returns whether an entry may repeat `copied` words in total after it has written `literal` words.
 fn allowed(copied: usize, literal: usize) -> bool {
     copied <= literal.saturating_mul(MAX_COPIES_PER_WORD)
 }
@@ -23,7 +23,7 @@ fn allowed(copied: usize, literal: usize) -> bool {
 pub(super) struct WordWriter {
     words: Vec<u64>,
     /// Hash table: the last position of a word, plus 1. A later word replaces an earlier one in the same slot; the
-    /// earlier word is then spelled again instead of repeated.
+    /// earlier word is then written again instead of repeated.
     slots: Box<[u16; SLOTS]>,
     copied: usize,
 }
@@ -150,7 +150,7 @@ fn column<T: Word>(words: &[[u8; 8]]) -> Column<T> {
     if words.len() <= 2 { read.collect() } else { SmallVec::from_vec(read.collect()) }
 }
 
-/// Writes a column: repeated if its words occur earlier in the entry, otherwise spelled.
+/// Writes a column: repeated if its words occur earlier in the entry, otherwise literal.
 pub(super) fn put_column<T: Word>(head: &mut Vec<u8>, words: &mut WordWriter, column: &[T]) {
     let length = (column.len() as u64) << 1;
     if let Some(back) = words.find(column) {

@@ -95,14 +95,6 @@ impl FjallBackend {
         };
         Ok(Self { inner: Arc::new(inner) })
     }
-
-    /// Returns the size of the database's files, in bytes.
-    ///
-    /// # Errors
-    /// Returns an error if the size cannot be determined.
-    pub fn disk_bytes(&self) -> Result<u64, LogError> {
-        self.inner.db.disk_space().map_err(|error| self.inner.failed("measuring the log", &error))
-    }
 }
 
 fn is_damage(error: &fjall::Error) -> bool {

@@ -3,7 +3,7 @@
 //! sled 0.34 flushes with `sync_file_range`, which guarantees neither that a file's new size is stored nor that the
 //! disk's cache is flushed. It stores values above 128 KiB in files that it does not flush at all. Each flush is
 //! therefore followed by `syncfs` on the directory, which covers all of this. Lost commits are detected by their
-//! numbers, see `seal`.
+//! numbers, see `commit_counter`.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -90,14 +90,6 @@ impl SledBackend {
         inner.flush()?;
         inner.dir.lock().founded()?;
         Ok(Self { inner: Arc::new(inner) })
-    }
-
-    /// Returns the size of the database's files, in bytes.
-    ///
-    /// # Errors
-    /// Returns an error if the size cannot be determined.
-    pub fn disk_bytes(&self) -> Result<u64, LogError> {
-        self.inner.db()?.size_on_disk().map_err(|error| self.inner.failed("measuring the log", &error))
     }
 }
 

@@ -95,7 +95,7 @@ pub(crate) fn hot_response(
     model: Option<&str>,
     limit: usize,
 ) -> v1::HotPrefixesResponse {
-    let questions_per_s = tenants.iter().map(|tenant| tenant.per_s).sum();
+    let queries_per_s = tenants.iter().map(|tenant| tenant.per_s).sum();
     let all =
         tenants.iter().flat_map(|of| of.prefixes.iter().map(move |prefix| (of.tenant.as_str(), prefix)));
     let asked = all.filter(|(_, prefix)| model.is_none_or(|model| *model == *prefix.model));
@@ -117,7 +117,7 @@ pub(crate) fn hot_response(
         held_by: prefix.held_by as u64,
     });
     let prefixes = encoded.collect();
-    v1::HotPrefixesResponse { prefixes, questions_per_s }
+    v1::HotPrefixesResponse { prefixes, queries_per_s }
 }
 
 fn word(reason: &Reason) -> &'static str {
@@ -131,7 +131,7 @@ fn word(reason: &Reason) -> &'static str {
         Reason::OtherNamespace { .. } => "other_namespace",
         Reason::GenerationChanged { .. } => "generation_changed",
         Reason::GroupLacks { .. } => "group_lacks",
-        Reason::NothingHeard => "nothing_heard",
+        Reason::NoEvents => "no_events",
         Reason::BeforeJournal { .. } => "before_journal",
     }
 }
@@ -147,7 +147,7 @@ fn when(reason: &Reason) -> (Option<u64>, Option<u64>, Option<String>) {
         | Reason::NeverStored
         | Reason::OtherNamespace { .. }
         | Reason::GroupLacks { .. }
-        | Reason::NothingHeard
+        | Reason::NoEvents
         | Reason::BeforeJournal { .. } => (None, None, None),
     }
 }
@@ -199,13 +199,13 @@ fn write_measured(worker: &mut Fields<'_>, found: &TrustedMatch, prompt_tokens: 
     worker.number(9, (*block_size).into());
     worker.number(10, *matched_blocks as u64);
     worker.number(11, *matched_tokens as u64);
-    worker.number(12, prompt_tokens.saturating_sub(*matched_tokens) as u64);
+    worker.number(12, prompt_tokens.saturating_sub(*matched_tokens) as u64); // uncached_tokens
     for TierMatch { tier, blocks, prefix_blocks } in tiers {
         worker.message(13, |fields| {
             fields.text(1, tier.name());
             fields.number(2, *blocks as u64);
             fields.number(3, *prefix_blocks as u64);
-            fields.number(4, *prefix_blocks as u64 * u64::from(*block_size));
+            fields.number(4, *prefix_blocks as u64 * u64::from(*block_size)); // prefix_tokens
         });
     }
     worker.message(14, |fields| {
@@ -216,7 +216,7 @@ fn write_measured(worker: &mut Fields<'_>, found: &TrustedMatch, prompt_tokens: 
         fields.number(4, *lag_ms);
         fields.text(5, reason);
     });
-    worker.number(15, (!doubts.is_empty()).into());
+    worker.number(15, (!doubts.is_empty()).into()); // ambiguous
     doubts.iter().for_each(|doubt| worker.text(17, doubt.name()));
 }
 
@@ -327,7 +327,7 @@ pub(crate) fn watch_event(event: &FeedEvent) -> v1::WatchEvent {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use kvindex_core::{BatchSeq, Coverage, DpRank, Generation, PodRef, StreamStamp, Tier, WorkerId};
+    use kvindex_core::{BatchSeq, Coverage, Doubt, DpRank, Generation, PodRef, StreamStamp, Tier, WorkerId};
     use std::sync::Arc;
 
     use crate::node::TrustState;
@@ -348,7 +348,7 @@ mod tests {
             matched_tokens: 16 * blocks,
             tiers,
             stream,
-            doubts: kvindex_core::Doubts::default(),
+            doubts: [Doubt::SilentClear, Doubt::GuessedChunk].into_iter().take(blocks).collect(),
         };
         let (generation, applied) = (Generation(3), Some(BatchSeq(0)));
         let trust = Trust { state: TrustState::Live, generation, applied, lag_ms: 5, reason: "odd" };

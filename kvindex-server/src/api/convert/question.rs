@@ -185,7 +185,7 @@ fn form_of<'a>(prompt: &'a v1::Prompt, limits: &ApiLimits) -> Result<Form<'a>, A
     let tokens = match &form {
         Form::Ids(_) => len,
         Form::LeBytes(_) if len % 4 != 0 => {
-            let message = format!("{len} bytes is not a multiple of 4, one little-endian u32 a token");
+            let message = format!("{len} bytes is not a multiple of 4; each token is a little-endian u32");
             return Err(ApiError::invalid(field, message));
         }
         Form::LeBytes(_) => len / 4,

@@ -29,7 +29,7 @@ pub(crate) struct Connection {
 
 impl std::fmt::Debug for Connection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Connection")
+        f.debug_struct("KubeClient")
             .field("server", &self.server)
             .field("namespace", &self.namespace)
             .finish_non_exhaustive()

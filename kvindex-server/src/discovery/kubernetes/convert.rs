@@ -1,4 +1,4 @@
-//! Converts Kubernetes objects to the types of `seen`.
+//! Converts Kubernetes objects to the types of `objects`.
 
 use std::collections::BTreeMap;
 

@@ -71,7 +71,7 @@ impl Watching {
         self.shared.changed.notified().await;
     }
 
-    /// Calls `look` with the current view.
+    /// Calls `read` with the current view.
     pub(crate) fn look<T>(&self, look: impl FnOnce(&View) -> T) -> T {
         look(&self.shared.view.lock())
     }

@@ -25,7 +25,7 @@ pub(crate) use probe::SETTLED_MS;
 /// Position of the index: its generation and the next batch.
 type Reach = (Generation, BatchSeq);
 
-/// Batches that this node decided on as the leader but the index did not take. Resolved when the index reaches that
+/// Batches that this node decided on as the leader but the index rejected. Resolved when the index reaches that
 /// position, or moves at all: then another node leads and requests them from the engine.
 #[derive(Debug, Clone, Copy)]
 struct NotApplied {
@@ -50,7 +50,7 @@ pub struct Follower<B> {
     received_on_connection: bool,
     /// There was a connection before.
     was_connected: bool,
-    /// Batches that were decided on but not taken.
+    /// Batches that were decided on but rejected.
     not_applied: Option<NotApplied>,
     /// Other evidence, on standby, that the engine is in the index's generation.
     probe: LivenessProbe,
@@ -131,7 +131,7 @@ impl<B: Clone> Follower<B> {
         self.overdue_since_ms = self.backlog.oldest_ms();
     }
 
-    /// Moves the stream to standby because its commands were not taken. The index lacks these batches, and replayed
+    /// Moves the stream to standby because its commands were rejected. The index lacks these batches, and replayed
     /// ones are in no backlog. So the stream is unverified, and behind until the index has reached them.
     pub fn fall_back(&mut self) {
         let not_applied =
@@ -240,7 +240,7 @@ impl<B: Clone> Follower<B> {
         }
     }
 
-    /// Call when all of the sequencer's commands were taken.
+    /// Call when all of the sequencer's commands were accepted.
     pub fn taken(&mut self) {
         if let Some(sequencer) = &self.sequencer
             && sequencer.holds_nothing_back()

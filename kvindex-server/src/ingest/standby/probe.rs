@@ -11,7 +11,7 @@ const MAX_BACKOFF: u64 = 12;
 
 /// How long a node must have been connected to the engine and in sync with its cluster before new log entries count as
 /// proof, in milliseconds. Late entries may contain events from before a restart: commands are proposed for up to 5 s,
-/// and a node that is up to 3 s behind counts as fresh (checked by a test in `cluster/intake`).
+/// and a node that is up to 3 s behind counts as fresh (checked by a test in `cluster/proposer`).
 pub(crate) const SETTLED_MS: u64 = 8_000;
 
 /// Position of the index.

@@ -18,7 +18,7 @@ use crate::ingest::service::NotTaken;
 const MAX_REPORTS: usize = 1024;
 
 /// Reports the result of a sink call to its ingest thread. If dropped without [`Taken::finish`], it reports that no
-/// command was taken.
+/// command was accepted.
 pub struct Taken {
     lane: usize,
     thread: ThreadId,
@@ -28,7 +28,7 @@ pub struct Taken {
 }
 
 impl Taken {
-    /// Reports that all commands were taken, or which were not.
+    /// Reports that all commands were accepted, or which were not.
     pub fn finish(mut self, result: Result<(), NotTaken>) {
         self.result = result;
     }
@@ -66,7 +66,7 @@ pub(super) struct Lanes {
     under_way: BTreeMap<usize, Call>,
     reports: (SyncSender<Report>, Receiver<Report>),
     waker: Arc<Mutex<zmq::Socket>>,
-    /// Orders for streams with commands in flight, in order of arrival.
+    /// Control messages for streams with commands in flight, in order of arrival.
     postponed: Vec<Order>,
 }
 
@@ -121,8 +121,8 @@ impl Lanes {
         self.under_way.remove(&report.lane).map(|call| (call, report.result))
     }
 
-    /// Returns the order if it can be executed now. An order for a stream with commands in flight is postponed, and so
-    /// are later orders for that stream.
+    /// Returns the message if it can be executed now. A control message for a stream with commands in flight is
+    /// postponed, and so are later control messages for that stream.
     pub(super) fn admit(&mut self, order: Order) -> Option<Order> {
         let Some(stream) = order.stream() else { return Some(order) };
         let waits = self.under_way.values().any(|call| call.streams.contains(stream))
@@ -134,7 +134,7 @@ impl Lanes {
         Some(order)
     }
 
-    /// Removes and returns the postponed orders. They must go through [`Lanes::admit`] again.
+    /// Removes and returns the postponed control messages. They must go through [`Lanes::admit`] again.
     pub(super) fn postponed(&mut self) -> Vec<Order> {
         std::mem::take(&mut self.postponed)
     }

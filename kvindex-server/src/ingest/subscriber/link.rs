@@ -67,7 +67,7 @@ pub(super) enum Publication {
 
 impl Link {
     /// Subscribes to `topic` at `endpoint`, by binding it, or by connecting to it as soon as its address is known.
-    /// `name` makes the monitor's address unique in the context.
+    /// `link_id` makes the monitor's address unique in the context.
     ///
     /// # Errors
     /// If the endpoint is invalid or cannot be bound, or the context has no sockets left.

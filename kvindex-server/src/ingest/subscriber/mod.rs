@@ -37,7 +37,7 @@ pub(super) use link::Link;
 pub(super) use stream::Stream;
 use stream::{Payload, PollRound, Ready};
 
-/// An order from the service to an ingest thread.
+/// A control message from the service to an ingest thread.
 pub(super) enum Order {
     /// Follow this stream.
     Follow(Box<Stream>),
@@ -58,7 +58,7 @@ pub(super) enum Order {
 }
 
 impl Order {
-    /// Returns the stream whose commands must not be in flight while the order is executed.
+    /// Returns the stream whose commands must not be in flight while the message is executed.
     fn stream(&self) -> Option<&StreamId> {
         match self {
             Self::Follow(stream) => Some(&stream.source.stream),
@@ -98,7 +98,7 @@ pub(super) struct Subscriber {
     pub(super) budget: usize,
 }
 
-/// Channels for lookups of engine host names: requests to the resolver, and orders that return the results.
+/// Channels for lookups of engine host names: requests to the resolver, and control messages that return the results.
 pub(super) struct Searches {
     pub(super) lookups: tokio::sync::mpsc::Sender<Lookup>,
     pub(super) orders: SyncSender<Order>,
@@ -108,8 +108,8 @@ pub(super) struct Searches {
 impl Subscriber {
     /// Runs until it is stopped, or until another thread has taken over.
     pub(super) fn run(self) {
-        // Declared outside of `caught`, so that a panic does not drop the streams while unwinding: closing a socket may
-        // panic too.
+        // Declared outside of `catch_panic`, so that a panic does not drop the streams while unwinding: closing a
+        // socket may panic too.
         let mut streams = HashMap::new();
         if let Err(error) = caught(|| self.follow(&mut streams)) {
             tracing::error!(%error, "ingest thread panicked");
@@ -273,7 +273,7 @@ impl Subscriber {
         ready.collect()
     }
 
-    /// Executes the waiting orders. Returns false if the thread must end.
+    /// Executes the waiting control messages. Returns false if the thread must end.
     fn execute_orders(&self, streams: &mut HashMap<StreamId, Stream>, lanes: &mut Lanes) -> bool {
         for order in lanes.postponed() {
             lanes.admit(order).into_iter().for_each(|order| self.carry_out(order, streams));
@@ -289,7 +289,7 @@ impl Subscriber {
 
     fn carry_out(&self, order: Order, streams: &mut HashMap<StreamId, Stream>) {
         match order {
-            // The stream was unsubscribed, or its previous thread replaced, before the order arrived.
+            // The stream was unsubscribed, or its previous thread replaced, before the message arrived.
             Order::Follow(stream) if stream.status.has_ended() => {}
             Order::Follow(mut stream) => {
                 stream.lane = (self.wiring.lane)(&stream.source.stream);
@@ -316,7 +316,7 @@ impl Subscriber {
                 }
                 let _ = done.send(()); // the caller may have stopped waiting
             }
-            Order::Stop => {} // handled in `execute_orders`
+            Order::Stop => {} // handled in `drain_control`
             #[cfg(test)]
             Order::Run(run) => run(),
         }
@@ -355,7 +355,7 @@ impl Subscriber {
         for (lane, (commands, bytes)) in calls {
             let taken = lanes.begin(lane, served.remove(&lane).unwrap_or_default(), bytes);
             if let Err(error) = caught(|| (self.wiring.sink)(commands, taken)) {
-                // It is unknown which commands were taken.
+                // It is unknown which commands were accepted.
                 for id in lanes.streams(lane) {
                     if streams.get(&id).is_some_and(|stream| stream.deciding) {
                         self.give_up(streams, &id, &error);

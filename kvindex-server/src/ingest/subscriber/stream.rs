@@ -57,7 +57,7 @@ pub(super) struct Ready {
     pub(super) monitor: bool,
     pub(super) subscription: bool,
     pub(super) replay: bool,
-    /// Commands of the stream's lane are in flight. Until they are taken, the stream only buffers new batches.
+    /// Commands of the stream's lane are in flight. Until they are accepted, the stream only buffers new batches.
     pub(super) listens_only: bool,
 }
 
@@ -152,7 +152,7 @@ impl Stream {
     }
 
     /// Handles the result of a sink call. Returns true if the stream moved to standby because its commands were not
-    /// taken.
+    /// accepted.
     pub(super) fn settle(&mut self, refused: Option<&NotTaken>) -> bool {
         let decided = std::mem::take(&mut self.deciding);
         let falls_back = decided && refused.is_some_and(|refused| refused.concerns(&self.source.stream));
@@ -233,7 +233,7 @@ impl Stream {
     }
 
     /// Checks the idle timers. On standby, batches received more than `grace_ms` ago should have been applied by now.
-    /// For a stream that only buffers, the check is repeated once its commands were taken.
+    /// For a stream that only buffers, the check is repeated once its commands were accepted.
     pub(super) fn tick(&mut self, ready: Ready, grace_ms: u64, turn: &mut PollRound<'_>) {
         self.renew_connection(turn);
         self.owes_tick = ready.listens_only;

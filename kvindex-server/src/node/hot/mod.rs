@@ -31,7 +31,7 @@ const FULL_FOR: Duration = Duration::from_secs(60);
 pub(super) struct Hot {
     began: Instant,
     tenants: RwLock<BTreeMap<String, Arc<Tenant>>>,
-    /// No tenant is added before this time, in milliseconds since `began`.
+    /// No tenant is added before this time, in milliseconds since `started`.
     full_until_ms: AtomicU64,
 }
 
@@ -41,7 +41,7 @@ struct Tenant {
     asked: AtomicU64,
     step: AtomicU64,
     sketch: Mutex<Sketch>,
-    /// Time of the last sampled query, in milliseconds since `began`.
+    /// Time of the last sampled query, in milliseconds since `started`.
     last_ms: AtomicU64,
 }
 
@@ -102,7 +102,7 @@ impl Hot {
         }
     }
 
-    /// Returns the hot prefixes of each tenant whose name `sees` accepts.
+    /// Returns the hot prefixes of each tenant whose name `is_visible` accepts.
     pub(super) fn list(&self, sees: impl Fn(&str) -> bool) -> Vec<HotTenant> {
         let tenants: Vec<(String, Arc<Tenant>)> = {
             let tenants = self.tenants.read();

@@ -106,7 +106,7 @@ impl Sketch {
         self.step
     }
 
-    /// Counts a sampled query that stands for `weight` queries. `asked` is `None` if no worker holds a prefix of its
+    /// Counts a sampled query that stands for `weight` queries. `query` is `None` if no worker holds a prefix of its
     /// prompt.
     pub(super) fn note(&mut self, now: Duration, weight: u64, asked: Option<&Asked<'_>>) {
         self.pace(now, weight);

@@ -179,7 +179,7 @@ impl Metrics {
         seconds.observe(took.as_secs_f64());
     }
 
-    /// Counts a reload of the configuration. `taken` is false if it was rejected.
+    /// Counts a reload of the configuration. `accepted` is false if it was rejected.
     pub fn config_loaded(&self, taken: bool) {
         let result = if taken { "taken" } else { "refused" };
         self.inner.config_reloads.get_or_create(&ResultLabels { result }).inc();

@@ -15,7 +15,7 @@ struct VersionLabels {
     version: &'static str,
 }
 
-/// Returns the current usage of resources. `data` is the directory to which the node writes, if any.
+/// Returns the current usage of resources. `data_dir` is the directory to which the node writes, if any.
 pub(crate) fn registry(data: Option<&Path>) -> Registry {
     let mut registry = Registry::default();
     let build = Family::<VersionLabels, Gauge>::default();

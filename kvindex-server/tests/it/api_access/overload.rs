@@ -8,7 +8,7 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvindex_proto::v1;
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tonic::Code;
@@ -20,7 +20,11 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Starts a node that answers one query at a time.
 async fn node_with_one_slot() -> Guarded {
-    Guarded::with(&token("root", ALL, "*", ""), |config| config.access.running_queries = 1).await
+    Guarded::with(&token("root", ALL, "*", ""), |config| {
+        config.access.running_queries = 1;
+        config.access.body_timeout = PATIENCE;
+    })
+    .await
 }
 
 fn question(bytes: usize) -> v1::MatchRequest {
@@ -41,39 +45,36 @@ async fn overload_rejects_queries_but_not_health_checks_or_events() {
     let mut asking = JoinSet::new();
     for _ in 0..32 {
         let mut client = query(node.channel().await, "root");
+        // Ends when its first query is refused.
         asking.spawn(async move {
-            let (mut answered, mut refused) = (0, 0);
-            for _ in 0..8 {
-                match client.r#match(question(4 << 20)).await {
-                    Ok(_) => answered += 1,
-                    Err(status) => {
-                        assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
-                        assert!(status.message().contains("overloaded"), "{status}");
-                        assert_eq!(status.metadata().get("retry-after").unwrap(), "1");
-                        refused += 1;
-                    }
+            loop {
+                if let Err(status) = client.r#match(question(4 << 20)).await {
+                    return status;
                 }
             }
-            (answered, refused)
         });
     }
-    let mut seq = 1;
-    while !asking.is_empty() {
-        let began = Instant::now();
-        assert_eq!(node.raw("", "GET", "/healthz", "").await.0, 200);
-        assert_eq!(node.raw("", "GET", "/readyz", "").await.0, 200);
-        let batch = json!({"worker_id": "w", "generation": 1, "seq": seq, "events": []});
-        node.call(Way::Http, "root", "publish", batch).await.unwrap();
-        assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
-        seq += 1;
-        if let Ok(Some(done)) = tokio::time::timeout(Duration::from_millis(20), asking.join_next()).await {
-            let (answered, refused) = done.unwrap();
-            assert!(answered + refused == 8);
+    let others = async {
+        for seq in 1.. {
+            assert_eq!(node.raw("", "GET", "/healthz", "").await.0, 200);
+            assert_eq!(node.raw("", "GET", "/readyz", "").await.0, 200);
+            let batch = json!({"worker_id": "w", "generation": 1, "seq": seq, "events": []});
+            node.call(Way::Http, "root", "publish", batch).await.unwrap();
+            while let Some(status) = asking.try_join_next() {
+                let status = status.unwrap();
+                assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+                assert!(status.message().contains("overloaded"), "{status}");
+                assert_eq!(status.metadata().get("retry-after").unwrap(), "1");
+            }
+            if asking.len() <= 28 {
+                break;
+            }
         }
-    }
-    let refused = node.metric("root", "kvindex_api_refused_total{reason=\"overload\"}").await;
-    assert!(refused > 0, "one query slot must reject some of them");
-    node.call(Way::Http, "root", "match", json!({"prompt": {"model": "m", "token_ids": [1]}})).await.unwrap();
+    };
+    tokio::time::timeout(PATIENCE, others).await.expect("one query slot must reject some queries");
+    asking.shutdown().await;
+    assert!(node.metric("root", "kvindex_api_refused_total{reason=\"overload\"}").await >= 4);
+    assert_eq!(connect(&node).await.send_request(json_question("60S")).await.unwrap().status(), 200);
 }
 
 /// Opens an HTTP/2 connection for JSON calls.

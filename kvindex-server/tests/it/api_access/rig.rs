@@ -257,7 +257,7 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
 pub(super) fn without_times(mut answer: Value) -> Value {
     match &mut answer {
         Value::Object(fields) => {
-            for gone in ["timing", "at_ms", "lag_ms", "share", "per_s", "questions_per_s"] {
+            for gone in ["timing", "at_ms", "lag_ms", "share", "per_s", "queries_per_s"] {
                 fields.remove(gone);
             }
             for value in fields.values_mut() {

@@ -143,27 +143,32 @@ fn async_stream<T: Send + 'static>(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_request_bodies_share_a_memory_limit() {
-    let limit = 1 << 20;
+    let limit = 12 << 10;
     let node = node(|config| {
         config.limits.body_bytes = limit;
         config.access.held_bytes = limit;
-        config.access.body_timeout = Duration::from_secs(3);
+        config.access.body_timeout = PATIENCE * 3;
     })
     .await;
     let address = node.server.running.local_addr();
-    let mut open = Vec::new();
-    // Each client sends a fifth of its request and then stops.
-    for _ in 0..4 {
-        let mut socket = TcpStream::connect(address).await.unwrap();
-        let head = "POST /v1/match HTTP/1.1\r\nhost: x\r\nauthorization: Bearer root\r\ncontent-length: 900000\r\n\r\n";
-        socket.write_all(head.as_bytes()).await.unwrap();
-        socket.write_all(&vec![b' '; limit / 5]).await.unwrap();
-        open.push(socket);
-    }
-    tokio::time::sleep(Duration::from_millis(300)).await;
     let body = " ".repeat(limit / 3);
-    let (status, headers, text) = node.raw("root", "POST", "/v1/match", body.clone()).await;
-    assert!(status == 429 && text.contains("limits.max_held_bodies"), "{status} {headers:?} {text}");
+    let fill = async {
+        let mut open = Vec::new();
+        loop {
+            // One more client sends a part of its request and then stops.
+            let mut socket = TcpStream::connect(address).await.unwrap();
+            let head = "POST /v1/match HTTP/1.1\r\nhost: x\r\nauthorization: Bearer root\r\ncontent-length: 9000\r\n\r\n";
+            socket.write_all(format!("{head}{}", " ".repeat(limit * 2 / 9)).as_bytes()).await.unwrap();
+            open.push(socket);
+            let (status, _, text) = node.raw("root", "POST", "/v1/match", body.clone()).await;
+            if status != 400 {
+                assert!(status == 429 && text.contains("limits.max_held_bodies"), "{status} {text}");
+                return open;
+            }
+        }
+    };
+    let open = timeout(PATIENCE, fill).await.unwrap();
+    assert!(open.len() >= 4, "three unfinished bodies leave enough memory");
     let mut connection = connect(&node, 65_535).await;
     let message = [&[0u8][..], &(body.len() as u32).to_be_bytes(), body.as_bytes()].concat();
     let request = post("/kvindex.v1.QueryService/Match", "application/grpc", Body::from(message));
@@ -171,8 +176,8 @@ async fn unfinished_request_bodies_share_a_memory_limit() {
     assert_eq!(grpc_status(&response), Some("8"), "{response:?}");
     let small = json!({"prompt": {"model": "m", "token_ids": [1]}});
     node.call(Way::Http, "root", "match", small).await.unwrap();
-    // The requests timed out or their clients disconnected, so the memory is free again.
-    open.pop();
+    // The memory is free again when the clients disconnect.
+    drop(open);
     let freed = async {
         while node.raw("root", "POST", "/v1/match", body.clone()).await.0 != 400 {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -225,7 +230,7 @@ async fn unread_responses_count_toward_the_open_call_limit() {
         let refusal = node.call(way, "root", "match", question()).await.unwrap_err();
         assert_eq!(refusal.code, "resource_exhausted");
         assert!(
-            refusal.message.contains("3 calls are open, which is the limit (max_open_calls)"),
+            refusal.message.contains("3 calls are open, which is the limit (limits.max_open_calls)"),
             "{refusal:?}"
         );
     }

@@ -68,7 +68,7 @@ impl Reply {
         let text = self.text();
         let text = text.strip_suffix("data: [DONE]\n\n").context("the stream does not end with [DONE]")?;
         let events = text.split_terminator("\n\n").map(|event| {
-            let data = event.strip_prefix("data: ").with_context(|| format!("no event: {event}"))?;
+            let data = event.strip_prefix("data: ").with_context(|| format!("invalid event: {event}"))?;
             Ok(serde_json::from_str(data)?)
         });
         events.collect()
@@ -109,7 +109,7 @@ impl Stage {
         how: RouterOptions,
     ) -> anyhow::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let index = App::start(Config::defaults(), listener).await.context("the index")?;
+        let index = App::start(Config::defaults(), listener).await.context("cannot start the index")?;
         // Long timeouts: a busy machine must not change the routing.
         let config = ClientConfig::new(format!("http://{}", index.local_addr()));
         let config = config.routing_timeout(Duration::from_secs(2)).admin_timeout(PATIENCE);

@@ -1,4 +1,4 @@
-//! `kvindex-router try`: a demo with two engines and with a prefill-decode group.
+//! `kvindex router try`: a demo with two engines and with a prefill-decode group.
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
@@ -26,9 +26,7 @@ const GROUP: [Part; 3] = [
 /// If a component does not start, or a response is not as expected.
 pub async fn run() -> anyhow::Result<String> {
     let mut text = String::new();
-    for (title, parts) in
-        [("Two engines that do all of a request", &WHOLE[..]), ("A prefill-decode group", &GROUP[..])]
-    {
+    for (title, parts) in [("Two aggregate engines", &WHOLE[..]), ("A prefill-decode group", &GROUP[..])] {
         writeln!(text, "{}{title}", if text.is_empty() { "" } else { "\n" })?;
         let stage = Stage::start(parts, EngineOptions::default()).await?;
         let chat = stage.chat(&STORY.repeat(TIMES), true);

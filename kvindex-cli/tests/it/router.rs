@@ -1,17 +1,17 @@
 //! The router as a process, and its shutdown on SIGTERM.
 
-use kvindex_router::engine::EngineOptions;
-use kvindex_router::stage::{Reply, Stage, post};
+use kvindex_gateway::engine::EngineOptions;
+use kvindex_gateway::stage::{Part, Reply, Stage, post};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::ONE_AND_TWO;
+const ONE_AND_TWO: [Part; 2] = [("one", None, None), ("two", None, None)];
 
 /// Time limit for anything on a busy machine.
 const SOON: Duration = Duration::from_secs(60);
 
-/// A `kvindex-router serve` process; killed when dropped.
+/// A `kvindex router serve` process; killed when dropped.
 struct Program {
     child: Child,
     url: String,
@@ -19,8 +19,9 @@ struct Program {
 
 impl Program {
     fn start(stage: &Stage, drain: &str) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvindex-router"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kvindex"));
         command.args([
+            "router",
             "serve",
             "--listen",
             "127.0.0.1:0",

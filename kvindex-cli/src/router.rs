@@ -1,35 +1,34 @@
-//! The `kvindex-router` command: `serve` runs the router, `engine` runs a simulated engine, `try` runs a demo of both.
+//! `kvindex router`: `serve` runs the router, `engine` runs a simulated engine, `try` runs a demo of both.
 
 use anyhow::Context;
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Subcommand};
 use kvindex_client::{Client, ClientConfig, v1};
-use kvindex_router::engine::{Engine, EngineOptions};
-use kvindex_router::{Router, RouterOptions, try_out};
+use kvindex_gateway::engine::{Engine, EngineOptions};
+use kvindex_gateway::{Router, RouterOptions, try_out};
 use std::pin::pin;
+use std::process::ExitCode;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Reference router on kvindex: sends each request to the engine with the most cached prefix and the least load
-#[derive(Debug, Parser)]
-#[command(name = "kvindex-router", version, about)]
-struct Cli {
+#[derive(Debug, Args)]
+pub(crate) struct RouterArgs {
     #[command(subcommand)]
-    command: Command,
+    command: RouterCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum RouterCommand {
     /// Run the router: OpenAI's completions API in front of the engines registered in an index
-    Serve(ServeArgs),
+    Serve(RouterServeArgs),
     /// Run a simulated engine and register it in an index
-    Engine(EngineArgs),
+    Engine(SimulatedEngineArgs),
     /// Start an index, simulated engines and a router, and send requests to show how they are routed
     Try,
 }
 
 #[derive(Debug, Args)]
-struct ServeArgs {
+struct RouterServeArgs {
     /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:8080")]
     listen: String,
@@ -49,7 +48,7 @@ struct ServeArgs {
 }
 
 #[derive(Debug, Args)]
-struct EngineArgs {
+struct SimulatedEngineArgs {
     /// URL of the index to register in
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:9590")]
     index: String,
@@ -73,13 +72,14 @@ struct EngineArgs {
     ranks: u32,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    match Cli::parse().command {
-        Command::Serve(args) => serve(args).await,
-        Command::Engine(args) => engine(args).await,
-        Command::Try => try_out::run().await.map(|text| print!("{text}")),
+pub(crate) fn run(args: RouterArgs) -> anyhow::Result<ExitCode> {
+    let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
+    match args.command {
+        RouterCommand::Serve(args) => runtime.block_on(serve(args))?,
+        RouterCommand::Engine(args) => runtime.block_on(engine(args))?,
+        RouterCommand::Try => print!("{}", runtime.block_on(try_out::run())?),
     }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// The signals that stop the program: SIGINT and SIGTERM.
@@ -102,7 +102,7 @@ impl Ends {
     }
 }
 
-async fn serve(args: ServeArgs) -> anyhow::Result<()> {
+async fn serve(args: RouterServeArgs) -> anyhow::Result<()> {
     let mut ends = Ends::listen()?;
     let client = Client::connect(ClientConfig::new(args.index.as_str())).context("--index")?;
     let listener =
@@ -127,7 +127,7 @@ async fn serve(args: ServeArgs) -> anyhow::Result<()> {
     }
 }
 
-async fn engine(args: EngineArgs) -> anyhow::Result<()> {
+async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
     let mut ends = Ends::listen()?;
     let client = ClientConfig::new(args.index.as_str()).admin_timeout(Duration::from_secs(5));
     let client = Client::connect(client).context("--index")?;

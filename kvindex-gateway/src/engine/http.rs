@@ -81,7 +81,7 @@ fn tokens_of(request: &Value) -> Option<Vec<u32>> {
 }
 
 async fn tokenize(Json(request): Json<Value>) -> Response {
-    let Some(tokens) = tokens_of(&request) else { return refuse("prompt or messages: are required") };
+    let Some(tokens) = tokens_of(&request) else { return refuse("prompt or messages is required") };
     Json(json!({"count": tokens.len(), "max_model_len": 1_048_576, "tokens": tokens})).into_response()
 }
 
@@ -100,7 +100,7 @@ async fn complete(
     if model != engine.options.model {
         return (StatusCode::NOT_FOUND, Json(json!({"error": {"message": "no such model"}}))).into_response();
     }
-    let Some(tokens) = tokens_of(&request) else { return refuse("prompt or messages: are required") };
+    let Some(tokens) = tokens_of(&request) else { return refuse("prompt or messages is required") };
     let transfer =
         |field: &str| request.get("kv_transfer_params").and_then(|params| params.get(field)).cloned();
     let is_told = |field: &str| transfer(field).and_then(|value| value.as_bool()).unwrap_or(false);

@@ -1,11 +1,10 @@
 //! The router with simulated engines and a real index, over real sockets.
 #![allow(clippy::unwrap_used)]
 
-mod ending;
-mod told;
+mod forwarding;
 
-use kvindex_router::engine::EngineOptions;
-use kvindex_router::stage::{Part, Reply, Stage};
+use kvindex_gateway::engine::EngineOptions;
+use kvindex_gateway::stage::{Part, Reply, Stage};
 use serde_json::{Value, json};
 
 const ONE_AND_TWO: [Part; 2] = [("one", None, None), ("two", None, None)];

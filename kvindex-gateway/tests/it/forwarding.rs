@@ -3,9 +3,9 @@
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::{Json, Router};
-use kvindex_router::RouterOptions;
-use kvindex_router::engine::EngineOptions;
-use kvindex_router::stage::Stage;
+use kvindex_gateway::RouterOptions;
+use kvindex_gateway::engine::EngineOptions;
+use kvindex_gateway::stage::Stage;
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

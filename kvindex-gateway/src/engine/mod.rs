@@ -61,9 +61,9 @@ impl Engine {
     /// # Errors
     /// If no port can be bound.
     pub async fn start(options: EngineOptions) -> anyhow::Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await.context("an engine's port")?;
+        let listener = TcpListener::bind("127.0.0.1:0").await.context("cannot bind the engine's port")?;
         let address = listener.local_addr()?;
-        let start = |rank| Events::start(rank).map(Arc::new).context("an engine's event sockets");
+        let start = |rank| Events::start(rank).map(Arc::new).context("cannot open the event sockets");
         let events = (0..options.ranks.max(1)).map(start).collect::<anyhow::Result<Vec<_>>>()?;
         let routes = http::routes(options, &events, address);
         let serving = tokio::spawn(async move {
