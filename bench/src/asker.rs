@@ -26,7 +26,7 @@ pub(crate) enum Outcome {
 
 /// Asks one question again and again.
 #[derive(Clone)]
-pub(crate) struct Asker {
+pub(crate) struct QueryClient {
     sender: SendRequest<Bytes>,
     head: Request<()>,
     question: Bytes,
@@ -41,7 +41,7 @@ pub(crate) fn framed(message: &impl Message) -> Bytes {
     bytes.freeze()
 }
 
-impl Asker {
+impl QueryClient {
     /// Connects. Each call tells the node how long it waits, if `timeout` is given.
     pub(crate) async fn connect(
         authority: &Authority,
@@ -70,8 +70,8 @@ impl Asker {
         Ok(Self { sender, head, question })
     }
 
-    pub(crate) async fn ask(&mut self, patience: Duration) -> Outcome {
-        match timeout(patience, self.call()).await {
+    pub(crate) async fn query(&mut self, max_wait: Duration) -> Outcome {
+        match timeout(max_wait, self.call()).await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) | Err(_) => Outcome::Lost,
         }

@@ -18,7 +18,7 @@ use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use tokio::task::JoinSet;
 
-use crate::asker::{Asker, Outcome, framed};
+use crate::asker::{Outcome, QueryClient, framed};
 use crate::machine::{cpu_seconds, pin};
 use crate::prompt::{BLOCK, MODEL, some_tokens};
 
@@ -32,8 +32,8 @@ const BLOCKS: usize = 118;
 const EVENTS: u32 = 200;
 const CONNECTIONS: usize = 4;
 /// Questions that are open at a time on each connection.
-const OPEN: usize = 4;
-const PATIENCE: Duration = Duration::from_secs(10);
+const IN_FLIGHT: usize = 4;
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub(crate) struct CpuArgs {
@@ -55,7 +55,7 @@ pub(crate) struct CpuArgs {
 }
 
 /// A question, and at most how many empty calls it is to cost.
-pub(crate) struct Question {
+pub(crate) struct QueryCase {
     name: String,
     target: f64,
     request: v1::MatchRequest,
@@ -83,7 +83,7 @@ pub(crate) async fn run(args: &CpuArgs) -> anyhow::Result<String> {
     let program = args.program.clone().map_or_else(crate::replication::program, Ok)?;
     ensure!(program.exists(), "{} not found; run `cargo build --release --bin kvindex`", program.display());
     let tokens = some_tokens(TOKENS);
-    let questions = questions(&tokens);
+    let questions = queries(&tokens);
     pin("0")?;
     let (empty, address) = start_empty()?;
     let mut servers = vec![Server { name: "empty call", pid: empty.0.id(), address }];
@@ -91,9 +91,9 @@ pub(crate) async fn run(args: &CpuArgs) -> anyhow::Result<String> {
     for (name, program) in [("kvindex", Some(&program)), ("baseline", args.baseline.as_ref())] {
         let Some(program) = program else { continue };
         let options = Options { program: program.clone(), network: Network::Loopback, flags: Vec::new() };
-        let mut node = Cluster::alone(options, name)?;
+        let mut node = Cluster::standalone(options, name)?;
         node.run(0)?;
-        node.until_serving(0, PATIENCE).await?;
+        node.until_serving(0, TIMEOUT).await?;
         fill(node.channel(0)?, &tokens).await?;
         check(node.channel(0)?, &questions).await?;
         servers.push(Server { name, pid: node.pid(0)?, address: node.address(0) });
@@ -131,13 +131,13 @@ async fn two_cores(args: &CpuArgs, program: &Path, tokens: &[u32]) -> anyhow::Re
     for (name, cores) in [("one-core", "0"), ("two-cores", "0,1")] {
         pin(cores)?;
         let options = Options { program: program.into(), network: Network::Loopback, flags: Vec::new() };
-        let mut node = Cluster::alone(options, name)?;
+        let mut node = Cluster::standalone(options, name)?;
         node.run(0)?;
-        node.until_serving(0, PATIENCE).await?;
+        node.until_serving(0, TIMEOUT).await?;
         fill(node.channel(0)?, tokens).await?;
         nodes.push(node);
     }
-    for question in questions(tokens) {
+    for question in queries(tokens) {
         let mut rounds = vec![Vec::new(); nodes.len()];
         for _ in 0..args.rounds {
             for (node, costs) in nodes.iter().zip(&mut rounds) {
@@ -146,7 +146,7 @@ async fn two_cores(args: &CpuArgs, program: &Path, tokens: &[u32]) -> anyhow::Re
                 let before = cpu_seconds(server.pid)?;
                 tokio::time::sleep(time).await;
                 let of_events = cpu_seconds(server.pid)? - before;
-                let (cost, answered) = server.ask(question.body(), time).await?;
+                let (cost, answered) = server.run_load(question.body(), time).await?;
                 ensure!(!ingest.is_finished(), "the node rejected the events: {:?}", ingest.await);
                 ingest.abort();
                 costs.push((cost - of_events) / f64::from(answered));
@@ -193,14 +193,14 @@ fn page_head(servers: &[Server]) -> String {
          another one. Most of kvindex's time is spent in the kernel and in the HTTP/2 and gRPC layers; matching takes \
          less than 1 µs.\n\n\
          CPU time per query, as a multiple of an empty call. {WORKERS} workers, all in the answer; {CONNECTIONS} \
-         connections with {OPEN} concurrent queries each.\n\n\
+         connections with {IN_FLIGHT} concurrent queries each.\n\n\
          | query | empty call, µs |{others} target |\n\
          |---|{}---:|\n",
         "---:|".repeat(servers.len() * 2 - 1)
     )
 }
 
-fn row(question: &Question, rounds: &[Vec<f64>]) -> String {
+fn row(question: &QueryCase, rounds: &[Vec<f64>]) -> String {
     let empty = rounds.first().cloned().unwrap_or_default();
     let of_server = |costs: &Vec<f64>| {
         let ratios = costs.iter().zip(&empty).map(|(cost, empty)| cost / empty).collect();
@@ -210,7 +210,7 @@ fn row(question: &Question, rounds: &[Vec<f64>]) -> String {
     format!("| {} | {:.1} |{others} ≤ {} |\n", question.name, median(empty.clone()) * 1e6, question.target)
 }
 
-impl Question {
+impl QueryCase {
     pub(crate) fn body(&self) -> Bytes {
         framed(&self.request)
     }
@@ -219,24 +219,24 @@ impl Question {
 impl Server {
     /// Returns the CPU seconds of one call, of those made in `time`.
     async fn cost(&self, body: Bytes, time: Duration) -> anyhow::Result<f64> {
-        let (cost, answered) = self.ask(body, time).await?;
+        let (cost, answered) = self.run_load(body, time).await?;
         Ok(cost / f64::from(answered))
     }
 
     /// Returns the CPU seconds that the server used in about `time`, and how many calls it answered.
-    pub(crate) async fn ask(&self, body: Bytes, time: Duration) -> anyhow::Result<(f64, u32)> {
+    pub(crate) async fn run_load(&self, body: Bytes, time: Duration) -> anyhow::Result<(f64, u32)> {
         let authority = self.address.parse()?;
         let mut askers = Vec::new();
         for _ in 0..CONNECTIONS {
-            askers.push(Asker::connect(&authority, body.clone(), Some(PATIENCE)).await?);
+            askers.push(QueryClient::connect(&authority, body.clone(), Some(TIMEOUT)).await?);
         }
         let (before, began, mut asking) = (cpu_seconds(self.pid)?, Instant::now(), JoinSet::new());
-        for asker in askers.iter().flat_map(|asker| std::iter::repeat_n(asker, OPEN)) {
+        for asker in askers.iter().flat_map(|asker| std::iter::repeat_n(asker, IN_FLIGHT)) {
             let mut asker = asker.clone();
             asking.spawn(async move {
                 let mut answered = 0u32;
                 while began.elapsed() < time {
-                    let outcome = asker.ask(PATIENCE).await;
+                    let outcome = asker.query(TIMEOUT).await;
                     ensure!(outcome == Outcome::Answered, "a call failed: {outcome:?}");
                     answered += 1;
                 }
@@ -258,7 +258,7 @@ fn start_empty() -> anyhow::Result<(EmptyServer, String)> {
 }
 
 /// Returns the queries, the longest last.
-pub(crate) fn questions(tokens: &[u32]) -> Vec<Question> {
+pub(crate) fn queries(tokens: &[u32]) -> Vec<QueryCase> {
     let of = |prompt: v1::Prompt| v1::MatchRequest {
         prompt: Some(v1::Prompt { model: MODEL.into(), ..prompt }),
         ..Default::default()
@@ -266,7 +266,7 @@ pub(crate) fn questions(tokens: &[u32]) -> Vec<Question> {
     let by_tokens = |count: usize, target| {
         let token_ids_le = tokens[..count].iter().flat_map(|token| token.to_le_bytes()).collect();
         let request = of(v1::Prompt { token_ids_le, ..Default::default() });
-        Question { name: format!("{count} tokens"), target, request }
+        QueryCase { name: format!("{count} tokens"), target, request }
     };
     let block_size = BLOCK as u32;
     let sequence_hashes = sequence_hashes(tokens).take(BLOCKS).collect();
@@ -274,8 +274,8 @@ pub(crate) fn questions(tokens: &[u32]) -> Vec<Question> {
     let engine_block_hashes = engine_hashes(tokens).take(BLOCKS).collect();
     let by_engine = v1::Prompt { engine_block_hashes, block_size, ..Default::default() };
     vec![
-        Question { name: format!("{BLOCKS} sequence hashes"), target: 1.5, request: of(by_sequence) },
-        Question { name: format!("{BLOCKS} engine hashes"), target: 2.0, request: of(by_engine) },
+        QueryCase { name: format!("{BLOCKS} sequence hashes"), target: 1.5, request: of(by_sequence) },
+        QueryCase { name: format!("{BLOCKS} engine hashes"), target: 2.0, request: of(by_engine) },
         by_tokens(2_000, 1.7),
         by_tokens(tokens.len(), 3.0),
     ]
@@ -325,7 +325,7 @@ fn stored(tokens: &[u32]) -> v1::PublishEvent {
 }
 
 /// Fails unless every worker holds all of every question.
-async fn check(channel: Channel, questions: &[Question]) -> anyhow::Result<()> {
+async fn check(channel: Channel, questions: &[QueryCase]) -> anyhow::Result<()> {
     let mut client = QueryServiceClient::new(channel);
     for question in questions {
         let answer = client.r#match(question.request.clone()).await?.into_inner();

@@ -17,7 +17,7 @@ use crate::stopwatch::{median, timed};
 const CALLS: usize = 50;
 
 /// A request format. The first one is native; the others are compared with it.
-struct Form {
+struct RequestFormat {
     name: &'static str,
     path: &'static str,
     content_type: &'static str,
@@ -35,7 +35,7 @@ pub(crate) async fn run(tokens: usize, rounds: usize) -> anyhow::Result<()> {
     let ids = some_tokens(tokens);
     fill(&server, &ids)?;
     let address = server.local_addr();
-    let done = tokio::task::spawn_blocking(move || ask(address, forms(&ids)?, rounds)).await?;
+    let done = tokio::task::spawn_blocking(move || measure(address, forms(&ids)?, rounds)).await?;
     let forms = done?;
     server.shutdown().await?;
     println!("match of {tokens} tokens over HTTP/1.1, {} calls of each format", rounds * CALLS);
@@ -50,10 +50,10 @@ pub(crate) async fn run(tokens: usize, rounds: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn forms(ids: &[u32]) -> anyhow::Result<Vec<Form>> {
+fn forms(ids: &[u32]) -> anyhow::Result<Vec<RequestFormat>> {
     let list = ids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
     let matched = ids.len() / BLOCK * BLOCK;
-    let form = |name, path, content_type, body: Vec<u8>, wanted: &str| Form {
+    let form = |name, path, content_type, body: Vec<u8>, wanted: &str| RequestFormat {
         name,
         path,
         content_type,
@@ -91,7 +91,11 @@ fn packed(ids: &[u32]) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Alternates between the formats, so that disturbances affect all of them.
-fn ask(address: SocketAddr, mut forms: Vec<Form>, rounds: usize) -> anyhow::Result<Vec<Form>> {
+fn measure(
+    address: SocketAddr,
+    mut forms: Vec<RequestFormat>,
+    rounds: usize,
+) -> anyhow::Result<Vec<RequestFormat>> {
     let mut connection = TcpStream::connect(address)?;
     connection.set_nodelay(true)?;
     for round in 0..=rounds * CALLS {
@@ -110,8 +114,8 @@ fn ask(address: SocketAddr, mut forms: Vec<Form>, rounds: usize) -> anyhow::Resu
 }
 
 /// Sends a request on a persistent connection. Supports only responses with a content length.
-fn call(connection: &mut TcpStream, form: &Form) -> anyhow::Result<Vec<u8>> {
-    let Form { path, content_type, body, .. } = form;
+fn call(connection: &mut TcpStream, form: &RequestFormat) -> anyhow::Result<Vec<u8>> {
+    let RequestFormat { path, content_type, body, .. } = form;
     let length = body.len();
     let head = format!(
         "POST {path} HTTP/1.1\r\nhost: bench\r\ncontent-type: {content_type}\r\ncontent-length: {length}\r\n\r\n"

@@ -16,7 +16,7 @@ use crate::stopwatch::p99;
 
 const MODELS: usize = 24;
 /// Batches of each model that are applied before the measurement starts.
-const BEFORE: usize = 2000;
+const WARM_UP_BATCHES: usize = 2000;
 
 /// What one model's engines announce, and prompts that they know.
 struct Fleet {
@@ -75,7 +75,7 @@ fn measure(fleets: &[Fleet], indexes: usize, threads: usize) -> Rates {
         }
         applied
     };
-    apply(|_| 0..BEFORE);
+    apply(|_| 0..WARM_UP_BATCHES);
     let (done, asked, started) = (AtomicBool::new(false), AtomicU64::new(0), Instant::now());
     let (batches, times) = std::thread::scope(|scope| {
         let ask = |thread: usize| {
@@ -101,7 +101,7 @@ fn measure(fleets: &[Fleet], indexes: usize, threads: usize) -> Rates {
             times
         };
         let asking: Vec<_> = (0..threads).map(|thread| scope.spawn(move || ask(thread))).collect();
-        let applied = apply(|end| BEFORE..end);
+        let applied = apply(|end| WARM_UP_BATCHES..end);
         done.store(true, Ordering::Relaxed);
         let times = asking.into_iter().flat_map(|thread| thread.join().unwrap_or_default());
         (applied, times.collect::<Vec<_>>())

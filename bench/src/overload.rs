@@ -17,7 +17,7 @@ use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use tokio::task::{JoinSet, yield_now};
 use tonic::codegen::http::uri::Authority;
 
-use crate::asker::{Asker, Outcome, framed};
+use crate::asker::{Outcome, QueryClient, framed};
 use crate::machine::pin;
 
 /// Query length in tokens; long enough to make the node the bottleneck, not the client.
@@ -28,16 +28,16 @@ const BLOCK: u32 = 16;
 /// Number of connections, as with several routers.
 const CONNECTIONS: usize = 8;
 /// Concurrent queries while the node's maximum rate is measured.
-const EAGER: usize = 6;
+const PEAK_CONCURRENCY: usize = 6;
 /// Clients of the second part, their connections, and their timeout.
-const CROWD: usize = 1_536;
-const CROWD_CONNECTIONS: usize = 24;
-const CROWD_WAITS: Duration = Duration::from_secs(1);
+const MANY_CLIENTS: usize = 1_536;
+const MANY_CLIENTS_CONNECTIONS: usize = 24;
+const MANY_CLIENTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Cores of the node and of the clients.
 const NODE_CORE: &str = "0";
-const ASKER_CORE: &str = "1";
+const CLIENT_CORE: &str = "1";
 /// Time after which a call counts as lost.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Duration and number of the measurements.
 #[derive(Debug, Clone, Copy)]
@@ -76,27 +76,27 @@ impl Calls {
     }
 }
 
-fn at(sorted: &[Duration], share: f64) -> Duration {
+fn quantile(sorted: &[Duration], share: f64) -> Duration {
     let last = sorted.len().saturating_sub(1);
     sorted.get((last as f64 * share) as usize).copied().unwrap_or_default()
 }
 
 /// A node with its clients.
-struct Stage {
+struct OverloadSetup {
     _node: Cluster,
-    askers: Vec<Asker>,
+    askers: Vec<QueryClient>,
 }
 
-impl Stage {
+impl OverloadSetup {
     /// Starts a node and the connections. Each call has the given timeout.
     async fn set_up(program: PathBuf, connections: usize, timeout: Option<Duration>) -> anyhow::Result<Self> {
         let options = Options { program, network: Network::Loopback, flags: Vec::new() };
-        let mut node = Cluster::alone(options, "overload")?;
+        let mut node = Cluster::standalone(options, "overload")?;
         // A child process inherits the parent's cores.
         pin(NODE_CORE)?;
         node.run(0)?;
-        pin(ASKER_CORE)?;
-        node.until_serving(0, PATIENCE).await?;
+        pin(CLIENT_CORE)?;
+        node.until_serving(0, CALL_TIMEOUT).await?;
         let tokens: Vec<u32> = (0..TOKENS).map(|i| i.wrapping_mul(2_654_435_761) % 128_256).collect();
         fill(node.channel(0)?, &tokens).await?;
         let packed: Vec<u8> = tokens.iter().flat_map(|token| token.to_le_bytes()).collect();
@@ -106,32 +106,37 @@ impl Stage {
         let authority: Authority = node.address(0).parse()?;
         let mut askers = Vec::new();
         for _ in 0..connections {
-            askers.push(Asker::connect(&authority, question.clone(), timeout).await?);
+            askers.push(QueryClient::connect(&authority, question.clone(), timeout).await?);
         }
         Ok(Self { _node: node, askers })
     }
 
-    fn asker(&self, number: usize) -> anyhow::Result<Asker> {
+    fn client(&self, number: usize) -> anyhow::Result<QueryClient> {
         self.askers.get(number % self.askers.len()).cloned().context("no connection")
     }
 
     /// Returns the node's maximum rate in answers per second, with few concurrent queries.
-    async fn best(&self, time: Duration) -> anyhow::Result<f64> {
+    async fn max_rate(&self, time: Duration) -> anyhow::Result<f64> {
         let began = Instant::now();
-        let calls = self.ask_again(EAGER, PATIENCE, time).await?;
+        let calls = self.run_closed_loop(PEAK_CONCURRENCY, CALL_TIMEOUT, time).await?;
         Ok(calls.answered.len() as f64 / began.elapsed().as_secs_f64())
     }
 
     /// Runs `callers` clients that each send a new query as soon as the previous one has ended.
-    async fn ask_again(&self, callers: usize, patience: Duration, time: Duration) -> anyhow::Result<Calls> {
+    async fn run_closed_loop(
+        &self,
+        callers: usize,
+        patience: Duration,
+        time: Duration,
+    ) -> anyhow::Result<Calls> {
         let (began, mut asking) = (Instant::now(), JoinSet::new());
         for number in 0..callers {
-            let mut asker = self.asker(number)?;
+            let mut asker = self.client(number)?;
             asking.spawn(async move {
                 let mut ended = Vec::new();
                 while began.elapsed() < time {
                     let asked = Instant::now();
-                    let outcome = asker.ask(patience).await;
+                    let outcome = asker.query(patience).await;
                     ended.push((Duration::ZERO, asked.elapsed(), outcome));
                 }
                 ended
@@ -143,7 +148,7 @@ impl Stage {
     }
 
     /// Sends `rate` queries per second on schedule.
-    async fn ask(&self, rate: f64, time: Duration) -> anyhow::Result<Calls> {
+    async fn run_open_loop(&self, rate: f64, time: Duration) -> anyhow::Result<Calls> {
         let (began, mut calls, mut asking, mut asked) =
             (Instant::now(), Calls::default(), JoinSet::new(), 0usize);
         while began.elapsed() < time {
@@ -152,10 +157,10 @@ impl Stage {
             while asked < (began.elapsed().as_secs_f64() * rate) as usize {
                 asked += 1;
                 let when = began + Duration::from_secs_f64(asked as f64 / rate);
-                let mut asker = self.asker(asked)?;
+                let mut asker = self.client(asked)?;
                 asking.spawn(async move {
                     let late = when.elapsed();
-                    let outcome = asker.ask(PATIENCE).await;
+                    let outcome = asker.query(CALL_TIMEOUT).await;
                     (late, when.elapsed(), outcome)
                 });
             }
@@ -196,41 +201,41 @@ async fn fill(channel: Channel, tokens: &[u32]) -> anyhow::Result<()> {
 pub(crate) async fn run(program: PathBuf, plan: Plan) -> anyhow::Result<String> {
     ensure!(program.exists(), "{} not found; run `cargo build --release --bin kvindex`", program.display());
     let mut rows = String::new();
-    for (name, timeout) in [("none", None), ("10 s", Some(PATIENCE))] {
-        let stage = Stage::set_up(program.clone(), CONNECTIONS, timeout).await?;
-        stage.best(plan.time / 4).await?;
+    for (name, timeout) in [("none", None), ("10 s", Some(CALL_TIMEOUT))] {
+        let stage = OverloadSetup::set_up(program.clone(), CONNECTIONS, timeout).await?;
+        stage.max_rate(plan.time / 4).await?;
         for round in 1..=plan.rounds {
-            let best = stage.best(plan.time).await?;
+            let best = stage.max_rate(plan.time).await?;
             let load = plan.load.unwrap_or(best);
-            let calm = stage.ask(load / 10.0, plan.time).await?;
-            let crowd = stage.ask(load * 2.0, plan.time).await?;
-            let (calm_p99, crowd_p99) = (at(&calm.answered, 0.99), at(&crowd.answered, 0.99));
+            let calm = stage.run_open_loop(load / 10.0, plan.time).await?;
+            let crowd = stage.run_open_loop(load * 2.0, plan.time).await?;
+            let (calm_p99, crowd_p99) = (quantile(&calm.answered, 0.99), quantile(&crowd.answered, 0.99));
             let asked = crowd.answered.len() + crowd.refused.len() + crowd.lost;
             rows += &format!(
                 "| {name} | {round} | {best:.0} | {} | {} | {} | {:.1} | {:.0} % | {} | {} | {} | {} |\n",
-                micros(at(&calm.answered, 0.5)),
+                micros(quantile(&calm.answered, 0.5)),
                 micros(calm_p99),
                 micros(crowd_p99),
                 crowd_p99.as_secs_f64() / calm_p99.as_secs_f64().max(1e-9),
                 100.0 * crowd.answered.len() as f64 / asked.max(1) as f64,
-                micros(at(&crowd.refused, 0.5)),
-                micros(at(&crowd.refused, 0.99)),
+                micros(quantile(&crowd.refused, 0.5)),
+                micros(quantile(&crowd.refused, 0.99)),
                 crowd.lost,
-                micros(at(&crowd.late, 0.99)),
+                micros(quantile(&crowd.late, 0.99)),
             );
         }
     }
-    let crowd = Stage::set_up(program, CROWD_CONNECTIONS, Some(CROWD_WAITS)).await?;
+    let crowd = OverloadSetup::set_up(program, MANY_CLIENTS_CONNECTIONS, Some(MANY_CLIENTS_TIMEOUT)).await?;
     let mut crowd_rows = String::new();
     for round in 1..=plan.rounds {
-        let calls = crowd.ask_again(CROWD, CROWD_WAITS, plan.time).await?;
+        let calls = crowd.run_closed_loop(MANY_CLIENTS, MANY_CLIENTS_TIMEOUT, plan.time).await?;
         crowd_rows += &format!(
             "| {round} | {} | {} | {} | {} | {} |\n",
             calls.answered.len(),
             calls.refused.len(),
             calls.lost,
-            micros(at(&calls.answered, 0.5)),
-            micros(at(&calls.answered, 0.99)),
+            micros(quantile(&calls.answered, 0.5)),
+            micros(quantile(&calls.answered, 0.99)),
         );
     }
     let of_what = match plan.load {
@@ -244,12 +249,12 @@ pub(crate) async fn run(program: PathBuf, plan: Plan) -> anyhow::Result<String> 
          answered at 200 % | p50 of rejections | p99 of rejections | failed | p99 of the client's delay |\n\
          |---|---|---|---|---|---|---|---|---|---|---|---|\n\
          {rows}\n\
-         {CROWD} clients on {CROWD_CONNECTIONS} connections, with a timeout of {} s; each sends a new query as soon as \
+         {MANY_CLIENTS} clients on {MANY_CLIENTS_CONNECTIONS} connections, with a timeout of {} s; each sends a new query as soon as \
          the previous one has ended:\n\n\
          | round | answered | rejected | failed | p50 of answers | p99 of answers |\n\
          |---|---|---|---|---|---|\n\
          {crowd_rows}",
-        CROWD_WAITS.as_secs(),
+        MANY_CLIENTS_TIMEOUT.as_secs(),
     ))
 }
 

@@ -8,7 +8,7 @@ use kvindex_core::{BlockHasher, Index, PreparedQuery, Query, QueryError, Scratch
 use kvindex_proto::v1;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use kvindex_server::config::Config;
-use kvindex_server::{App, Running};
+use kvindex_server::{App, RunningApp};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
@@ -23,7 +23,7 @@ const CALLS: usize = 50;
 
 /// Measured times in the order of the output.
 #[derive(Default)]
-struct Times {
+struct PromptTimes {
     whole: Vec<Duration>,
     decode: Vec<Duration>,
     hash: Vec<Duration>,
@@ -46,22 +46,22 @@ pub(crate) fn run(tokens: usize, rounds: usize) -> anyhow::Result<()> {
     })?;
     let ids = some_tokens(tokens);
     fill(&server, &ids)?;
-    let times = asker.block_on(ask_both(&server, &ids, rounds * CALLS))?;
+    let times = asker.block_on(measure_both(&server, &ids, rounds * CALLS))?;
     print(tokens, times);
     node.block_on(server.shutdown())?;
     Ok(())
 }
 
-async fn ask_both(server: &Running, ids: &[u32], calls: usize) -> anyhow::Result<Times> {
+async fn measure_both(server: &RunningApp, ids: &[u32], calls: usize) -> anyhow::Result<PromptTimes> {
     let packed: Vec<u8> = ids.iter().flat_map(|id| id.to_le_bytes()).collect();
     let packed = Bytes::from(packed);
     let one = packed.slice(..4);
     let mut client = QueryServiceClient::connect(format!("http://{}", server.local_addr()))
         .await?
         .max_encoding_message_size(64 << 20);
-    let (mut times, index, mut scratch) = (Times::default(), filled_index(&packed), Scratch::default());
+    let (mut times, index, mut scratch) = (PromptTimes::default(), filled_index(&packed), Scratch::default());
     for _ in 0..calls {
-        let (time, answer) = ask(&mut client, packed.clone()).await?;
+        let (time, answer) = measure(&mut client, packed.clone()).await?;
         let best = answer.workers.first().context("the answer lists no worker")?;
         anyhow::ensure!(best.matched_blocks as usize == ids.len() / BLOCK, "wrong answer: {best:?}");
         let timing = answer.timing.unwrap_or_default();
@@ -69,13 +69,13 @@ async fn ask_both(server: &Running, ids: &[u32], calls: usize) -> anyhow::Result
         times.decode.push(Duration::from_micros(timing.decode_us));
         times.hash.push(Duration::from_micros(timing.hash_us));
         times.walk.push(Duration::from_micros(timing.walk_us));
-        times.round_trip.push(ask(&mut client, one.clone()).await?.0);
+        times.round_trip.push(measure(&mut client, one.clone()).await?.0);
         in_process(&index, &packed, &mut scratch, &mut times)?;
     }
     Ok(times)
 }
 
-async fn ask(
+async fn measure(
     client: &mut QueryServiceClient<Channel>,
     packed: Bytes,
 ) -> anyhow::Result<(Duration, v1::MatchResponse)> {
@@ -87,7 +87,12 @@ async fn ask(
 }
 
 /// Sends the same query to an index in this process.
-fn in_process(index: &Index, packed: &[u8], scratch: &mut Scratch, times: &mut Times) -> anyhow::Result<()> {
+fn in_process(
+    index: &Index,
+    packed: &[u8],
+    scratch: &mut Scratch,
+    times: &mut PromptTimes,
+) -> anyhow::Result<()> {
     let prompt = kvindex_core::Prompt::Tokens { tokens: Tokens::LeBytes(packed), salt: None, items: &[] };
     let query = Query { prompt, ..Query::tokens(MODEL, &[]) };
     let reader = index.reader();
@@ -108,7 +113,7 @@ fn in_process(index: &Index, packed: &[u8], scratch: &mut Scratch, times: &mut T
     Ok(())
 }
 
-fn print(tokens: usize, times: Times) {
+fn print(tokens: usize, times: PromptTimes) {
     println!("match of {tokens} tokens over gRPC, {WORKERS} workers, {} calls", times.whole.len());
     println!("| part | median, µs | p99 | minimum | maximum |\n|---|---|---|---|---|");
     let p99_of = |times: &[Duration]| p99(times.to_vec()).as_secs_f64();
@@ -185,7 +190,7 @@ fn filled_index(packed: &[u8]) -> kvindex_core::Index {
     index
 }
 
-pub(crate) fn fill(server: &Running, ids: &[u32]) -> anyhow::Result<()> {
+pub(crate) fn fill(server: &RunningApp, ids: &[u32]) -> anyhow::Result<()> {
     server.node().apply(&commands(ids));
     Ok(())
 }

@@ -43,7 +43,7 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
     let answer = with_client(&args.server, async |client| Ok(client.match_prompt(request).await))?;
     let response = match answer {
         Answer::Known(response) => response,
-        Answer::Unknown { reason } => return Err(failure::of_unknown(&args.server.server, &reason)),
+        Answer::Unknown { reason } => return Err(failure::from_unknown(&args.server.server, &reason)),
     };
     match format {
         Output::Json => output::json_line(&response)?,

@@ -1,7 +1,7 @@
 //! `kvindex config`: shows and checks the configuration of a node, and lists all keys.
 
 use clap::{Args, Subcommand};
-use kvindex_server::config::{Config, Flags, Key, Loaded, Setting};
+use kvindex_server::config::{Config, Flags, Key, LoadedConfig, Setting};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -50,7 +50,7 @@ struct ReadArgs {
 }
 
 impl ReadArgs {
-    fn load(&self) -> anyhow::Result<Loaded> {
+    fn load(&self) -> anyhow::Result<LoadedConfig> {
         Config::load(self.config.as_deref(), &self.settings)
             .map_err(|error| failure::usage(format!("configuration: {error}")))
     }

@@ -40,7 +40,7 @@ pub(crate) fn run(args: &DiscoverArgs, format: Output) -> anyhow::Result<ExitCod
         .enable_all()
         .build()
         .context("cannot start the async runtime")?;
-    let survey = runtime.block_on(survey(&config)).map_err(failed)?;
+    let survey = runtime.block_on(survey(&config)).map_err(survey_error)?;
     match format {
         Output::Json => output::json_line(&survey)?,
         Output::Table => output::line(&as_text(&survey, args.explain))?,
@@ -49,7 +49,7 @@ pub(crate) fn run(args: &DiscoverArgs, format: Output) -> anyhow::Result<ExitCod
     Ok(if found { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn failed(error: SurveyError) -> anyhow::Error {
+fn survey_error(error: SurveyError) -> anyhow::Error {
     match error.condition {
         "not_configured" => failure::usage(error.to_string()),
         "unreachable" => Failure::NoApiServer(error.to_string()).into(),
@@ -58,13 +58,13 @@ fn failed(error: SurveyError) -> anyhow::Error {
 }
 
 /// What a running node does if its settings match no engine.
-pub(crate) const KEEPS: &str =
+pub(crate) const NO_ENGINES_NOTE: &str =
     "a node with these settings keeps its workers for one discovery.resync, then unregisters them";
 
 fn as_text(survey: &Survey, explain: bool) -> String {
     let Survey { server, namespace, selection, pods, .. } = survey;
     let mut text = format!("{server} namespace {namespace}\n");
-    selectors(&mut text, selection);
+    append_selectors(&mut text, selection);
     let shown: Vec<&PodReport> = pods.iter().filter(|report| explain || report.is_engine()).collect();
     if !shown.is_empty() {
         let _ = writeln!(text, "\n{}\n", rows(&shown));
@@ -74,18 +74,18 @@ fn as_text(survey: &Survey, explain: bool) -> String {
     if *starting > 0 {
         let _ = write!(text, ", {starting} starting");
     }
-    if let Some(why) = selection.why_nothing() {
-        let _ = write!(text, "\n{why}\n{KEEPS}");
+    if let Some(why) = selection.no_engines_reason() {
+        let _ = write!(text, "\n{why}\n{NO_ENGINES_NOTE}");
     }
-    near(&mut text, "pod", &survey.pod_terms);
-    near(&mut text, "Service", &survey.service_terms);
+    append_unmatched_terms(&mut text, "pod", &survey.pod_terms);
+    append_unmatched_terms(&mut text, "Service", &survey.service_terms);
     if !explain && engines < selected {
         text.push_str("\n--explain shows what the other selected pods lack");
     }
     text
 }
 
-fn selectors(text: &mut String, selection: &Selection) {
+fn append_selectors(text: &mut String, selection: &Selection) {
     if let Some(selector) = &selection.pod_selector {
         let _ = writeln!(text, "pods that match {selector}");
     }
@@ -114,13 +114,13 @@ fn rows(reports: &[&PodReport]) -> String {
         let role = if report.role.is_empty() { "-" } else { &report.role };
         let ready = if report.ready { "yes" } else { "no" };
         let why = why.join("; ");
-        rows.add_row([&report.pod, report.verdict.word(), role, ready, &streams, &why].map(tables::cell));
+        rows.add_row([&report.pod, report.verdict.name(), role, ready, &streams, &why].map(tables::cell));
     }
     tables::lines(&rows)
 }
 
 /// Appends the selector terms that match nothing, with similar labels that exist.
-fn near(text: &mut String, kind: &str, terms: &[NearTerm]) {
+fn append_unmatched_terms(text: &mut String, kind: &str, terms: &[NearTerm]) {
     for term in terms.iter().filter(|term| term.matching == 0) {
         let _ = write!(text, "\n{} ({kind}): {}", term.term, term.hint);
     }

@@ -32,7 +32,7 @@ pub(crate) fn run(args: DumpArgs, output: Output) -> anyhow::Result<ExitCode> {
         bail!("no snapshot at {}", snapshot.display());
     }
     let mut out = BufWriter::new(std::io::stdout().lock());
-    node.look(|index| print(index, totals, output, &mut out)).and_then(|()| out.flush())?;
+    node.with_index(|index| print(index, totals, output, &mut out)).and_then(|()| out.flush())?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn usage(message: impl Into<String>) -> anyhow::Error {
 }
 
 /// Creates the error of a failed admin call to `server`.
-pub(crate) fn of_call(server: &str, error: CallError) -> anyhow::Error {
+pub(crate) fn from_call(server: &str, error: CallError) -> anyhow::Error {
     match error {
         CallError::TimedOut { .. } | CallError::Unreachable { .. } => {
             Failure::Unreachable { server: server.to_owned(), reason: error.to_string() }.into()
@@ -50,7 +50,7 @@ pub(crate) fn of_call(server: &str, error: CallError) -> anyhow::Error {
 }
 
 /// Creates the error of a failed routing call to `server`.
-pub(crate) fn of_unknown(server: &str, reason: &UnknownReason) -> anyhow::Error {
+pub(crate) fn from_unknown(server: &str, reason: &UnknownReason) -> anyhow::Error {
     match reason {
         UnknownReason::TimedOut { .. } | UnknownReason::Unreachable { .. } => {
             Failure::Unreachable { server: server.to_owned(), reason: reason.to_string() }.into()

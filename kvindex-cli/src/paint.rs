@@ -5,10 +5,10 @@ use std::io::IsTerminal;
 use ratatui::crossterm::terminal;
 
 /// Width used if it is unknown.
-const WIDTH: u16 = 80;
+const DEFAULT_WIDTH: u16 = 80;
 
 /// Limits of the width, for readable output.
-const WIDTHS: std::ops::RangeInclusive<u16> = 40..=160;
+const WIDTH_RANGE: std::ops::RangeInclusive<u16> = 40..=160;
 
 /// Colour or style of a text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,21 +24,24 @@ pub(crate) enum Colour {
 
 /// Properties of the output.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Paint {
+pub(crate) struct OutputStyle {
     /// Width in columns.
     pub(crate) width: usize,
     /// Whether to use colours.
     pub(crate) colours: bool,
 }
 
-impl Paint {
+impl OutputStyle {
     /// Returns the properties of standard output.
     pub(crate) fn of_stdout() -> Self {
         let is_terminal = std::io::stdout().is_terminal();
         let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         let colours =
             is_terminal && set("NO_COLOR").is_none() && set("TERM").is_none_or(|term| term != "dumb");
-        Self { width: usize::from(stdout_width(is_terminal).clamp(*WIDTHS.start(), *WIDTHS.end())), colours }
+        Self {
+            width: usize::from(stdout_width(is_terminal).clamp(*WIDTH_RANGE.start(), *WIDTH_RANGE.end())),
+            colours,
+        }
     }
 
     /// Returns the text in a colour, or unchanged without colours.
@@ -61,7 +64,7 @@ impl Paint {
 
 /// Returns the terminal's width, or the value of `COLUMNS` for a pipe.
 fn stdout_width(is_terminal: bool) -> u16 {
-    let asked = if is_terminal { terminal::size().ok().map(|(columns, _)| columns) } else { None };
-    let said = || std::env::var("COLUMNS").ok()?.parse().ok();
-    asked.filter(|columns| *columns > 0).or_else(said).unwrap_or(WIDTH)
+    let from_terminal = if is_terminal { terminal::size().ok().map(|(columns, _)| columns) } else { None };
+    let from_env = || std::env::var("COLUMNS").ok()?.parse().ok();
+    from_terminal.filter(|columns| *columns > 0).or_else(from_env).unwrap_or(DEFAULT_WIDTH)
 }

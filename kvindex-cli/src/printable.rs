@@ -5,12 +5,12 @@ use std::borrow::Cow;
 
 /// Escapes a text that is printed on one line, including its newlines.
 pub(crate) fn name(text: &str) -> Cow<'_, str> {
-    shown(text, is_harmful)
+    escape(text, is_harmful)
 }
 
 /// Escapes a text of several lines.
 pub(crate) fn lines(text: &str) -> Cow<'_, str> {
-    shown(text, |c| c != '\n' && is_harmful(c))
+    escape(text, |c| c != '\n' && is_harmful(c))
 }
 
 /// Escapes characters that are valid in JSON strings but have an effect on a terminal. The JSON value stays the same.
@@ -30,7 +30,7 @@ pub(crate) fn json(text: &str) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
-fn shown(text: &str, harmful: impl Fn(char) -> bool) -> Cow<'_, str> {
+fn escape(text: &str, harmful: impl Fn(char) -> bool) -> Cow<'_, str> {
     if !text.contains(&harmful) {
         return Cow::Borrowed(text);
     }

@@ -11,7 +11,7 @@ use kvindex_recording::{
 };
 use serde_json::json;
 
-use crate::demo::{self, Output, roster};
+use crate::demo::{self, Output, registration};
 use crate::output;
 
 /// Arguments of `kvindex replay`.
@@ -95,7 +95,9 @@ pub(crate) fn run(args: ReplayArgs, output: Output) -> anyhow::Result<ExitCode> 
     if let Some(server) = &register {
         let workers = register_at(server, &publisher, &model)?;
         let value = json!({"event": "registered", "server": server, "model": model, "workers": workers});
-        say(output, &value, || format!("registered {} workers of model {model} at {server}", workers.len()))?;
+        print_event(output, &value, || {
+            format!("registered {} workers of model {model} at {server}", workers.len())
+        })?;
     }
     if wait > 0 && !publisher.wait_for_subscribers(Duration::from_secs(wait)) {
         bail!("not every engine got a subscriber within {wait} s; --wait 0 plays without waiting");
@@ -113,8 +115,8 @@ pub(crate) fn run(args: ReplayArgs, output: Output) -> anyhow::Result<ExitCode> 
 fn register_at(server: &str, publisher: &Publisher, model: &str) -> anyhow::Result<Vec<String>> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
     runtime.block_on(async {
-        let channel = roster::connect(server).await?;
-        roster::register(channel, &publisher.recording().header, publisher.endpoints(), model).await
+        let channel = registration::connect(server).await?;
+        registration::register(channel, &publisher.recording().header, publisher.endpoints(), model).await
     })
 }
 
@@ -145,7 +147,7 @@ fn show_engine(format: Output, engine: &EngineEndpoints) -> anyhow::Result<()> {
     let EngineEndpoints { engine: index, name, topic, dp_rank, publish, replay } = engine;
     let value = json!({"event": "engine", "engine": index, "name": name, "topic": topic, "dp_rank": dp_rank,
                        "endpoint": publish, "replay_endpoint": replay});
-    say(format, &value, || {
+    print_event(format, &value, || {
         format!("{name} (dp rank {dp_rank}) publishes {topic:?} on {publish}, replays on {replay}")
     })
 }
@@ -155,7 +157,7 @@ fn show_end(format: Output, played: usize, stats: &PublisherStats) -> anyhow::Re
                        "dropped": stats.dropped, "lost": stats.lost, "duplicated": stats.duplicated,
                        "restarts": stats.restarts, "replay_requests": stats.replay_requests,
                        "replayed": stats.replayed});
-    say(format, &value, || {
+    print_event(format, &value, || {
         let PublisherStats { published, dropped, lost, duplicated, restarts, replayed, .. } = stats;
         format!(
             "played {played} event batches: {published} published, {dropped} dropped, {lost} lost, \
@@ -164,7 +166,11 @@ fn show_end(format: Output, played: usize, stats: &PublisherStats) -> anyhow::Re
     })
 }
 
-fn say(format: Output, value: &serde_json::Value, text: impl FnOnce() -> String) -> anyhow::Result<()> {
+fn print_event(
+    format: Output,
+    value: &serde_json::Value,
+    text: impl FnOnce() -> String,
+) -> anyhow::Result<()> {
     match format {
         Output::Json => output::json_line(value),
         Output::Table => output::line(&text()),

@@ -83,12 +83,12 @@ pub(crate) fn run(args: RouterArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// The signals that stop the program: SIGINT and SIGTERM.
-struct Ends {
+struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
 }
 
-impl Ends {
+impl ShutdownSignals {
     fn listen() -> anyhow::Result<Self> {
         let listen = |kind| signal(kind).context("cannot wait for signals");
         Ok(Self { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
@@ -103,7 +103,7 @@ impl Ends {
 }
 
 async fn serve(args: RouterServeArgs) -> anyhow::Result<()> {
-    let mut ends = Ends::listen()?;
+    let mut signals = ShutdownSignals::listen()?;
     let client = Client::connect(ClientConfig::new(args.index.as_str())).context("--index")?;
     let listener =
         TcpListener::bind(&args.listen).await.with_context(|| format!("--listen {}", args.listen))?;
@@ -115,7 +115,7 @@ async fn serve(args: RouterServeArgs) -> anyhow::Result<()> {
     let mut serving = pin!(axum::serve(listener, routes).with_graceful_shutdown(ended).into_future());
     tokio::select! {
         served = &mut serving => return served.context("serving"),
-        () = ends.next() => drop(end),
+        () = signals.next() => drop(end),
     }
     tokio::select! {
         served = serving => served.context("serving"),
@@ -123,12 +123,12 @@ async fn serve(args: RouterServeArgs) -> anyhow::Result<()> {
             eprintln!("open responses closed after the drain time of {} s", args.drain);
             Ok(())
         }
-        () = ends.next() => Ok(()),
+        () = signals.next() => Ok(()),
     }
 }
 
 async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
-    let mut ends = Ends::listen()?;
+    let mut signals = ShutdownSignals::listen()?;
     let client = ClientConfig::new(args.index.as_str()).admin_timeout(Duration::from_secs(5));
     let client = Client::connect(client).context("--index")?;
     let (model, blocks, ranks) = (args.model, args.blocks, args.ranks);
@@ -143,7 +143,7 @@ async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
     client.register(worker).await.context("cannot register the engine in the index")?;
     let events: Vec<String> = engine.streams().into_iter().map(|stream| stream.endpoint).collect();
     println!("{} on http://{}, events at {}; Ctrl-C to stop", args.id, engine.address(), events.join(", "));
-    ends.next().await;
+    signals.next().await;
     client.unregister(args.id).await.context("cannot unregister the engine from the index")?;
     Ok(())
 }

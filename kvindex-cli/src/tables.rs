@@ -51,7 +51,7 @@ pub(crate) fn matches(response: &v1::MatchResponse) -> String {
             cell(worker.address.as_deref().unwrap_or("-")),
             cell(worker.matched_blocks),
             cell(worker.matched_tokens),
-            cell(share(worker.matched_tokens, response.prompt_tokens)),
+            cell(percentage(worker.matched_tokens, response.prompt_tokens)),
             cell(worker.uncached_tokens),
             cell(tiers(worker)),
             cell(trust(worker.trust.as_ref(), &worker.doubts)),
@@ -86,16 +86,16 @@ pub(crate) fn explanations(response: &v1::ExplainResponse) -> String {
         "trust",
     ]);
     for worker in &response.workers {
-        let held = worker.matched.clone().unwrap_or_default();
+        let matched = worker.matched.clone().unwrap_or_default();
         rows.add_row(vec![
-            cell(&held.worker_id),
-            cell(held.dp_rank),
-            cell(held.matched_blocks),
+            cell(&matched.worker_id),
+            cell(matched.dp_rank),
+            cell(matched.matched_blocks),
             cell(worker.prompt_blocks),
-            cell(worker.broke_at.map_or_else(|| "-".into(), |_| held.matched_tokens.to_string())),
+            cell(worker.broke_at.map_or_else(|| "-".into(), |_| matched.matched_tokens.to_string())),
             cell(worker.held_beyond),
             cell(&worker.detail),
-            cell(trust(held.trust.as_ref(), &held.doubts)),
+            cell(trust(matched.trust.as_ref(), &matched.doubts)),
         ]);
     }
     format!("{}\n{summary}", lines(&rows))
@@ -121,7 +121,7 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
         "hash check",
     ]);
     for worker in &response.workers {
-        let known = |stream: Option<&v1::WorkerStream>| {
+        let row = |stream: Option<&v1::WorkerStream>| {
             let stamp = stream.and_then(|stream| stream.trust.clone());
             vec![
                 cell(&worker.worker_id),
@@ -139,9 +139,9 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
             ]
         };
         if worker.streams.is_empty() {
-            rows.add_row(known(None));
+            rows.add_row(row(None));
         }
-        rows.add_rows(worker.streams.iter().map(|stream| known(Some(stream))));
+        rows.add_rows(worker.streams.iter().map(|stream| row(Some(stream))));
     }
     lines(&rows)
 }
@@ -155,7 +155,7 @@ pub(crate) fn timing(timing: Option<&v1::Timing>) -> String {
 }
 
 /// Formats a fraction as a percentage.
-pub(crate) fn share(part: u64, whole: u64) -> String {
+pub(crate) fn percentage(part: u64, whole: u64) -> String {
     match part.saturating_mul(100).checked_div(whole) {
         Some(percent) => format!("{percent} %"),
         None => "-".into(),
@@ -177,15 +177,15 @@ pub(crate) fn tiers(worker: &v1::WorkerMatch) -> String {
 }
 
 /// Returns the name of a trust state, or a dash.
-pub(crate) fn trust_word(trust: Option<&v1::Trust>) -> &'static str {
+pub(crate) fn trust_name(trust: Option<&v1::Trust>) -> &'static str {
     match trust.map_or(TrustState::Unspecified, v1::Trust::state) {
         TrustState::Unspecified => "-",
-        state => state.word(),
+        state => state.name(),
     }
 }
 
 fn trust(trust: Option<&v1::Trust>, doubts: &[String]) -> String {
-    let mut text = trust_word(trust).to_owned();
+    let mut text = trust_name(trust).to_owned();
     if let Some(reason) = trust.map(|trust| trust.reason.as_str()).filter(|reason| !reason.is_empty()) {
         text += &format!(": {reason}");
     }

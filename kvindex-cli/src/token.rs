@@ -13,11 +13,11 @@ use crate::{failure, output};
 #[derive(Debug, Args)]
 pub(crate) struct TokenArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: TokenCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum TokenCommand {
     /// Print a new token and its entry for the access file; neither is stored
     New(NewArgs),
 }
@@ -46,23 +46,23 @@ struct NewArgs {
 
 /// JSON output.
 #[derive(Serialize)]
-struct Made<'a> {
+struct TokenOutput<'a> {
     token: &'a str,
     entry: &'a str,
 }
 
 pub(crate) fn run(args: TokenArgs, format: Output) -> anyhow::Result<ExitCode> {
-    let Verb::New(args) = args.verb;
-    let token = NewToken::draw()?;
+    let TokenCommand::New(args) = args.command;
+    let token = NewToken::generate()?;
     let entry = entry(&args, &token.sha256())?;
     check_access(&entry)
         .map_err(|error| failure::usage(error.to_string().replace("access.file: tokens[0].", "--")))?;
     match format {
-        Output::Json => output::json_line(&Made { token: token.secret(), entry: &entry })?,
+        Output::Json => output::json_line(&TokenOutput { token: token.secret(), entry: &entry })?,
         Output::Table => {
             let hint = "# The token. It is not shown again: store it where only its user can read it.";
-            let place = "# Entry for the access file:";
-            output::line(&format!("{hint}\n{}\n\n{place}\n{}", token.secret(), entry.trim_end()))?;
+            let heading = "# Entry for the access file:";
+            output::line(&format!("{hint}\n{}\n\n{heading}\n{}", token.secret(), entry.trim_end()))?;
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -30,13 +30,13 @@ pub(crate) fn run(args: WatchArgs, format: Output) -> anyhow::Result<ExitCode> {
     let server = args.server.server.as_str();
     let request = v1::WatchRequest { worker_ids: args.workers, model: args.model };
     with_client(&args.server, async |client| {
-        let mut watcher = client.watch(request).await.map_err(|error| failure::of_call(server, error))?;
+        let mut watcher = client.watch(request).await.map_err(|error| failure::from_call(server, error))?;
         // Printed once the watch is active, and to standard error, because standard output is for data.
         eprintln!("watching {server}; press Ctrl-C to stop");
         let mut left = args.count;
         while left != Some(0) {
             let event = tokio::select! {
-                event = watcher.next() => event.map_err(|error| failure::of_call(server, error))?,
+                event = watcher.next() => event.map_err(|error| failure::from_call(server, error))?,
                 interrupted = tokio::signal::ctrl_c() => {
                     interrupted.context("cannot wait for Ctrl-C")?;
                     return Ok(());

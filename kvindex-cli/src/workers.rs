@@ -100,7 +100,7 @@ pub(crate) struct UnregisterArgs {
 pub(crate) fn list(args: WorkersArgs, format: Output) -> anyhow::Result<ExitCode> {
     let request = v1::ListWorkersRequest { model: args.model, tenant: args.tenant };
     let response = with_client(&args.server, async |client| {
-        client.list_workers(request).await.map_err(|error| failure::of_call(&args.server.server, error))
+        client.list_workers(request).await.map_err(|error| failure::from_call(&args.server.server, error))
     })?;
     match format {
         Output::Json => output::json_line(&response)?,
@@ -133,7 +133,7 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
     };
     args.engine_facts.fill(&mut request);
     let response = with_client(&args.server, async |client| {
-        client.register(request).await.map_err(|error| failure::of_call(&args.server.server, error))
+        client.register(request).await.map_err(|error| failure::from_call(&args.server.server, error))
     })?;
     match format {
         Output::Json => output::json_line(&response)?,
@@ -144,8 +144,8 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
 
 pub(crate) fn unregister(args: &UnregisterArgs, format: Output) -> anyhow::Result<ExitCode> {
     let removed = with_client(&args.server, async |client| {
-        let called = client.unregister(args.worker_id.as_str()).await;
-        called.map_err(|error| failure::of_call(&args.server.server, error))
+        let result = client.unregister(args.worker_id.as_str()).await;
+        result.map_err(|error| failure::from_call(&args.server.server, error))
     })?;
     match format {
         Output::Json => output::json_line(&v1::UnregisterResponse { removed })?,

@@ -4,7 +4,7 @@ use kvindex_proto::v1;
 use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use tonic::Streaming;
 
-use crate::calls::Repeat;
+use crate::calls::Retry;
 use crate::error::CallError;
 use crate::routing::Client;
 
@@ -43,12 +43,12 @@ impl Client {
     /// # Errors
     /// If no node is reachable, the node does not answer in time, or it rejects the prompt.
     pub async fn explain(&self, request: v1::ExplainRequest) -> Result<v1::ExplainResponse, CallError> {
-        let most = self.config.max_answer_bytes;
+        let max_bytes = self.config.max_answer_bytes;
         let call = |channel| {
             let request = request.clone();
-            async move { crate::calls::query(channel, most).explain(request).await }
+            async move { crate::calls::query_client(channel, max_bytes).explain(request).await }
         };
-        self.admin(Repeat::Always, call).await
+        self.admin(Retry::Always, call).await
     }
 
     /// Returns the registered workers with their event streams.
@@ -59,12 +59,12 @@ impl Client {
         &self,
         request: v1::ListWorkersRequest,
     ) -> Result<v1::ListWorkersResponse, CallError> {
-        let most = self.config.max_answer_bytes;
+        let max_bytes = self.config.max_answer_bytes;
         let call = |channel| {
             let request = request.clone();
-            async move { crate::calls::query(channel, most).list_workers(request).await }
+            async move { crate::calls::query_client(channel, max_bytes).list_workers(request).await }
         };
-        self.admin(Repeat::Always, call).await
+        self.admin(Retry::Always, call).await
     }
 
     /// Returns the prefixes that the node was queried for most often.
@@ -75,12 +75,12 @@ impl Client {
         &self,
         request: v1::HotPrefixesRequest,
     ) -> Result<v1::HotPrefixesResponse, CallError> {
-        let most = self.config.max_answer_bytes;
+        let max_bytes = self.config.max_answer_bytes;
         let call = |channel| {
             let request = request.clone();
-            async move { crate::calls::query(channel, most).hot_prefixes(request).await }
+            async move { crate::calls::query_client(channel, max_bytes).hot_prefixes(request).await }
         };
-        self.admin(Repeat::Always, call).await
+        self.admin(Retry::Always, call).await
     }
 
     /// Registers a worker. Registering the same definition again succeeds, so the call is retried at another node if
@@ -109,7 +109,7 @@ impl Client {
             let request = request.clone();
             async move { IngestServiceClient::new(channel).register(request).await }
         };
-        self.admin(Repeat::Always, call).await
+        self.admin(Retry::Always, call).await
     }
 
     /// Removes a worker and all its blocks from the index. Returns false if the worker was not registered.
@@ -123,7 +123,7 @@ impl Client {
             async move { IngestServiceClient::new(channel).unregister(request).await }
         };
         // A retry of a call that took effect would return false.
-        Ok(self.admin(Repeat::IfUnsent, call).await?.removed)
+        Ok(self.admin(Retry::IfUnsent, call).await?.removed)
     }
 
     /// Publishes one event batch of an engine that has no ZeroMQ publisher. A batch is applied exactly once, so the
@@ -137,7 +137,7 @@ impl Client {
             let request = request.clone();
             async move { IngestServiceClient::new(channel).publish(request).await }
         };
-        self.admin(Repeat::Always, call).await
+        self.admin(Retry::Always, call).await
     }
 
     /// Watches the changes of one node, starting when this call returns. The stream ends with the node;

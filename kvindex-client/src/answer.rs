@@ -62,7 +62,7 @@ impl Answer {
         let reason = match error {
             CallError::TimedOut { after } => UnknownReason::TimedOut { after },
             CallError::Unreachable { reason } => UnknownReason::Unreachable { reason },
-            CallError::Refused { code, message } => UnknownReason::Refused { code: word(code), message },
+            CallError::Refused { code, message } => UnknownReason::Refused { code: code_name(code), message },
         };
         // Only at debug level: this happens for every request while the index is down.
         tracing::debug!(%reason, "no answer from the index");
@@ -94,7 +94,7 @@ impl fmt::Display for UnknownReason {
 }
 
 /// Returns the code's name in snake case, as in `v1::Error::code`.
-fn word(code: Code) -> String {
+fn code_name(code: Code) -> String {
     let mut word = String::new();
     for letter in format!("{code:?}").chars() {
         if letter.is_ascii_uppercase() && !word.is_empty() {

@@ -13,22 +13,22 @@ use tonic::{Response, Status};
 
 use crate::config::Hedge;
 use crate::error::{self, CallError, Verdict};
-use crate::pool::{Attempt, CallChannel, Endpoint, Rank};
+use crate::pool::{Attempt, CallChannel, Endpoint, Health};
 use crate::routing::Client;
 
 /// The query client over a pooled channel.
-pub(crate) type Query = QueryServiceClient<CallChannel>;
+pub(crate) type QueryClient = QueryServiceClient<CallChannel>;
 
-pub(crate) fn query(channel: CallChannel, max_answer_bytes: usize) -> Query {
+pub(crate) fn query_client(channel: CallChannel, max_answer_bytes: usize) -> QueryClient {
     QueryServiceClient::new(channel).max_decoding_message_size(max_answer_bytes)
 }
 
 /// Maximum attempts of a routing call, including a hedged one.
-const ATTEMPTS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// Whether an admin call may be made again after it failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Repeat {
+pub(crate) enum Retry {
     /// The call is idempotent.
     Always,
     /// Retry only if the call was never sent: a repeated call would return another result.
@@ -36,16 +36,16 @@ pub(crate) enum Repeat {
 }
 
 /// An answer, and whether it is older than [`ClientConfig::max_age`](crate::ClientConfig::max_age).
-struct Aged<T> {
+struct CheckedAnswer<T> {
     answer: T,
     is_stale: bool,
 }
 
 impl Client {
     /// Makes a routing call within the routing timeout. Uses another endpoint if the first one fails or is slow.
-    pub(crate) async fn ask<T, F>(
+    pub(crate) async fn routing_call<T, F>(
         &self,
-        call: impl Fn(Query) -> F,
+        call: impl Fn(QueryClient) -> F,
         age: impl Fn(&T) -> Option<Duration>,
     ) -> Result<T, CallError>
     where
@@ -64,7 +64,7 @@ impl Client {
 
     async fn attempts<T, F>(
         &self,
-        call: impl Fn(Query) -> F,
+        call: impl Fn(QueryClient) -> F,
         age: impl Fn(&T) -> Option<Duration>,
     ) -> Result<T, CallError>
     where
@@ -75,23 +75,23 @@ impl Client {
         let deadline = began + self.config.routing_timeout;
         let first = pool.first().ok_or_else(|| pool.no_usable_endpoint())?;
         let mut tried = vec![Arc::clone(&first)];
-        let mut under_way = FuturesUnordered::new();
-        under_way.push(self.attempt(first, &call, &age, deadline));
+        let mut in_flight = FuturesUnordered::new();
+        in_flight.push(self.attempt(first, &call, &age, deadline));
         let mut hedge = pin!(sleep_until(self.hedge_at(began, deadline)));
         let mut may_hedge = self.config.hedge != Hedge::Off;
         let mut hedged: Option<Arc<Endpoint>> = None;
         let mut stale = None;
         loop {
             let (endpoint, ended) = tokio::select! {
-                Some(ended) = under_way.next() => ended,
+                Some(ended) = in_flight.next() => ended,
                 () = &mut hedge, if may_hedge => {
                     may_hedge = false;
-                    let may_call = tried.len() < ATTEMPTS;
-                    let other = pool.pick(Rank::Good, &tried).filter(|_| may_call && pool.hedges.spend());
+                    let may_call = tried.len() < MAX_ATTEMPTS;
+                    let other = pool.pick(Health::Good, &tried).filter(|_| may_call && pool.hedges.spend());
                     if let Some(other) = other {
                         hedged = Some(Arc::clone(&other));
                         tried.push(Arc::clone(&other));
-                        under_way.push(self.attempt(other, &call, &age, deadline));
+                        in_flight.push(self.attempt(other, &call, &age, deadline));
                     }
                     continue;
                 }
@@ -99,36 +99,36 @@ impl Client {
                 else => return Err(pool.no_usable_endpoint()),
             };
             let failed = match ended {
-                Ok(Aged { answer, is_stale: false }) => {
+                Ok(CheckedAnswer { answer, is_stale: false }) => {
                     let won = hedged.is_some_and(|hedged| Arc::ptr_eq(&hedged, &endpoint));
                     pool.counts.hedges_won.fetch_add(u64::from(won), Ordering::Relaxed);
-                    if won && !under_way.is_empty() {
+                    if won && !in_flight.is_empty() {
                         // The cancelled call would have taken longer than this. Without this sample the slowest calls
                         // are missing from the percentile, and hedges are sent earlier and earlier.
-                        pool.answered_in(began.elapsed());
+                        pool.record_latency(began.elapsed());
                     }
                     return Ok(answer);
                 }
-                Ok(Aged { answer, is_stale: true }) => {
+                Ok(CheckedAnswer { answer, is_stale: true }) => {
                     stale = Some(answer);
                     None
                 }
                 // Prefer a stale answer to the refusal of another node.
-                Err((error, verdict)) if !verdict.is_the_endpoints() => return stale.ok_or(error),
+                Err((error, verdict)) if !verdict.is_endpoint_failure() => return stale.ok_or(error),
                 Err((error, _)) => Some(error),
             };
-            if !under_way.is_empty() {
+            if !in_flight.is_empty() {
                 continue;
             }
             // With a stale answer at hand, only an up-to-date endpoint is worth a retry.
-            let worst = if stale.is_some() { Rank::Good } else { Rank::Behind };
-            let may_retry = tried.len() < ATTEMPTS && Instant::now() < deadline;
+            let worst = if stale.is_some() { Health::Good } else { Health::Behind };
+            let may_retry = tried.len() < MAX_ATTEMPTS && Instant::now() < deadline;
             let other = pool.pick(worst, &tried).filter(|_| may_retry && pool.retries.spend());
             let Some(other) = other else {
                 return stale.ok_or_else(|| failed.unwrap_or_else(|| pool.no_usable_endpoint()));
             };
             tried.push(Arc::clone(&other));
-            under_way.push(self.attempt(other, &call, &age, deadline));
+            in_flight.push(self.attempt(other, &call, &age, deadline));
         }
     }
 
@@ -136,23 +136,23 @@ impl Client {
     async fn attempt<T, F>(
         &self,
         endpoint: Arc<Endpoint>,
-        call: impl Fn(Query) -> F,
+        call: impl Fn(QueryClient) -> F,
         age: impl Fn(&T) -> Option<Duration>,
         deadline: Instant,
-    ) -> (Arc<Endpoint>, Result<Aged<T>, (CallError, Verdict)>)
+    ) -> (Arc<Endpoint>, Result<CheckedAnswer<T>, (CallError, Verdict)>)
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let attempt = endpoint.begin(true);
         let left = deadline.saturating_duration_since(Instant::now());
-        let query = query(endpoint.call_channel(Some(left)), self.config.max_answer_bytes);
-        let ended = match error::within(left, call(query)).await {
+        let query = query_client(endpoint.call_channel(Some(left)), self.config.max_answer_bytes);
+        let ended = match error::with_timeout(left, call(query)).await {
             Ok(answer) => {
                 let is_stale =
-                    self.config.max_age.is_some_and(|most| age(&answer).is_none_or(|age| age > most));
+                    self.config.max_age.is_some_and(|max_age| age(&answer).is_none_or(|age| age > max_age));
                 let verdict = if is_stale { Verdict::stale() } else { Verdict::answered() };
-                self.pool().answered_in(attempt.end(&verdict));
-                Ok(Aged { answer, is_stale })
+                self.pool().record_latency(attempt.end(&verdict));
+                Ok(CheckedAnswer { answer, is_stale })
             }
             Err((error, verdict)) => {
                 attempt.end(&verdict);
@@ -169,7 +169,7 @@ impl Client {
 
     fn hedge_at(&self, began: Instant, deadline: Instant) -> Instant {
         match self.config.hedge {
-            Hedge::Usual => began + self.pool().usual(self.config.routing_timeout / 2),
+            Hedge::Adaptive => began + self.pool().hedge_delay(self.config.routing_timeout / 2),
             Hedge::After(after) => began + after,
             Hedge::Off => deadline,
         }
@@ -179,20 +179,20 @@ impl Client {
     /// repeated.
     pub(crate) async fn admin<T, F>(
         &self,
-        repeat: Repeat,
+        retry: Retry,
         call: impl Fn(CallChannel) -> F,
     ) -> Result<T, CallError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.admin_at(repeat, false, call).await.map(|(answer, _)| answer)
+        self.admin_at(retry, false, call).await.map(|(answer, _)| answer)
     }
 
     /// Like [`Client::admin`], but also returns the endpoint that answered. For a stream, the timeout only applies to
     /// opening it.
     pub(crate) async fn admin_at<T, F>(
         &self,
-        repeat: Repeat,
+        retry: Retry,
         is_stream: bool,
         call: impl Fn(CallChannel) -> F,
     ) -> Result<(T, Arc<Endpoint>), CallError>
@@ -203,22 +203,22 @@ impl Client {
         let deadline = Instant::now() + self.config.admin_timeout;
         let mut tried: Vec<Arc<Endpoint>> = Vec::new();
         let mut last = None;
-        while let Some(endpoint) = pool.pick(Rank::Open, &tried) {
+        while let Some(endpoint) = pool.pick(Health::Open, &tried) {
             tried.push(Arc::clone(&endpoint));
             let left = deadline.saturating_duration_since(Instant::now());
             // Use half of the remaining time, so that another node can be tried if this one does not respond.
-            let is_last = repeat == Repeat::IfUnsent || tried.len() == pool.endpoints().len();
+            let is_last = retry == Retry::IfUnsent || tried.len() == pool.endpoints().len();
             let timeout = if is_last { left } else { left / 2 };
             let channel = endpoint.call_channel((!is_stream).then_some(timeout));
             let attempt: Attempt = endpoint.begin(false);
-            match error::within(timeout, call(channel)).await {
+            match error::with_timeout(timeout, call(channel)).await {
                 Ok(answer) => {
                     attempt.end(&Verdict::answered());
                     return Ok((answer, endpoint));
                 }
                 Err((error, verdict)) => {
                     attempt.end(&verdict);
-                    let again = verdict.unsent || (repeat == Repeat::Always && error.is_retryable());
+                    let again = verdict.unsent || (retry == Retry::Always && error.is_retryable());
                     last = Some(error);
                     if !again || Instant::now() >= deadline {
                         break;

@@ -25,9 +25,9 @@ fn fresh((): &()) -> Option<Duration> {
 /// earlier.
 #[tokio::test]
 async fn hedged_calls_do_not_shorten_the_hedge_delay() {
-    let client = client(2, Hedge::Usual);
+    let client = client(2, Hedge::Adaptive);
     let usual = 20 * MS;
-    (0..256).for_each(|_| client.pool().answered_in(usual));
+    (0..256).for_each(|_| client.pool().record_latency(usual));
     for number in 0..320 {
         // One call in sixteen never ends at the first endpoint; the others end immediately.
         let stalls = AtomicBool::new(number % 16 == 0);
@@ -35,10 +35,10 @@ async fn hedged_calls_do_not_shorten_the_hedge_delay() {
             let stalls = stalls.swap(false, Ordering::Relaxed);
             async move { if stalls { std::future::pending().await } else { Ok(Response::new(())) } }
         };
-        client.ask(call, fresh).await.unwrap();
+        client.routing_call(call, fresh).await.unwrap();
     }
     assert!(client.stats().hedges >= 20, "{:#?}", client.stats());
-    let now = client.pool().usual(MS);
+    let now = client.pool().hedge_delay(MS);
     assert!(now >= usual, "after {now:?} instead of {usual:?}");
 }
 
@@ -50,12 +50,16 @@ async fn hedged_call_counts_as_an_attempt() {
     let call = |_| {
         let number = calls.fetch_add(1, Ordering::Relaxed) + 1;
         async move {
-            if number < ATTEMPTS { Err(Status::unavailable("stops")) } else { std::future::pending().await }
+            if number < MAX_ATTEMPTS {
+                Err(Status::unavailable("stops"))
+            } else {
+                std::future::pending().await
+            }
         }
     };
-    let failed: Result<(), CallError> = client.ask(call, fresh).await;
+    let failed: Result<(), CallError> = client.routing_call(call, fresh).await;
     assert!(matches!(failed, Err(CallError::TimedOut { .. })), "{failed:?}");
-    assert_eq!((calls.into_inner(), client.stats().hedges), (ATTEMPTS, 0));
+    assert_eq!((calls.into_inner(), client.stats().hedges), (MAX_ATTEMPTS, 0));
 }
 
 /// Regression test: a stale answer was dropped when the next endpoint refused the call.
@@ -69,7 +73,7 @@ async fn stale_answer_is_returned_if_the_next_endpoint_refuses() {
         let is_first = first.swap(false, Ordering::Relaxed);
         async move { if is_first { Ok(Response::new(())) } else { Err(Status::unauthenticated("who?")) } }
     };
-    let answered = client.ask(call, |(): &()| Some(2 * MS)).await;
+    let answered = client.routing_call(call, |(): &()| Some(2 * MS)).await;
     assert!(answered.is_ok(), "{answered:?}");
     assert_eq!(
         (client.stats().endpoints.iter().map(|e| e.refused).sum::<u64>(), client.stats().unknown),

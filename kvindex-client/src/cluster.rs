@@ -3,7 +3,7 @@
 use kvindex_proto::v1;
 use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
 
-use crate::calls::Repeat;
+use crate::calls::Retry;
 use crate::error::CallError;
 use crate::routing::Client;
 
@@ -27,7 +27,7 @@ impl Client {
     pub async fn cluster_status(&self, digests: bool) -> Result<v1::ClusterStatusResponse, CallError> {
         let request = v1::ClusterStatusRequest { digests };
         let call = |channel| async move { ClusterServiceClient::new(channel).cluster_status(request).await };
-        self.admin(Repeat::Always, call).await
+        self.admin(Retry::Always, call).await
     }
 
     /// Removes a node permanently. Its id is never reused. The shards apply the change within seconds.
@@ -48,7 +48,7 @@ impl Client {
     pub async fn remove_node(&self, node_id: u64, force: bool) -> Result<(), CallError> {
         let request = v1::RemoveNodeRequest { node_id, force };
         let call = |channel| async move { ClusterServiceClient::new(channel).remove_node(request).await };
-        self.admin(Repeat::IfUnsent, call).await.map(|_| ())
+        self.admin(Retry::IfUnsent, call).await.map(|_| ())
     }
 
     /// Makes a node a voter or a learner. A learner replicates the log and answers queries, but does not vote.
@@ -69,7 +69,7 @@ impl Client {
     pub async fn set_voter(&self, node_id: u64, voter: bool) -> Result<(), CallError> {
         let request = v1::SetVoterRequest { node_id, voter };
         let call = |channel| async move { ClusterServiceClient::new(channel).set_voter(request).await };
-        self.admin(Repeat::Always, call).await.map(|_| ())
+        self.admin(Retry::Always, call).await.map(|_| ())
     }
 
     /// Transfers the leadership of a shard to another node. The new leader takes over once its log is complete;
@@ -90,6 +90,6 @@ impl Client {
     pub async fn hand_over(&self, shard: u32, node_id: u64) -> Result<(), CallError> {
         let request = v1::HandOverRequest { shard, node_id };
         let call = |channel| async move { ClusterServiceClient::new(channel).hand_over(request).await };
-        self.admin(Repeat::Always, call).await.map(|_| ())
+        self.admin(Retry::Always, call).await.map(|_| ())
     }
 }

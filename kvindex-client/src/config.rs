@@ -36,7 +36,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Upper limit for all configured times. Adding `Duration::MAX` to the current time would panic.
-const LONGEST: Duration = Duration::from_secs(24 * 3600);
+const MAX_DURATION: Duration = Duration::from_secs(24 * 3600);
 
 /// When to send a routing call to a second node because the first one is slow (a hedged call). The first answer is
 /// used. At most 5% of the calls are hedged.
@@ -44,7 +44,7 @@ const LONGEST: Duration = Duration::from_secs(24 * 3600);
 pub enum Hedge {
     /// After the 95th percentile of recent response times; until that is known, after half the routing timeout.
     #[default]
-    Usual,
+    Adaptive,
     /// After this time.
     After(Duration),
     /// Never.
@@ -156,14 +156,14 @@ impl ClientConfig {
     /// Sets the timeout of routing calls. After it, the answer is [`Answer::Unknown`](crate::Answer::Unknown).
     #[must_use]
     pub fn routing_timeout(mut self, timeout: Duration) -> Self {
-        self.routing_timeout = timeout.min(LONGEST);
+        self.routing_timeout = timeout.min(MAX_DURATION);
         self
     }
 
     /// Sets the timeout of admin calls.
     #[must_use]
     pub fn admin_timeout(mut self, timeout: Duration) -> Self {
-        self.admin_timeout = timeout.min(LONGEST);
+        self.admin_timeout = timeout.min(MAX_DURATION);
         self
     }
 
@@ -178,7 +178,7 @@ impl ClientConfig {
     #[must_use]
     pub fn hedge(mut self, hedge: Hedge) -> Self {
         self.hedge = match hedge {
-            Hedge::After(after) => Hedge::After(after.min(LONGEST)),
+            Hedge::After(after) => Hedge::After(after.min(MAX_DURATION)),
             other => other,
         };
         self
@@ -204,7 +204,7 @@ impl ClientConfig {
     /// Sets for how long a routed prompt counts as cached; see [`Client::routed`](crate::Client::routed).
     #[must_use]
     pub fn speculative_ttl(mut self, ttl: Duration) -> Self {
-        self.speculative_ttl = ttl.min(LONGEST);
+        self.speculative_ttl = ttl.min(MAX_DURATION);
         self
     }
 

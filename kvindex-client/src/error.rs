@@ -55,7 +55,7 @@ impl CallError {
         // The node's own errors have neither a source nor these codes: these come from the transport.
         let broken = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled);
         match status.source() {
-            Some(source) => match crate::tls::explained(source) {
+            Some(source) => match crate::tls::describe_error(source) {
                 Some(reason) => Self::Unreachable { reason },
                 None if broken => Self::Unreachable { reason: root_cause(source) },
                 None => Self::Refused { code: status.code(), message: status.message().to_owned() },
@@ -101,8 +101,8 @@ impl Verdict {
         Self { outcome: Outcome::ReadLate, ..Self::answered() }
     }
 
-    pub(crate) fn overtaken() -> Self {
-        Self { outcome: Outcome::Overtaken, ..Self::answered() }
+    pub(crate) fn cancelled() -> Self {
+        Self { outcome: Outcome::Cancelled, ..Self::answered() }
     }
 
     pub(crate) fn stale() -> Self {
@@ -114,14 +114,14 @@ impl Verdict {
     }
 
     /// Classifies a failed call that had the given timeout.
-    pub(crate) fn of(status: &Status, error: &CallError, within: Duration) -> Self {
+    pub(crate) fn of(status: &Status, error: &CallError, timeout: Duration) -> Self {
         let code = status.code();
         // An overloaded node sends a pushback time; a node that rejects an oversized query does not.
-        let is_full = code == Code::ResourceExhausted && status.metadata().contains_key(PUSHBACK);
+        let is_overloaded = code == Code::ResourceExhausted && status.metadata().contains_key(PUSHBACK);
         let outcome = match error {
             CallError::TimedOut { .. } => Outcome::TimedOut,
             CallError::Unreachable { .. } => Outcome::Unavailable,
-            CallError::Refused { .. } if is_full => Outcome::Overloaded,
+            CallError::Refused { .. } if is_overloaded => Outcome::Overloaded,
             CallError::Refused { code, .. } => match code {
                 Code::Unavailable | Code::Aborted | Code::Internal | Code::Unknown | Code::DataLoss => {
                     Outcome::Unavailable
@@ -133,12 +133,12 @@ impl Verdict {
             outcome,
             text: error.to_string(),
             unsent: has_cause::<tonic::ConnectError>(status),
-            penalty: within,
+            penalty: timeout,
         }
     }
 
     /// Returns true if the endpoint caused the failure, so that another one may succeed.
-    pub(crate) fn is_the_endpoints(&self) -> bool {
+    pub(crate) fn is_endpoint_failure(&self) -> bool {
         matches!(self.outcome, Outcome::Unavailable | Outcome::Overloaded | Outcome::TimedOut)
     }
 }
@@ -152,7 +152,7 @@ fn has_cause<E: Error + 'static>(status: &Status) -> bool {
 }
 
 /// Runs a call with a timeout that includes connecting.
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout<T>(
     after: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, (CallError, Verdict)> {

@@ -8,7 +8,7 @@ use kvindex_proto::v1;
 use crate::answer::Answer;
 use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
-use crate::pool::{Pool, Running};
+use crate::pool::{Pool, PoolHandle};
 use crate::prompt::{PromptHashes, PromptTokens};
 use crate::stats::ClientStats;
 use crate::stream::MatchStream;
@@ -16,7 +16,7 @@ use crate::stream::MatchStream;
 /// A client of one node or of several nodes of a cluster. Clones share the connections: create one client and clone it.
 #[derive(Debug, Clone)]
 pub struct Client {
-    running: Arc<Running>,
+    running: Arc<PoolHandle>,
     pub(crate) config: Arc<ClientConfig>,
 }
 
@@ -29,7 +29,7 @@ impl Client {
     /// If no address is given or one is invalid, the token file or the certificates cannot be used, or the function is
     /// called outside of a tokio runtime. An unreachable node is not an error.
     pub fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
-        let running = Arc::new(Running::start(&config)?);
+        let running = Arc::new(PoolHandle::start(&config)?);
         Ok(Self { running, config: Arc::new(config) })
     }
 
@@ -56,11 +56,11 @@ impl Client {
     /// ```
     pub async fn match_prompt(&self, mut request: v1::MatchRequest) -> Answer {
         let speculated = self.pool().speculations.prepare(&mut request);
-        let call = |mut query: crate::calls::Query| {
+        let call = |mut query: crate::calls::QueryClient| {
             let request = request.clone();
             async move { query.r#match(request).await }
         };
-        match self.ask(call, age_of).await {
+        match self.routing_call(call, age_of).await {
             Ok(mut response) => {
                 self.pool().speculations.complete(speculated, &mut response);
                 Answer::Known(response)
@@ -71,16 +71,16 @@ impl Client {
 
     /// Sends many queries in one call. Returns one answer for each, in the same order.
     pub async fn match_batch(&self, mut requests: Vec<v1::MatchRequest>) -> Vec<Answer> {
-        let asked = requests.len();
+        let query_count = requests.len();
         let speculations = &self.pool().speculations;
         let speculated: Vec<_> = requests.iter_mut().map(|request| speculations.prepare(request)).collect();
         let request = v1::MatchBatchRequest { requests };
-        let call = |mut query: crate::calls::Query| {
+        let call = |mut query: crate::calls::QueryClient| {
             let request = request.clone();
             async move { query.match_batch(request).await }
         };
-        let failed = match self.ask(call, oldest_of).await {
-            Ok(response) if response.results.len() == asked => {
+        let failed = match self.routing_call(call, oldest_of).await {
+            Ok(response) if response.results.len() == query_count => {
                 let results = response.results.into_iter().zip(speculated);
                 return results
                     .map(|(mut result, speculated)| {
@@ -93,11 +93,14 @@ impl Client {
             }
             Ok(response) => CallError::Refused {
                 code: tonic::Code::Internal,
-                message: format!("the node returned {} answers to {asked} queries", response.results.len()),
+                message: format!(
+                    "the node returned {} answers to {query_count} queries",
+                    response.results.len()
+                ),
             },
             Err(error) => error,
         };
-        vec![Answer::unknown(failed); asked]
+        vec![Answer::unknown(failed); query_count]
     }
 
     /// Returns a stream for many queries on one connection, which saves the overhead of a call for each.

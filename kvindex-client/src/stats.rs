@@ -63,7 +63,7 @@ pub struct EndpointStats {
     /// Whether calls are sent to the endpoint.
     pub state: EndpointState,
     /// Why the endpoint is excluded; `None` if it is in use.
-    pub left_out: Option<String>,
+    pub exclusion_reason: Option<String>,
     /// Calls in flight.
     pub outstanding: u32,
     /// Moving mean of the response time of routing calls. Rises immediately and falls slowly.
@@ -81,9 +81,9 @@ pub struct EndpointStats {
     /// Calls rejected as invalid or not permitted.
     pub refused: u64,
     /// Calls cancelled because another endpoint answered first or the caller stopped waiting.
-    pub overtaken: u64,
+    pub cancelled: u64,
     /// Total response time of the calls in `buckets`.
-    pub answered_for: Duration,
+    pub latency_sum: Duration,
     /// Answered calls by response time: one bucket for each of [`LATENCY_BOUNDS`] and one above. Answers of a stream
     /// that were buffered before they were read are not included, because the node's response time is unknown.
     pub buckets: [u64; LATENCY_BOUNDS.len() + 1],
@@ -96,7 +96,7 @@ pub struct EndpointStats {
 pub enum EndpointState {
     /// In use.
     #[default]
-    Asked,
+    Active,
     /// Excluded: its answers were older than [`ClientConfig::max_age`](crate::ClientConfig::max_age).
     Behind,
     /// Excluded: it reports that it is not ready, or does not answer probes.
@@ -116,7 +116,7 @@ pub(crate) enum Outcome {
     Unavailable,
     Overloaded,
     Refused,
-    Overtaken,
+    Cancelled,
     /// A stream was opened. Not an answer yet.
     Opened,
 }
@@ -126,7 +126,7 @@ impl EndpointStats {
         match outcome {
             Outcome::Answered => {
                 self.answered += 1;
-                self.answered_for += took;
+                self.latency_sum += took;
                 let bucket = LATENCY_BOUNDS.iter().take_while(|bound| took > **bound).count();
                 if let Some(count) = self.buckets.get_mut(bucket) {
                     *count += 1;
@@ -138,7 +138,7 @@ impl EndpointStats {
             Outcome::Unavailable => self.unavailable += 1,
             Outcome::Overloaded => self.overloaded += 1,
             Outcome::Refused => self.refused += 1,
-            Outcome::Overtaken => self.overtaken += 1,
+            Outcome::Cancelled => self.cancelled += 1,
             Outcome::Opened => {}
         }
     }
@@ -157,6 +157,6 @@ mod tests {
         stats.count(Outcome::TimedOut, Duration::from_secs(60));
         assert_eq!(stats.buckets, [1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
         assert_eq!((stats.answered, stats.timed_out), (3, 1));
-        assert_eq!(stats.answered_for, Duration::from_secs(60) + Duration::from_micros(501));
+        assert_eq!(stats.latency_sum, Duration::from_secs(60) + Duration::from_micros(501));
     }
 }

@@ -12,17 +12,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::answer::Answer;
-use crate::calls::query;
+use crate::calls::query_client;
 use crate::error::{self, CallError, Verdict};
-use crate::pool::{Endpoint, Rank};
+use crate::pool::{Endpoint, Health};
 use crate::routing::{Client, age_of};
-use crate::speculative::Speculated;
+use crate::speculative::PreparedQuery;
 
 /// Capacity of the send queue. More queries would only wait here until their deadline.
-const QUEUE: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 
 /// Maximum number of nodes tried to open a stream.
-const TRIES: usize = 2;
+const MAX_ATTEMPTS: usize = 2;
 
 /// A stream of queries and answers. Connects at the first query, and reconnects after a failure, to another node if the
 /// previous one is excluded.
@@ -43,7 +43,7 @@ const TRIES: usize = 2;
 #[derive(Debug)]
 pub struct MatchStream {
     client: Client,
-    open: Option<Open>,
+    open: Option<OpenStream>,
     pending: VecDeque<Pending>,
     next_id: u64,
 }
@@ -58,9 +58,9 @@ pub struct StreamAnswer {
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenStream {
     endpoint: Arc<Endpoint>,
-    questions: mpsc::Sender<v1::MatchStreamRequest>,
+    queries: mpsc::Sender<v1::MatchStreamRequest>,
     answers: Streaming<v1::MatchStreamResponse>,
 }
 
@@ -69,7 +69,7 @@ struct Pending {
     id: u64,
     sent: Instant,
     deadline: Instant,
-    speculated: Option<Speculated>,
+    speculated: Option<PreparedQuery>,
     /// Why the query will get no answer, if that is already known.
     failed: Option<CallError>,
 }
@@ -103,7 +103,7 @@ impl MatchStream {
         };
         let speculated = self.pending.pop_front().and_then(|pending| pending.speculated);
         if let Answer::Known(response) = &mut answer {
-            self.leave_if_behind(response);
+            self.close_if_stale(response);
             self.client.pool().speculations.complete(speculated, response);
         }
         Some(StreamAnswer { id, answer })
@@ -125,45 +125,46 @@ impl MatchStream {
         if self.open.is_none() {
             self.open = Some(self.connect(deadline).await?);
         }
-        let Some(open) = &self.open else { return Err(broken()) };
+        let Some(open) = &self.open else { return Err(stream_closed()) };
         let left = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
-        let question = v1::MatchStreamRequest { id, request: Some(request), timeout_ms };
-        match timeout_at(deadline, open.questions.send(question)).await {
+        let message = v1::MatchStreamRequest { id, request: Some(request), timeout_ms };
+        match timeout_at(deadline, open.queries.send(message)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => {
-                self.fail_pending(&broken());
-                Err(broken())
+                self.fail_pending(&stream_closed());
+                Err(stream_closed())
             }
             Err(_) => Err(CallError::TimedOut { after }),
         }
     }
 
-    async fn connect(&self, deadline: Instant) -> Result<Open, CallError> {
+    async fn connect(&self, deadline: Instant) -> Result<OpenStream, CallError> {
         let pool = self.client.pool();
         let mut tried: Vec<Arc<Endpoint>> = Vec::new();
         pool.retries.earn();
         loop {
             // Prefer a good endpoint: a trial call at a broken one would put all waiting queries at risk.
-            let good = pool.pick(Rank::Good, &tried);
+            let good = pool.pick(Health::Good, &tried);
             let endpoint = good.or_else(|| pool.first().filter(|_| tried.is_empty()));
             let endpoint = endpoint.ok_or_else(|| pool.no_usable_endpoint())?;
-            let (questions, receiver) = mpsc::channel(QUEUE);
+            let (queries, receiver) = mpsc::channel(QUEUE_CAPACITY);
             let attempt = endpoint.begin(true);
-            let mut query = query(endpoint.call_channel(None), self.client.config.max_answer_bytes);
+            let mut query = query_client(endpoint.call_channel(None), self.client.config.max_answer_bytes);
             let call = query.match_stream(ReceiverStream::new(receiver));
             let left = deadline.saturating_duration_since(Instant::now());
-            match error::within(left, call).await {
+            match error::with_timeout(left, call).await {
                 Ok(answers) => {
                     attempt.end(&Verdict::opened());
-                    return Ok(Open { endpoint, questions, answers });
+                    return Ok(OpenStream { endpoint, queries, answers });
                 }
                 Err((error, verdict)) => {
                     attempt.end(&verdict);
                     tried.push(endpoint);
-                    let may_retry =
-                        verdict.is_the_endpoints() && tried.len() < TRIES && Instant::now() < deadline;
-                    if !may_retry || pool.pick(Rank::Good, &tried).is_none() || !pool.retries.spend() {
+                    let may_retry = verdict.is_endpoint_failure()
+                        && tried.len() < MAX_ATTEMPTS
+                        && Instant::now() < deadline;
+                    if !may_retry || pool.pick(Health::Good, &tried).is_none() || !pool.retries.spend() {
                         return Err(match error {
                             CallError::TimedOut { .. } => self.timed_out(),
                             other => other,
@@ -178,34 +179,34 @@ impl MatchStream {
         // A caller that reads after the deadline did not wait, so a timeout is not the node's fault.
         let in_time = Instant::now() < deadline;
         loop {
-            let Some(open) = &mut self.open else { return Answer::unknown(broken()) };
+            let Some(open) = &mut self.open else { return Answer::unknown(stream_closed()) };
             // A buffered answer arrived at an unknown time before.
-            let (said, waited) = match open.answers.message().now_or_never() {
-                Some(said) => (Ok(said), false),
+            let (received, waited) = match open.answers.message().now_or_never() {
+                Some(received) => (Ok(received), false),
                 None => (timeout_at(deadline, open.answers.message()).await, in_time),
             };
-            match said {
+            match received {
                 Ok(Ok(Some(answer))) if answer.id == id => {
                     let verdict = if waited { Verdict::answered() } else { Verdict::read_late() };
-                    open.endpoint.note(&verdict, sent.elapsed(), waited);
+                    open.endpoint.record_call(&verdict, sent.elapsed(), waited);
                     return Answer::from_parts(answer.response, answer.error);
                 }
                 // A late answer to an earlier query that has timed out: answers arrive in order.
                 Ok(Ok(Some(answer))) if answer.id < id => {}
-                Ok(Ok(_)) => return self.fail_pending(&broken()),
+                Ok(Ok(_)) => return self.fail_pending(&stream_closed()),
                 Ok(Err(status)) => {
                     let error = CallError::from_status(&status);
                     let verdict = Verdict::of(&status, &error, self.client.config.routing_timeout);
-                    open.endpoint.note(&verdict, sent.elapsed(), waited);
+                    open.endpoint.record_call(&verdict, sent.elapsed(), waited);
                     return self.fail_pending(&error);
                 }
                 Err(_) => {
                     if waited {
-                        open.endpoint.note(&Verdict::timed_out(), sent.elapsed(), true);
+                        open.endpoint.record_call(&Verdict::timed_out(), sent.elapsed(), true);
                     }
                     let error = self.timed_out();
-                    let elsewhere = self.open.as_ref().map(|open| &open.endpoint);
-                    if elsewhere.is_some_and(|endpoint| self.client.pool().is_better_elsewhere(endpoint)) {
+                    let current = self.open.as_ref().map(|open| &open.endpoint);
+                    if current.is_some_and(|endpoint| self.client.pool().should_fail_over(endpoint)) {
                         return self.fail_pending(&error);
                     }
                     return Answer::unknown(error);
@@ -215,10 +216,10 @@ impl MatchStream {
     }
 
     /// Closes the stream if its node's answers are too old, so that the next query goes to another node.
-    fn leave_if_behind(&mut self, response: &v1::MatchResponse) {
-        let (Some(most), Some(open)) = (self.client.config.max_age, &self.open) else { return };
-        if age_of(response).is_none_or(|age| age > most) {
-            open.endpoint.note(&Verdict::stale(), most, false);
+    fn close_if_stale(&mut self, response: &v1::MatchResponse) {
+        let (Some(max_age), Some(open)) = (self.client.config.max_age, &self.open) else { return };
+        if age_of(response).is_none_or(|age| age > max_age) {
+            open.endpoint.record_call(&Verdict::stale(), max_age, false);
             if self.pending.is_empty() {
                 self.open = None;
             }
@@ -239,6 +240,6 @@ impl MatchStream {
     }
 }
 
-fn broken() -> CallError {
+fn stream_closed() -> CallError {
     CallError::Unreachable { reason: "the match stream was closed".into() }
 }

@@ -46,22 +46,22 @@ impl Tls {
 }
 
 /// Returns a description with a remedy if the error or one of its causes comes from TLS.
-pub(crate) fn explained(error: &(dyn Error + 'static)) -> Option<String> {
+pub(crate) fn describe_error(error: &(dyn Error + 'static)) -> Option<String> {
     let (mut next, mut texts) = (Some(error), String::new());
     while let Some(error) = next {
         let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         let inner = inner.map(|inner| inner as &(dyn Error + 'static));
         let tls = error.downcast_ref().or_else(|| inner.and_then(|inner| inner.downcast_ref()));
         if let Some(tls) = tls {
-            return Some(words(tls));
+            return Some(describe_rustls_error(tls));
         }
         texts.push_str(&error.to_string());
         next = inner.or_else(|| error.source());
     }
-    by_text(&texts)
+    describe_by_text(&texts)
 }
 
-fn words(error: &rustls::Error) -> String {
+fn describe_rustls_error(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
@@ -76,13 +76,13 @@ fn words(error: &rustls::Error) -> String {
             "the node does not speak TLS there: use http://".into()
         }
         rustls::Error::AlertReceived(alert) => {
-            of_alert(*alert).unwrap_or_else(|| format!("the node aborted the TLS handshake: {error}"))
+            describe_alert(*alert).unwrap_or_else(|| format!("the node aborted the TLS handshake: {error}"))
         }
         other => format!("TLS: {other}"),
     }
 }
 
-fn of_alert(alert: AlertDescription) -> Option<String> {
+fn describe_alert(alert: AlertDescription) -> Option<String> {
     let text = match alert {
         AlertDescription::CertificateRequired => "the node requires a client certificate",
         AlertDescription::UnknownCA => "the node does not trust the CA of the client certificate",
@@ -96,7 +96,7 @@ fn of_alert(alert: AlertDescription) -> Option<String> {
 }
 
 /// Finds the cause in the error text: HTTP/2 errors only keep the text of the error that broke the connection.
-fn by_text(texts: &str) -> Option<String> {
+fn describe_by_text(texts: &str) -> Option<String> {
     let alerts = [
         ("CertificateRequired", AlertDescription::CertificateRequired),
         ("UnknownCA", AlertDescription::UnknownCA),
@@ -115,5 +115,5 @@ fn by_text(texts: &str) -> Option<String> {
         return Some(format!("connection closed; {why}"));
     }
     let found = alerts.iter().find(|(word, _)| texts.contains(&format!("fatal alert: {word}")));
-    found.and_then(|(_, alert)| of_alert(*alert))
+    found.and_then(|(_, alert)| describe_alert(*alert))
 }

@@ -11,7 +11,7 @@ use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
 /// Interval at which the token file is read. When replacing a token, keep the old one valid for longer than this.
-const REREAD: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An access token. Its `Debug` output does not contain the secret.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -58,14 +58,14 @@ pub(crate) struct Bearer(Arc<ArcSwapOption<MetadataValue<Ascii>>>);
 impl Bearer {
     /// Updates the token whenever the file at `path` changes. An unusable file is ignored: it may be half written, and
     /// the previous token may still be valid.
-    pub(crate) async fn follow(self, path: PathBuf) {
+    pub(crate) async fn watch_file(self, path: PathBuf) {
         loop {
-            tokio::time::sleep(REREAD).await;
+            tokio::time::sleep(RELOAD_INTERVAL).await;
             let read = path.clone();
             // Reading from a network file system may block.
             let Ok(token) = tokio::task::spawn_blocking(move || Token::read(&read)).await else { continue };
             match token.map(|token| token.value().flatten()) {
-                Ok(Some(value)) => self.take(value),
+                Ok(Some(value)) => self.update(value),
                 Ok(None) => {
                     tracing::warn!(path = %path.display(), "token file ignored: line break or control character in it");
                 }
@@ -76,7 +76,7 @@ impl Bearer {
         }
     }
 
-    fn take(&self, value: MetadataValue<Ascii>) {
+    fn update(&self, value: MetadataValue<Ascii>) {
         if self.0.load().as_deref() != Some(&value) {
             self.0.store(Some(Arc::new(value)));
             tracing::info!("access token replaced");

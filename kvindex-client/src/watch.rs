@@ -8,26 +8,26 @@ use kvindex_proto::v1;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Code, Streaming};
 
-use crate::calls::{Repeat, query};
+use crate::calls::{Retry, query_client};
 use crate::error::CallError;
 use crate::pool::Endpoint;
 use crate::routing::Client;
 
 /// Initial pause after a failed or short watch. Doubled each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const INITIAL_PAUSE: Duration = Duration::from_millis(100);
 
 /// Maximum pause. After a watch that lasted longer than this, the next one starts immediately.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// Interval at which the watched node's state is checked: a stalled node does not close its connection.
-const LOOK: Duration = Duration::from_secs(1);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A stream of index changes from any available node. Created by [`Client::follow`].
 #[derive(Debug)]
 pub struct Follower {
     client: Client,
     request: v1::WatchRequest,
-    open: Option<Open>,
+    open: Option<OpenWatch>,
     /// The reason to report when the next watch starts.
     reason: ResyncReason,
     /// When the next watch may start.
@@ -36,7 +36,7 @@ pub struct Follower {
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenWatch {
     events: Streaming<v1::WatchEvent>,
     endpoint: Arc<Endpoint>,
     since: Instant,
@@ -63,7 +63,7 @@ pub enum Followed {
 #[non_exhaustive]
 pub enum ResyncReason {
     /// The first watch has started.
-    Began,
+    Started,
     /// The previous watch ended; changes until now were missed.
     Interrupted {
         /// Why the previous watch ended.
@@ -84,13 +84,13 @@ impl Follower {
     /// If a node rejects the watch for a reason that a retry would not change.
     pub async fn next(&mut self) -> Result<Followed, CallError> {
         loop {
-            let Some(Open { events, endpoint, since }) = &mut self.open else {
+            let Some(OpenWatch { events, endpoint, since }) = &mut self.open else {
                 if let Some(begun) = self.begin().await? {
                     return Ok(begun);
                 }
                 continue;
             };
-            let how = match timeout(LOOK, events.message()).await {
+            let how = match timeout(HEALTH_CHECK_INTERVAL, events.message()).await {
                 Ok(Ok(Some(change))) if change.kind == "dropped" => {
                     let reason = ResyncReason::TooSlow { dropped: change.count };
                     return Ok(Followed::Resync { server: endpoint.server.clone(), reason });
@@ -98,15 +98,15 @@ impl Follower {
                 Ok(Ok(Some(change))) => return Ok(Followed::Change(change)),
                 Ok(Ok(None)) => "the node closed the watch".to_owned(),
                 Ok(Err(status)) => CallError::from_status(&status).to_string(),
-                Err(_) if !self.client.pool().is_better_elsewhere(endpoint) => continue,
+                Err(_) if !self.client.pool().should_fail_over(endpoint) => continue,
                 Err(_) => "the node was excluded".to_owned(),
             };
             tracing::debug!(server = endpoint.server, how, "watch ended; starting another one");
             let lasted = since.elapsed();
             self.reason = ResyncReason::Interrupted { how };
             self.open = None;
-            if lasted > LONGEST_PAUSE {
-                self.pause = FIRST_PAUSE;
+            if lasted > MAX_PAUSE {
+                self.pause = INITIAL_PAUSE;
             } else {
                 self.back_off();
             }
@@ -118,10 +118,10 @@ impl Follower {
         match self.client.open_watch(&self.request).await {
             Ok((events, endpoint)) => {
                 let server = endpoint.server.clone();
-                self.open = Some(Open { events, endpoint, since: Instant::now() });
+                self.open = Some(OpenWatch { events, endpoint, since: Instant::now() });
                 Ok(Some(Followed::Resync { server, reason: self.reason.clone() }))
             }
-            Err(error) if !may_pass(&error) => Err(error),
+            Err(error) if !is_transient(&error) => Err(error),
             Err(error) => {
                 tracing::debug!(%error, "cannot start a watch; retrying");
                 self.back_off();
@@ -133,12 +133,12 @@ impl Follower {
     /// Delays the next watch and doubles the pause. Jitter prevents all followers from reconnecting at once.
     fn back_off(&mut self) {
         self.not_before = Instant::now() + self.pause.mul_f64(0.8 + 0.4 * fastrand::f64());
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+        self.pause = (self.pause * 2).min(MAX_PAUSE);
     }
 }
 
 /// Returns true if a later attempt may succeed, for example because the node has its maximum number of watchers now.
-fn may_pass(error: &CallError) -> bool {
+fn is_transient(error: &CallError) -> bool {
     error.is_retryable()
         || matches!(error, CallError::Refused { code: Code::ResourceExhausted | Code::Internal, .. })
 }
@@ -172,19 +172,19 @@ impl Client {
     #[must_use]
     pub fn follow(&self, request: v1::WatchRequest) -> Follower {
         let client = self.clone();
-        let reason = ResyncReason::Began;
-        Follower { client, request, open: None, reason, not_before: Instant::now(), pause: FIRST_PAUSE }
+        let reason = ResyncReason::Started;
+        Follower { client, request, open: None, reason, not_before: Instant::now(), pause: INITIAL_PAUSE }
     }
 
     pub(crate) async fn open_watch(
         &self,
         request: &v1::WatchRequest,
     ) -> Result<(Streaming<v1::WatchEvent>, Arc<Endpoint>), CallError> {
-        let most = self.config.max_answer_bytes;
+        let max_bytes = self.config.max_answer_bytes;
         let call = |channel| {
             let request = request.clone();
-            async move { query(channel, most).watch(request).await }
+            async move { query_client(channel, max_bytes).watch(request).await }
         };
-        self.admin_at(Repeat::Always, true, call).await
+        self.admin_at(Retry::Always, true, call).await
     }
 }

@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::{
-    BackendKind, Change, Durability, FjallBackend, LogBackend, LogError, LogStore, MemoryBackend,
-    SledBackend, Urgency,
+    BackendKind, Durability, FjallBackend, LogBackend, LogChange, LogError, LogStore, MemoryBackend,
+    SledBackend, WriteMode,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -61,7 +61,7 @@ async fn batches(kind: BackendKind, folder: &Path) -> Result<f64, LogError> {
         let started = Instant::now();
         let changes = records.iter().map(|record| {
             index += 1;
-            Change::Append { shard: ShardId(0), index, record: record.clone() }
+            LogChange::Append { shard: ShardId(0), index, record: record.clone() }
         });
         backend.commit(changes.collect(), true).await?;
         times.push(started.elapsed());
@@ -96,8 +96,8 @@ async fn group_commit(kind: BackendKind, folder: &Path, durability: Durability) 
         shards.spawn(async move {
             let mut index = 0;
             while begin.elapsed() < MEASURED {
-                let change = Change::Append { shard, index, record: record.clone() };
-                store.write(vec![change], Urgency::Ordinary).await?;
+                let change = LogChange::Append { shard, index, record: record.clone() };
+                store.write(vec![change], WriteMode::Normal).await?;
                 index += 1;
             }
             Ok::<_, LogError>(index)
@@ -123,11 +123,11 @@ async fn purged(kind: BackendKind, folder: &Path) -> Result<(), LogError> {
     for round in 0..rounds {
         for shard in (0..SHARDS).map(ShardId) {
             let from = round * 32;
-            let append = |index| Change::Append { shard, index, record: record.clone() };
+            let append = |index| LogChange::Append { shard, index, record: record.clone() };
             let mut changes: Vec<_> = (from..from + 32).map(append).collect();
             if from >= KEPT {
                 let first = from - KEPT;
-                changes.push(Change::Remove { shard, first, last: first + 31 });
+                changes.push(LogChange::Remove { shard, first, last: first + 31 });
             }
             backend.commit(changes, round % 8 == 0).await?;
         }

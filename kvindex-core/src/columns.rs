@@ -11,14 +11,14 @@ use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
 pub type Column<T> = SmallVec<[T; 2]>;
 
 /// A newtype of a 64-bit value.
-pub(crate) trait Word: Copy {
+pub(crate) trait HashWord: Copy {
     fn to_word(self) -> u64;
     fn from_word(word: u64) -> Self;
 }
 
 macro_rules! words {
     ($($name:ident),*) => {
-        $(impl Word for $name {
+        $(impl HashWord for $name {
             fn to_word(self) -> u64 {
                 self.0
             }
@@ -30,14 +30,14 @@ macro_rules! words {
 }
 words!(EngineBlockHash, LocalBlockHash, SequenceHash);
 
-pub(crate) fn serialize<T: Word, S: Serializer>(column: &[T], to: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize<T: HashWord, S: Serializer>(column: &[T], to: S) -> Result<S::Ok, S::Error> {
     let bytes: Vec<u8> = column.iter().flat_map(|hash| hash.to_word().to_le_bytes()).collect();
     to.serialize_bytes(&bytes)
 }
 
 pub(crate) fn deserialize<'de, T, C, D>(from: D) -> Result<C, D::Error>
 where
-    T: Word,
+    T: HashWord,
     C: FromIterator<T> + IntoIterator<Item = T>,
     D: Deserializer<'de>,
 {

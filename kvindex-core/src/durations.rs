@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Upper bounds of the buckets in microseconds.
-const ENDS_US: [u64; 14] = [
+const BOUNDS_US: [u64; 14] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     5_000_000,
 ];
@@ -13,7 +13,7 @@ const ENDS_US: [u64; 14] = [
 #[derive(Debug, Default)]
 pub struct Durations {
     /// One bucket per upper bound, and one for longer durations.
-    buckets: [AtomicU64; ENDS_US.len() + 1],
+    buckets: [AtomicU64; BOUNDS_US.len() + 1],
     sum_us: AtomicU64,
 }
 
@@ -30,9 +30,9 @@ pub struct DurationCounts {
 
 impl Durations {
     /// Records a duration.
-    pub fn note(&self, took: Duration) {
-        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        let bucket = ENDS_US.partition_point(|end| *end < us);
+    pub fn record(&self, duration: Duration) {
+        let us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        let bucket = BOUNDS_US.partition_point(|end| *end < us);
         if let Some(bucket) = self.buckets.get(bucket) {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
@@ -42,9 +42,10 @@ impl Durations {
     /// Returns the current counts.
     #[must_use]
     pub fn counts(&self) -> DurationCounts {
-        let ends = ENDS_US.iter().map(|us| Duration::from_micros(*us).as_secs_f64()).chain([f64::INFINITY]);
+        let bounds =
+            BOUNDS_US.iter().map(|us| Duration::from_micros(*us).as_secs_f64()).chain([f64::INFINITY]);
         let counts = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
-        let buckets: Vec<(f64, u64)> = ends.zip(counts).collect();
+        let buckets: Vec<(f64, u64)> = bounds.zip(counts).collect();
         let count = buckets.iter().map(|(_, count)| count).sum();
         let sum = Duration::from_micros(self.sum_us.load(Ordering::Relaxed)).as_secs_f64();
         DurationCounts { buckets, sum, count }
@@ -59,7 +60,7 @@ mod tests {
     fn durations_are_counted_in_the_smallest_matching_bucket() {
         let durations = Durations::default();
         for us in [0, 100, 101, 5_000_000, 5_000_001] {
-            durations.note(Duration::from_micros(us));
+            durations.record(Duration::from_micros(us));
         }
         let counts = durations.counts();
         let filled: Vec<(f64, u64)> =

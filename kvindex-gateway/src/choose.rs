@@ -6,7 +6,7 @@
 
 /// Cost of one request in its decode phase, in prompt tokens: it slows each step of all others a little. The cost of
 /// transferring a prompt does not depend on its source.
-pub const DECODING: u64 = 256;
+pub const DECODE_COST: u64 = 256;
 
 /// An engine that can serve the request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -17,8 +17,8 @@ pub struct Candidate {
     pub role: String,
     /// The engine's prefill-decode group.
     pub group: Option<String>,
-    /// Length of the prompt's cached prefix in tokens, weighted by [`believed`].
-    pub held: u64,
+    /// Length of the prompt's cached prefix in tokens, weighted by [`weighted_tokens`].
+    pub cached: u64,
     /// Prompt tokens sent to the engine and not yet computed.
     pub queued: u64,
     /// Requests in progress.
@@ -29,7 +29,7 @@ pub struct Candidate {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Choice {
     /// One engine handles the whole request.
-    Whole(String),
+    Single(String),
     /// One engine computes the prompt and another one of the same group decodes.
     Pair {
         /// Worker id of the prefill engine.
@@ -41,7 +41,7 @@ pub enum Choice {
 
 /// Returns the weight of a match in tokens: all of it if the match can only be too short, half if it may be too long.
 #[must_use]
-pub fn believed(matched_tokens: u64, is_suspect: bool) -> u64 {
+pub fn weighted_tokens(matched_tokens: u64, is_suspect: bool) -> u64 {
     if is_suspect { matched_tokens / 2 } else { matched_tokens }
 }
 
@@ -50,13 +50,13 @@ pub fn believed(matched_tokens: u64, is_suspect: bool) -> u64 {
 /// one engine.
 #[must_use]
 pub fn choose(prompt_tokens: u64, candidates: &[Candidate]) -> Option<Choice> {
-    let cost = |candidate: &Candidate| candidate.queued + prompt_tokens.saturating_sub(candidate.held);
-    let whole =
+    let cost = |candidate: &Candidate| candidate.queued + prompt_tokens.saturating_sub(candidate.cached);
+    let single =
         candidates.iter().filter(|candidate| candidate.role == "aggregate" || candidate.role.is_empty());
     // Decoding requests slow down prefill on the same engine.
-    let whole = whole.map(|candidate| {
-        let cost = cost(candidate) + candidate.running * DECODING;
-        (cost, Choice::Whole(candidate.worker.clone()))
+    let single = single.map(|candidate| {
+        let cost = cost(candidate) + candidate.running * DECODE_COST;
+        (cost, Choice::Single(candidate.worker.clone()))
     });
     // Groups, in the order of their first engines.
     let mut groups: Vec<(&str, Vec<&Candidate>)> = Vec::new();
@@ -71,27 +71,27 @@ pub fn choose(prompt_tokens: u64, candidates: &[Candidate]) -> Option<Choice> {
         let prefill = group.iter().filter(|c| c.role == "prefill").min_by_key(|c| cost(c))?;
         // A cached prefix need not be transferred; it decides between equally busy engines.
         let decode = group.iter().filter(|c| c.role == "decode");
-        let decode = decode.min_by_key(|c| (c.running, std::cmp::Reverse(c.held)))?;
+        let decode = decode.min_by_key(|c| (c.running, std::cmp::Reverse(c.cached)))?;
         let pair = Choice::Pair { prefill: prefill.worker.clone(), decode: decode.worker.clone() };
-        Some((cost(prefill) + decode.running * DECODING, pair))
+        Some((cost(prefill) + decode.running * DECODE_COST, pair))
     });
-    whole.chain(pairs).min_by_key(|(cost, _)| *cost).map(|(_, choice)| choice)
+    single.chain(pairs).min_by_key(|(cost, _)| *cost).map(|(_, choice)| choice)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn engine(worker: &str, held: u64, queued: u64) -> Candidate {
-        Candidate { worker: worker.into(), held, queued, ..Candidate::default() }
+    fn engine(worker: &str, cached: u64, queued: u64) -> Candidate {
+        Candidate { worker: worker.into(), cached, queued, ..Candidate::default() }
     }
 
-    fn part(worker: &str, role: &str, group: &str, held: u64) -> Candidate {
-        Candidate { role: role.into(), group: Some(group.into()), ..engine(worker, held, 0) }
+    fn part(worker: &str, role: &str, group: &str, cached: u64) -> Candidate {
+        Candidate { role: role.into(), group: Some(group.into()), ..engine(worker, cached, 0) }
     }
 
     fn whole(worker: &str) -> Option<Choice> {
-        Some(Choice::Whole(worker.into()))
+        Some(Choice::Single(worker.into()))
     }
 
     #[test]
@@ -105,9 +105,9 @@ mod tests {
 
     #[test]
     fn a_suspect_prefix_counts_half() {
-        let suspect = engine("a", believed(900, true), 0);
-        assert_eq!(choose(1000, &[suspect.clone(), engine("b", believed(500, false), 0)]), whole("b"));
-        assert_eq!(choose(1000, &[suspect, engine("b", believed(400, false), 0)]), whole("a"));
+        let suspect = engine("a", weighted_tokens(900, true), 0);
+        assert_eq!(choose(1000, &[suspect.clone(), engine("b", weighted_tokens(500, false), 0)]), whole("b"));
+        assert_eq!(choose(1000, &[suspect, engine("b", weighted_tokens(400, false), 0)]), whole("a"));
     }
 
     #[test]

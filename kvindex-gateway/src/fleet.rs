@@ -8,20 +8,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::choose::{Candidate, believed};
+use crate::choose::{Candidate, weighted_tokens};
 
 /// Tenant of the engines. This router only queries for this tenant.
 const TENANT: &str = "default";
 
 /// Interval at which the list of workers is refreshed.
-const REFRESH: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long an unreachable engine is excluded.
-const ASIDE: Duration = Duration::from_secs(2);
+const EXCLUSION_TIME: Duration = Duration::from_secs(2);
 
 /// An engine that can serve requests.
 #[derive(Debug, Clone)]
-pub struct Known {
+pub struct Backend {
     /// The engine's worker id.
     pub worker: String,
     /// The engine's HTTP address, `host:port`.
@@ -39,19 +39,19 @@ pub struct Known {
 struct Load {
     queued: AtomicU64,
     running: AtomicU64,
-    /// Value of [`Fleet::turn`] when the engine was last chosen.
-    last: AtomicU64,
-    turn: Arc<AtomicU64>,
-    aside_until: Mutex<Option<Instant>>,
+    /// Value of [`Fleet::request_count`] when the engine was last chosen.
+    last_chosen: AtomicU64,
+    request_count: Arc<AtomicU64>,
+    excluded_until: Mutex<Option<Instant>>,
 }
 
 /// The list of engines, refreshed from the index.
 #[derive(Debug)]
 pub struct Fleet {
     client: Client,
-    known: RwLock<Vec<Known>>,
+    backends: RwLock<Vec<Backend>>,
     /// Number of requests sent.
-    turn: Arc<AtomicU64>,
+    request_count: Arc<AtomicU64>,
 }
 
 /// A request's share of an engine's load. Released when dropped.
@@ -63,39 +63,41 @@ pub(crate) struct LoadGuard {
 
 impl LoadGuard {
     /// Removes the prompt from the queue: the first byte of the answer has arrived.
-    pub(crate) fn is_computed(&mut self) {
+    pub(crate) fn mark_prefilled(&mut self) {
         self.load.queued.fetch_sub(std::mem::take(&mut self.queued), Ordering::Relaxed);
     }
 }
 
 impl Drop for LoadGuard {
     fn drop(&mut self) {
-        self.is_computed();
+        self.mark_prefilled();
         self.load.running.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Known {
+impl Backend {
     /// Adds a request to the engine's load, with `tokens` prompt tokens to compute.
-    pub(crate) fn enter(&self, tokens: u64) -> LoadGuard {
+    pub(crate) fn add_request(&self, tokens: u64) -> LoadGuard {
         self.load.queued.fetch_add(tokens, Ordering::Relaxed);
         self.load.running.fetch_add(1, Ordering::Relaxed);
-        self.load.last.store(self.load.turn.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
+        self.load
+            .last_chosen
+            .store(self.load.request_count.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
         LoadGuard { load: Arc::clone(&self.load), queued: tokens }
     }
 
     /// Returns the same engine with another address.
-    pub(crate) fn at(&self, address: &str) -> Self {
+    pub(crate) fn with_address(&self, address: &str) -> Self {
         Self { address: address.to_owned(), ..self.clone() }
     }
 
     /// Excludes the engine for a while, because it could not be reached.
     pub(crate) fn exclude(&self) {
-        *self.load.aside_until.lock() = Some(Instant::now() + ASIDE);
+        *self.load.excluded_until.lock() = Some(Instant::now() + EXCLUSION_TIME);
     }
 
     fn is_excluded(&self) -> bool {
-        self.load.aside_until.lock().is_some_and(|until| Instant::now() < until)
+        self.load.excluded_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns true if requests must name a data-parallel rank.
@@ -106,20 +108,20 @@ impl Known {
 
 /// The match of one prompt on one worker: its best data-parallel rank.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Held {
+pub(crate) struct BestMatch {
     pub(crate) tokens: u64,
     pub(crate) row: v1::WorkerMatch,
 }
 
 /// Returns the best rank of each worker.
-pub(crate) fn held_by_worker(rows: Vec<v1::WorkerMatch>) -> HashMap<String, Held> {
-    let mut best: HashMap<String, Held> = HashMap::new();
+pub(crate) fn best_matches(rows: Vec<v1::WorkerMatch>) -> HashMap<String, BestMatch> {
+    let mut best: HashMap<String, BestMatch> = HashMap::new();
     for row in rows {
         let is_suspect = row.trust.as_ref().is_some_and(|trust| trust.state() == TrustState::Suspect);
-        let tokens = believed(row.matched_tokens, is_suspect);
-        let held = best.get(&row.worker_id);
-        if held.is_none_or(|held| tokens > held.tokens) {
-            best.insert(row.worker_id.clone(), Held { tokens, row });
+        let tokens = weighted_tokens(row.matched_tokens, is_suspect);
+        let matched = best.get(&row.worker_id);
+        if matched.is_none_or(|matched| tokens > matched.tokens) {
+            best.insert(row.worker_id.clone(), BestMatch { tokens, row });
         }
     }
     best
@@ -127,14 +129,14 @@ pub(crate) fn held_by_worker(rows: Vec<v1::WorkerMatch>) -> HashMap<String, Held
 
 impl Fleet {
     pub(crate) fn new(client: Client) -> Arc<Self> {
-        Arc::new(Self { client, known: RwLock::default(), turn: Arc::default() })
+        Arc::new(Self { client, backends: RwLock::default(), request_count: Arc::default() })
     }
 
     /// Refreshes the list periodically, without end. A failed refresh keeps the last list.
-    pub(crate) async fn follow(self: Arc<Self>) {
+    pub(crate) async fn refresh_loop(self: Arc<Self>) {
         loop {
             self.refresh().await;
-            tokio::time::sleep(REFRESH).await;
+            tokio::time::sleep(REFRESH_INTERVAL).await;
         }
     }
 
@@ -147,13 +149,13 @@ impl Fleet {
         else {
             return;
         };
-        let mut known = self.known.write();
+        let mut backends = self.backends.write();
         let loads: HashMap<String, Arc<Load>> =
-            known.iter().map(|engine| (engine.worker.clone(), Arc::clone(&engine.load))).collect();
+            backends.iter().map(|engine| (engine.worker.clone(), Arc::clone(&engine.load))).collect();
         let serving = listed.workers.into_iter().filter_map(|worker| {
             let load = loads.get(&worker.worker_id).cloned();
-            let new = || Arc::new(Load { turn: Arc::clone(&self.turn), ..Load::default() });
-            Some(Known {
+            let new = || Arc::new(Load { request_count: Arc::clone(&self.request_count), ..Load::default() });
+            Some(Backend {
                 address: worker.address?,
                 model: worker.model,
                 role: worker.role.unwrap_or_default(),
@@ -163,35 +165,36 @@ impl Fleet {
                 load: load.unwrap_or_else(new),
             })
         });
-        *known = serving.collect();
+        *backends = serving.collect();
     }
 
     /// Returns all known engines.
     #[must_use]
-    pub fn all(&self) -> Vec<Known> {
-        self.known.read().clone()
+    pub fn all(&self) -> Vec<Backend> {
+        self.backends.read().clone()
     }
 
     /// Returns the reachable engines of a model, least recently chosen first.
-    pub(crate) fn of_model(&self, model: &str) -> Vec<Known> {
-        let known = self.known.read();
-        let mut engines: Vec<Known> = known.iter().filter(|engine| engine.model == model).cloned().collect();
+    pub(crate) fn of_model(&self, model: &str) -> Vec<Backend> {
+        let backends = self.backends.read();
+        let mut engines: Vec<Backend> =
+            backends.iter().filter(|engine| engine.model == model).cloned().collect();
         // If all engines are excluded, try them anyway.
         if engines.iter().any(|engine| !engine.is_excluded()) {
             engines.retain(|engine| !engine.is_excluded());
         }
-        engines.sort_by_key(|engine| engine.load.last.load(Ordering::Relaxed));
+        engines.sort_by_key(|engine| engine.load.last_chosen.load(Ordering::Relaxed));
         engines
     }
 }
 
 /// Combines engines, their load and their matches into candidates.
-pub(crate) fn candidates(engines: &[Known], held: &HashMap<String, Held>) -> Vec<Candidate> {
-    let candidate = |engine: &Known| Candidate {
+pub(crate) fn candidates(engines: &[Backend], matched: &HashMap<String, BestMatch>) -> Vec<Candidate> {
+    let candidate = |engine: &Backend| Candidate {
         worker: engine.worker.clone(),
         role: engine.role.clone(),
         group: engine.group.clone(),
-        held: held.get(&engine.worker).map_or(0, |held| held.tokens),
+        cached: matched.get(&engine.worker).map_or(0, |matched| matched.tokens),
         queued: engine.load.queued.load(Ordering::Relaxed),
         running: engine.load.running.load(Ordering::Relaxed),
     };

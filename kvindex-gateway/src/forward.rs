@@ -9,10 +9,10 @@ use hyper_util::rt::TokioExecutor;
 use std::time::Duration;
 use tokio_stream::StreamExt;
 
-use crate::fleet::{Known, LoadGuard};
+use crate::fleet::{Backend, LoadGuard};
 
 /// Connection timeout. Short, so that another engine is tried soon.
-const CONNECT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// vLLM's header for the data-parallel rank of a request.
 pub(crate) const RANK: HeaderName = HeaderName::from_static("x-data-parallel-rank");
@@ -33,41 +33,41 @@ const HOP_BY_HOP: [HeaderName; 10] = [
 
 /// HTTP client for all engines.
 #[derive(Debug, Clone)]
-pub(crate) struct Forward {
+pub(crate) struct Forwarder {
     client: Client<HttpConnector, Body>,
     /// Maximum time until an engine's response starts.
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// A failed request to an engine.
 #[derive(Debug)]
-pub(crate) struct Unreached {
+pub(crate) struct ForwardError {
     /// Maximum number of other engines to try. Unlimited if the request was not sent. One after a timeout: the engine
     /// stops the request when the connection closes, but a request this slow would time out at every engine. None if
     /// the connection broke during the request.
-    pub(crate) others: usize,
+    pub(crate) max_retries: usize,
     pub(crate) reason: String,
 }
 
-impl Forward {
-    pub(crate) fn new(patience: Duration) -> Self {
+impl Forwarder {
+    pub(crate) fn new(timeout: Duration) -> Self {
         let mut connector = HttpConnector::new();
-        connector.set_connect_timeout(Some(CONNECT));
+        connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
         connector.set_nodelay(true);
-        Self { client: Client::builder(TokioExecutor::new()).build(connector), patience }
+        Self { client: Client::builder(TokioExecutor::new()).build(connector), timeout }
     }
 
     /// Sends a request to an engine. Returns once the response's headers have arrived.
     pub(crate) async fn send(
         &self,
-        engine: &Known,
+        engine: &Backend,
         path: &str,
         headers: &HeaderMap,
         body: Bytes,
         rank: Option<u32>,
-    ) -> Result<Response, Unreached> {
-        let uri: Uri = format!("http://{}{path}", engine.address).parse().map_err(|error| Unreached {
-            others: usize::MAX,
+    ) -> Result<Response, ForwardError> {
+        let uri: Uri = format!("http://{}{path}", engine.address).parse().map_err(|error| ForwardError {
+            max_retries: usize::MAX,
             reason: format!("{} has no usable address ({}): {error}", engine.worker, engine.address),
         })?;
         let mut request = Request::new(Body::from(body));
@@ -78,27 +78,27 @@ impl Forward {
         if let Some(rank) = rank.filter(|_| engine.has_ranks()) {
             request.headers_mut().insert(RANK, HeaderValue::from(rank));
         }
-        let answer = tokio::time::timeout(self.patience, self.client.request(request)).await;
-        let answer = answer.map_err(|_| Unreached {
-            others: 1,
+        let answer = tokio::time::timeout(self.timeout, self.client.request(request)).await;
+        let answer = answer.map_err(|_| ForwardError {
+            max_retries: 1,
             reason: format!(
                 "{} at {} gave no answer within {} s",
                 engine.worker,
                 engine.address,
-                self.patience.as_secs_f64()
+                self.timeout.as_secs_f64()
             ),
         })?;
-        let answer = answer.map_err(|error| Unreached {
-            others: if error.is_connect() { usize::MAX } else { 0 },
+        let answer = answer.map_err(|error| ForwardError {
+            max_retries: if error.is_connect() { usize::MAX } else { 0 },
             reason: format!("{} at {} gave no answer: {error}", engine.worker, engine.address),
         })?;
         let (mut head, body) = answer.into_parts();
-        head.headers = passed_on(&head.headers);
+        head.headers = without_hop_by_hop(&head.headers);
         Ok(Response::from_parts(head, Body::new(body)))
     }
 }
 
-pub(crate) fn passed_on(headers: &HeaderMap) -> HeaderMap {
+pub(crate) fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
     let mut passed = headers.clone();
     let named = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
     for name in named.flat_map(|names| names.split(',')) {
@@ -111,10 +111,10 @@ pub(crate) fn passed_on(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// Wraps the response so that the engines' load is released when its body ends or the client disconnects.
-pub(crate) fn holding(response: Response, mut places: Vec<LoadGuard>) -> Response {
+pub(crate) fn with_load_guards(response: Response, mut guards: Vec<LoadGuard>) -> Response {
     response.map(|body| {
         Body::from_stream(body.into_data_stream().map(move |chunk| {
-            places.iter_mut().for_each(LoadGuard::is_computed);
+            guards.iter_mut().for_each(LoadGuard::mark_prefilled);
             chunk
         }))
     })

@@ -18,9 +18,9 @@ pub mod engine;
 mod fleet;
 mod forward;
 mod serve;
-pub mod stage;
+pub mod testbed;
 mod tokens;
 pub mod try_out;
 
-pub use fleet::{Fleet, Known};
+pub use fleet::{Backend, Fleet};
 pub use serve::{Router, RouterOptions};

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::choose::{Choice, choose};
-use crate::fleet::{Fleet, Held, Known, candidates, held_by_worker};
-use crate::forward::{Forward, RANK, Unreached, holding, passed_on};
+use crate::fleet::{Backend, BestMatch, Fleet, best_matches, candidates};
+use crate::forward::{ForwardError, Forwarder, RANK, with_load_guards, without_hop_by_hop};
 use crate::tokens::tokens_of;
 
 /// Maximum number of engines tried for a request.
-const TRIES: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// Maximum size of a request: a million tokens of text and some images.
 const MAX_BODY: usize = 64 << 20;
@@ -33,7 +33,7 @@ const TRANSFER: &str = "kv_transfer_params";
 
 /// Request fields that select an engine's peer or rank. Removed from client requests, because only the router may set
 /// them. vLLM's fields for blocks and encoded images, and SGLang's for prefill-decode pairs.
-const OWN_FIELDS: [&str; 7] = [
+const RESERVED_FIELDS: [&str; 7] = [
     TRANSFER,
     "ec_transfer_params",
     "bootstrap_host",
@@ -71,32 +71,32 @@ impl Default for RouterOptions {
 pub struct Router {
     client: Client,
     fleet: Arc<Fleet>,
-    forward: Forward,
+    forward: Forwarder,
     options: RouterOptions,
 }
 
 /// The choice for one request, and the data behind it.
 struct Route {
     choice: Choice,
-    engines: HashMap<String, Known>,
-    held: HashMap<String, Held>,
+    engines: HashMap<String, Backend>,
+    matches: HashMap<String, BestMatch>,
     prompt_tokens: u64,
 }
 
 impl Route {
     /// Returns the worker's matched tokens, weighted by trust.
-    fn held(&self, worker: &str) -> u64 {
-        self.held.get(worker).map_or(0, |held| held.tokens)
+    fn cached_tokens(&self, worker: &str) -> u64 {
+        self.matches.get(worker).map_or(0, |held| held.tokens)
     }
 
     /// Returns the data-parallel rank with the match, or `None` if nothing matched and the engine may choose.
     fn rank(&self, worker: &str) -> Option<u32> {
-        self.held.get(worker).filter(|held| held.tokens > 0).map(|held| held.row.dp_rank)
+        self.matches.get(worker).filter(|held| held.tokens > 0).map(|held| held.row.dp_rank)
     }
 
     /// Returns the number of prompt tokens that the worker has to compute.
     fn to_compute(&self, worker: &str) -> u64 {
-        self.prompt_tokens.saturating_sub(self.held(worker))
+        self.prompt_tokens.saturating_sub(self.cached_tokens(worker))
     }
 }
 
@@ -105,7 +105,7 @@ impl Router {
     #[must_use]
     pub fn new(client: Client, options: RouterOptions) -> Arc<Self> {
         let fleet = Fleet::new(client.clone());
-        Arc::new(Self { client, fleet, forward: Forward::new(options.answer_timeout), options })
+        Arc::new(Self { client, fleet, forward: Forwarder::new(options.answer_timeout), options })
     }
 
     /// Returns the list of engines.
@@ -117,7 +117,7 @@ impl Router {
     /// Returns the HTTP routes. Must be called inside a tokio runtime: starts a task that refreshes the list of
     /// engines.
     pub fn routes(self: &Arc<Self>) -> Routes {
-        tokio::spawn(Arc::clone(&self.fleet).follow());
+        tokio::spawn(Arc::clone(&self.fleet).refresh_loop());
         Routes::new()
             .route("/v1/chat/completions", post(complete))
             .route("/v1/completions", post(complete))
@@ -136,103 +136,111 @@ impl Router {
         model: &str,
     ) -> (Option<Route>, Result<(), String>) {
         let engines = self.fleet.of_model(model);
-        let mut said = Ok(());
-        let held = match prompt {
+        let mut index_status = Ok(());
+        let matches = match prompt {
             None => {
-                said = Err("cannot get the prompt's token ids".to_owned());
+                index_status = Err("cannot get the prompt's token ids".to_owned());
                 HashMap::new()
             }
             Some(prompt) => match self.client.match_tokens(prompt).await {
-                Answer::Known(answer) => held_by_worker(answer.workers),
+                Answer::Known(answer) => best_matches(answer.workers),
                 Answer::Unknown { reason } => {
-                    said = Err(reason.to_string());
+                    index_status = Err(reason.to_string());
                     HashMap::new()
                 }
             },
         };
-        let route = choose(tokens, &candidates(&engines, &held)).map(|choice| {
+        let route = choose(tokens, &candidates(&engines, &matches)).map(|choice| {
             let engines = engines.into_iter().map(|engine| (engine.worker.clone(), engine)).collect();
-            Route { choice, engines, held, prompt_tokens: tokens }
+            Route { choice, engines, matches, prompt_tokens: tokens }
         });
-        (route, said)
+        (route, index_status)
     }
 
     /// Counts the prompt as cached at the chosen engines until they report it.
-    fn count(&self, route: &Route, prompt: Option<&PromptTokens>) -> Counted {
-        let (workers, tells_ranks) = match &route.choice {
-            Choice::Whole(worker) => (vec![worker], true),
+    fn record_routed(&self, route: &Route, prompt: Option<&PromptTokens>) -> RoutedGuard {
+        let (workers, sends_rank) = match &route.choice {
+            Choice::Single(worker) => (vec![worker], true),
             Choice::Pair { prefill, decode } => (vec![prefill, decode], self.options.proxy.is_none()),
         };
         // Without a given rank, an engine chooses one itself, and the router cannot know which.
-        let is_at_a_rank = |worker: &&String| {
-            let chooses = route.engines.get(*worker).is_some_and(Known::has_ranks);
-            !chooses || tells_ranks && route.rank(worker).is_some()
+        let has_known_rank = |worker: &&String| {
+            let chooses = route.engines.get(*worker).is_some_and(Backend::has_ranks);
+            !chooses || sends_rank && route.rank(worker).is_some()
         };
-        let workers = workers.into_iter().filter(is_at_a_rank);
-        let rows = workers.filter_map(|worker| Some((prompt?, route.held.get(worker)?)));
+        let workers = workers.into_iter().filter(has_known_rank);
+        let rows = workers.filter_map(|worker| Some((prompt?, route.matches.get(worker)?)));
         let choices = rows.map(|(prompt, held)| self.client.routed(prompt.message(), &held.row)).collect();
-        Counted { client: self.client.clone(), choices }
+        RoutedGuard { client: self.client.clone(), choices }
     }
 
     /// Sends the whole request to one engine.
-    async fn whole(&self, call: &Call, route: &Route, worker: &str) -> Result<Response, Unreached> {
+    async fn forward_single(
+        &self,
+        call: &Call,
+        route: &Route,
+        worker: &str,
+    ) -> Result<Response, ForwardError> {
         let engine = engine_of(route, worker)?;
-        let place = engine.enter(route.to_compute(worker));
+        let guard = engine.add_request(route.to_compute(worker));
         let rank = route.rank(worker);
         let sent = self.forward.send(engine, &call.path, &call.headers, call.body.clone(), rank).await;
-        sent.inspect_err(|error| aside(engine, error)).map(|answer| holding(answer, vec![place]))
+        sent.inspect_err(|error| exclude_on_error(engine, error))
+            .map(|answer| with_load_guards(answer, vec![guard]))
     }
 
     /// Sends vLLM's two requests: the prefill engine computes the prompt and returns where its blocks can be read, then
     /// the decode engine continues.
-    async fn pair(
+    async fn forward_pair(
         &self,
         call: &Call,
         route: &Route,
         (prefill, decode): (&str, &str),
-    ) -> Result<Response, Unreached> {
+    ) -> Result<Response, ForwardError> {
         let (first, second) = (engine_of(route, prefill)?, engine_of(route, decode)?);
         let mut headers = call.headers.clone();
         insert(&mut headers, PREFILL, &first.address);
         insert(&mut headers, DECODE, &second.address);
-        let mut place = first.enter(route.to_compute(prefill));
-        let decoding = second.enter(0);
+        let mut guard = first.add_request(route.to_compute(prefill));
+        let decoding = second.add_request(0);
         if let Some(proxy) = &self.options.proxy {
-            let proxy = first.at(proxy);
+            let proxy = first.with_address(proxy);
             let sent = self.forward.send(&proxy, &call.path, &headers, call.body.clone(), None).await;
             // No retry: another pair would use the same proxy, and the error does not tell which engine failed.
-            let sent = sent.map_err(|error| Unreached { others: 0, ..error })?;
-            return Ok(holding(sent, vec![place, decoding]));
+            let sent = sent.map_err(|error| ForwardError { max_retries: 0, ..error })?;
+            return Ok(with_load_guards(sent, vec![guard, decoding]));
         }
         let body = Bytes::from(prefill_request(&call.request).to_string());
         let sent = self.forward.send(first, &call.path, &headers, body, route.rank(prefill)).await;
-        let computed = sent.inspect_err(|error| aside(first, error))?;
+        let computed = sent.inspect_err(|error| exclude_on_error(first, error))?;
         if !computed.status().is_success() {
             // Return the engine's own error, for example for a prompt that is too long.
             return Ok(computed);
         }
         let transfer = transfer_of(computed, &first.worker).await?;
-        place.is_computed();
-        drop(place);
+        guard.mark_prefilled();
+        drop(guard);
         let mut request = call.request.clone();
         if let Some(fields) = request.as_object_mut() {
             fields.insert(TRANSFER.into(), transfer);
         }
         let body = Bytes::from(request.to_string());
         let sent = self.forward.send(second, &call.path, &headers, body, route.rank(decode)).await;
-        sent.inspect_err(|error| aside(second, error)).map(|answer| holding(answer, vec![decoding]))
+        sent.inspect_err(|error| exclude_on_error(second, error))
+            .map(|answer| with_load_guards(answer, vec![decoding]))
     }
 }
 
 /// Excludes the engine, unless the connection broke during the request: the next one may work.
-fn aside(engine: &Known, error: &Unreached) {
-    if error.others > 0 {
+fn exclude_on_error(engine: &Backend, error: &ForwardError) {
+    if error.max_retries > 0 {
         engine.exclude();
     }
 }
 
-fn engine_of<'a>(route: &'a Route, worker: &str) -> Result<&'a Known, Unreached> {
-    let gone = || Unreached { others: usize::MAX, reason: format!("{worker} is no longer registered") };
+fn engine_of<'a>(route: &'a Route, worker: &str) -> Result<&'a Backend, ForwardError> {
+    let gone =
+        || ForwardError { max_retries: usize::MAX, reason: format!("{worker} is no longer registered") };
     route.engines.get(worker).ok_or_else(gone)
 }
 
@@ -252,8 +260,8 @@ fn prefill_request(request: &Value) -> Value {
 }
 
 /// Reads the `kv_transfer_params` from the prefill engine's response.
-async fn transfer_of(computed: Response, worker: &str) -> Result<Value, Unreached> {
-    let broken = |reason: String| Unreached { others: 0, reason: format!("{worker}: {reason}") };
+async fn transfer_of(computed: Response, worker: &str) -> Result<Value, ForwardError> {
+    let broken = |reason: String| ForwardError { max_retries: 0, reason: format!("{worker}: {reason}") };
     let bytes = axum::body::to_bytes(computed.into_body(), MAX_BODY).await;
     let bytes = bytes.map_err(|error| broken(error.to_string()))?;
     let mut answer: Value = serde_json::from_slice(&bytes).map_err(|error| broken(error.to_string()))?;
@@ -267,13 +275,13 @@ async fn transfer_of(computed: Response, worker: &str) -> Result<Value, Unreache
 
 /// Removes headers that only the router may set. A client could use them to choose an engine, or the host that an
 /// engine connects to.
-fn drop_routers_own(headers: &mut HeaderMap) {
-    let is_own = |name: &&HeaderName| {
+fn remove_reserved_headers(headers: &mut HeaderMap) {
+    let is_reserved = |name: &&HeaderName| {
         let name = name.as_str();
         name == RANK.as_str() || name.starts_with("x-openfuyao-") && name.ends_with("-pod-address-port")
     };
-    let own: Vec<HeaderName> = headers.keys().filter(is_own).cloned().collect();
-    for name in own {
+    let reserved: Vec<HeaderName> = headers.keys().filter(is_reserved).cloned().collect();
+    for name in reserved {
         headers.remove(name);
     }
 }
@@ -287,12 +295,12 @@ fn insert(headers: &mut HeaderMap, name: HeaderName, value: &str) {
 
 /// Routed prompts that are withdrawn on drop: the engine refused the request, or the client disconnected before the
 /// answer.
-struct Counted {
+struct RoutedGuard {
     client: Client,
     choices: Vec<kvindex_client::Routed>,
 }
 
-impl Drop for Counted {
+impl Drop for RoutedGuard {
     fn drop(&mut self) {
         self.choices.drain(..).for_each(|choice| self.client.not_routed(choice));
     }
@@ -306,7 +314,7 @@ struct Call {
     request: Value,
 }
 
-fn refuse(status: StatusCode, message: impl Into<String>) -> Response {
+fn error_response(status: StatusCode, message: impl Into<String>) -> Response {
     let kind = if status.is_client_error() { "invalid_request_error" } else { "server_error" };
     let error = json!({"error": {"message": message.into(), "type": kind, "code": status.as_u16()}});
     (status, Json(error)).into_response()
@@ -320,21 +328,23 @@ async fn complete(
 ) -> Response {
     let mut request: Value = match serde_json::from_slice(&body) {
         Ok(request) => request,
-        Err(error) => return refuse(StatusCode::BAD_REQUEST, format!("the body is not valid JSON: {error}")),
+        Err(error) => {
+            return error_response(StatusCode::BAD_REQUEST, format!("the body is not valid JSON: {error}"));
+        }
     };
     // First remove hop-by-hop headers: a `connection` header of the client must not remove the router's own headers
     // later.
-    let mut headers = passed_on(&headers);
-    drop_routers_own(&mut headers);
+    let mut headers = without_hop_by_hop(&headers);
+    remove_reserved_headers(&mut headers);
     if let Some(fields) = request.as_object_mut() {
-        let came = fields.len();
-        fields.retain(|name, _| !OWN_FIELDS.contains(&name.as_str()));
-        if fields.len() < came {
+        let original_len = fields.len();
+        fields.retain(|name, _| !RESERVED_FIELDS.contains(&name.as_str()));
+        if fields.len() < original_len {
             body = Bytes::from(request.to_string());
         }
     }
     let Some(model) = request.get("model").and_then(Value::as_str).map(str::to_owned) else {
-        return refuse(StatusCode::BAD_REQUEST, "model: is required and must be a string");
+        return error_response(StatusCode::BAD_REQUEST, "model: is required and must be a string");
     };
     let call = Call { path: uri.path().to_owned(), headers, body, request };
     let ids = tokens_of(&router.forward, &router.fleet.of_model(&model), &call.request).await;
@@ -346,37 +356,42 @@ async fn complete(
         }
     });
     let mut failed = format!("no engine serves model {model:?}, or none is reachable");
-    let mut left = TRIES;
+    let mut left = MAX_ATTEMPTS;
     while left > 0 {
-        let (route, said) = router.route(prompt.as_ref(), tokens, &model).await;
+        let (route, index_status) = router.route(prompt.as_ref(), tokens, &model).await;
         let Some(route) = route else { break };
-        let mut counted = router.count(&route, prompt.as_ref());
+        let mut routed = router.record_routed(&route, prompt.as_ref());
         let (worker, sent) = match &route.choice {
-            Choice::Whole(worker) => (worker, router.whole(&call, &route, worker).await),
+            Choice::Single(worker) => (worker, router.forward_single(&call, &route, worker).await),
             Choice::Pair { prefill, decode } => {
-                (prefill, router.pair(&call, &route, (prefill, decode)).await)
+                (prefill, router.forward_pair(&call, &route, (prefill, decode)).await)
             }
         };
         if sent.as_ref().is_ok_and(|answer| answer.status().is_success()) {
-            counted.choices.clear();
+            routed.choices.clear();
         }
         match sent {
-            Ok(answer) => return told(answer, &route, worker, said),
-            Err(unreached) => {
-                failed = unreached.reason;
-                left = (left - 1).min(unreached.others);
+            Ok(answer) => return with_route_headers(answer, &route, worker, index_status),
+            Err(failure) => {
+                failed = failure.reason;
+                left = (left - 1).min(failure.max_retries);
             }
         }
     }
-    refuse(StatusCode::SERVICE_UNAVAILABLE, failed)
+    error_response(StatusCode::SERVICE_UNAVAILABLE, failed)
 }
 
 /// Adds the headers that explain the choice.
-fn told(mut answer: Response<Body>, route: &Route, worker: &str, said: Result<(), String>) -> Response {
+fn with_route_headers(
+    mut answer: Response<Body>,
+    route: &Route,
+    worker: &str,
+    index_status: Result<(), String>,
+) -> Response {
     let headers = answer.headers_mut();
     insert(headers, WORKER, worker);
-    insert(headers, MATCHED, &route.held(worker).to_string());
-    if let Err(reason) = said {
+    insert(headers, MATCHED, &route.cached_tokens(worker).to_string());
+    if let Err(reason) = index_status {
         insert(headers, UNKNOWN, &reason);
     }
     if let Choice::Pair { prefill, decode } = &route.choice {

@@ -14,53 +14,53 @@ const INTERVAL: Duration = Duration::from_secs(2);
 pub struct FileWatcher<T> {
     read: Arc<dyn Fn() -> T + Send + Sync>,
     /// Contents that were returned last.
-    known: Option<T>,
+    last: Option<T>,
 }
 
 impl<T: Clone + PartialEq + Send + 'static> FileWatcher<T> {
     /// Creates a watcher that returns contents different from `initial`. `read` may block.
     #[must_use]
-    pub fn new(known: T, read: impl Fn() -> T + Send + Sync + 'static) -> Self {
-        Self { read: Arc::new(read), known: Some(known) }
+    pub fn new(initial: T, read: impl Fn() -> T + Send + Sync + 'static) -> Self {
+        Self { read: Arc::new(read), last: Some(initial) }
     }
 
     /// Waits until the contents have changed, and returns them. Cancel safe.
     pub async fn changed(&mut self) -> T {
         loop {
-            let now = self.next().await;
-            if self.known.as_ref() != Some(&now) {
-                self.known = Some(now.clone());
-                return now;
+            let contents = self.next_read().await;
+            if self.last.as_ref() != Some(&contents) {
+                self.last = Some(contents.clone());
+                return contents;
             }
         }
     }
 
     /// Like [`Self::changed`], but waits until two reads agree: for a file of which a part is valid too, and which may
     /// be read while it is written.
-    pub async fn settled(&mut self) -> T {
+    pub async fn changed_and_stable(&mut self) -> T {
         let mut before = None;
         loop {
-            let now = self.next().await;
-            if self.known.as_ref() != Some(&now) && before.as_ref() == Some(&now) {
-                self.known = Some(now.clone());
-                return now;
+            let contents = self.next_read().await;
+            if self.last.as_ref() != Some(&contents) && before.as_ref() == Some(&contents) {
+                self.last = Some(contents.clone());
+                return contents;
             }
-            before = Some(now);
+            before = Some(contents);
         }
     }
 
     /// Makes the next read count as a change, whatever it returns.
-    pub fn forget(&mut self) {
-        self.known = None;
+    pub fn invalidate(&mut self) {
+        self.last = None;
     }
 
-    async fn next(&self) -> T {
+    async fn next_read(&self) -> T {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let read = Arc::clone(&self.read);
             // An error means that `read` panicked. The panic hook reports it.
-            if let Ok(now) = tokio::task::spawn_blocking(move || read()).await {
-                return now;
+            if let Ok(contents) = tokio::task::spawn_blocking(move || read()).await {
+                return contents;
             }
         }
     }
@@ -79,7 +79,7 @@ mod tests {
         let mut watcher = FileWatcher::new(0, move || read.load(Ordering::Relaxed));
         assert_eq!(watcher.changed().await, 1);
         assert!(timeout(INTERVAL * 5, watcher.changed()).await.is_err());
-        watcher.forget();
+        watcher.invalidate();
         assert_eq!(watcher.changed().await, 1);
         file.store(2, Ordering::Relaxed);
         assert_eq!(watcher.changed().await, 2);
@@ -91,8 +91,8 @@ mod tests {
         // 1, 2, 3, 3, 3, …
         let mut watcher = FileWatcher::new(0, move || reads.fetch_add(1, Ordering::Relaxed).min(2) + 1);
         let start = Instant::now();
-        assert_eq!(watcher.settled().await, 3);
+        assert_eq!(watcher.changed_and_stable().await, 3);
         assert_eq!(start.elapsed().as_secs(), 4 * INTERVAL.as_secs());
-        assert!(timeout(INTERVAL * 5, watcher.settled()).await.is_err());
+        assert!(timeout(INTERVAL * 5, watcher.changed_and_stable()).await.is_err());
     }
 }

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::access::{Caller, check_access};
 use crate::api::{ValidatedQuery, parse_json, publication, raw_worker, walk_message};
-use crate::compat::{Wire, prompt_of};
+use crate::compat::{WireFormat, prompt_of};
 use crate::config::{ApiLimits, Config, Setting};
 use crate::ingest::decode::{blocks_of, decode};
 
@@ -46,13 +46,13 @@ pub fn event_batch(payload: &[u8]) -> bool {
 #[must_use]
 pub fn log_entry(entry: &[u8]) -> bool {
     let Ok(commands) = replication::decode(entry) else { return false };
-    assert!(hashes(&commands) <= 17 * entry.len() / 8, "more hashes than the bytes justify");
+    assert!(count_hashes(&commands) <= 17 * entry.len() / 8, "more hashes than the bytes justify");
     let again = replication::encode(&commands).expect("decoded commands can be encoded");
     assert_eq!(replication::decode(&again).as_ref(), Ok(&commands));
     true
 }
 
-fn hashes(commands: &[ShardCommand]) -> usize {
+fn count_hashes(commands: &[ShardCommand]) -> usize {
     let batches = commands.iter().flat_map(|command| match command {
         ShardCommand::Index(Command::Events(events)) => events.batches.as_slice(),
         _ => &[],
@@ -70,7 +70,7 @@ fn hashes(commands: &[ShardCommand]) -> usize {
 #[must_use]
 pub fn http_body(input: &[u8]) -> bool {
     let Some((kind, body)) = input.split_first() else { return false };
-    read(*kind, body, &JSON)
+    parse_request(*kind, body, &JSON)
 }
 
 /// Parses a query in the format of another indexer. The first byte selects the format, and whether the query is by
@@ -93,20 +93,22 @@ pub fn dialect_body(input: &[u8]) -> bool {
     let items = prompt.token_ids.len() + prompt.token_ids_le.len() + prompt.sequence_hashes.len();
     assert!(items <= body.len(), "{items} of {} bytes", body.len());
     // The hashes are chained from the received ones, which are not kept.
-    if wire == Wire::Dynamo && by_hash {
+    if wire == WireFormat::Dynamo && by_hash {
         return true;
     }
-    let prompt = with_ids(prompt);
+    let prompt = unpack_tokens(prompt);
     // Packed tokens are counted only when the query is made.
     if prompt.token_ids.len() > LIMITS.prompt_tokens {
         return true;
     }
-    let written = written(wire, by_hash, &prompt);
+    let written = dialect_json(wire, by_hash, &prompt);
     let json = serde_json::to_vec(&written).expect("JSON can be written");
     let packed = rmp_serde::to_vec_named(&written).expect("JSON can be written as MessagePack");
     let again = match wire {
-        Wire::Packed | Wire::Conductor => vec![(Wire::Conductor, json), (Wire::Packed, packed)],
-        Wire::Rfc | Wire::Dynamo => vec![(wire, json)],
+        WireFormat::MsgPack | WireFormat::Conductor => {
+            vec![(WireFormat::Conductor, json), (WireFormat::MsgPack, packed)]
+        }
+        WireFormat::Rfc | WireFormat::Dynamo => vec![(wire, json)],
     };
     for (wire, body) in again {
         assert_eq!(prompt_of(wire, by_hash, &body, &LIMITS).as_ref(), Ok(&prompt), "{wire:?} {written}");
@@ -114,10 +116,11 @@ pub fn dialect_body(input: &[u8]) -> bool {
     true
 }
 
-const WIRES: [Wire; 4] = [Wire::Rfc, Wire::Packed, Wire::Conductor, Wire::Dynamo];
+const WIRES: [WireFormat; 4] =
+    [WireFormat::Rfc, WireFormat::MsgPack, WireFormat::Conductor, WireFormat::Dynamo];
 
 /// Returns the same prompt with its packed tokens as a list.
-fn with_ids(mut prompt: v1::Prompt) -> v1::Prompt {
+fn unpack_tokens(mut prompt: v1::Prompt) -> v1::Prompt {
     let words = std::mem::take(&mut prompt.token_ids_le);
     let words = words.chunks_exact(4).filter_map(|word| Some(u32::from_le_bytes(word.try_into().ok()?)));
     prompt.token_ids.extend(words);
@@ -125,8 +128,8 @@ fn with_ids(mut prompt: v1::Prompt) -> v1::Prompt {
 }
 
 /// Returns a prompt as a body of this format. Absent fields are left out.
-fn written(wire: Wire, by_hash: bool, prompt: &v1::Prompt) -> Value {
-    let is_dynamo = wire == Wire::Dynamo;
+fn dialect_json(wire: WireFormat, by_hash: bool, prompt: &v1::Prompt) -> Value {
+    let is_dynamo = wire == WireFormat::Dynamo;
     let (model, tenant) = if is_dynamo { ("model_name", "routing_group") } else { ("model", "tenant_id") };
     let mut body = json!({(model): prompt.model, (tenant): prompt.tenant});
     if !is_dynamo {
@@ -156,11 +159,11 @@ pub fn grpc_message(input: &[u8]) -> bool {
         3 => "register",
         _ => "publish",
     };
-    walk_message(call, body, &LIMITS) && read(*kind, body, &PROTOBUF)
+    walk_message(call, body, &LIMITS) && parse_request(*kind, body, &PROTOBUF)
 }
 
 /// Parsers of one encoding, for each message.
-struct Form {
+struct Parsers {
     find: fn(&[u8]) -> Option<v1::MatchRequest>,
     batch: fn(&[u8]) -> Option<v1::MatchBatchRequest>,
     explain: fn(&[u8]) -> Option<v1::ExplainRequest>,
@@ -168,10 +171,10 @@ struct Form {
     publish: fn(&[u8]) -> Option<v1::PublishRequest>,
 }
 
-const JSON: Form = Form { find: json, batch: json, explain: json, register: json, publish: json };
+const JSON: Parsers = Parsers { find: json, batch: json, explain: json, register: json, publish: json };
 
-const PROTOBUF: Form =
-    Form { find: protobuf, batch: protobuf, explain: protobuf, register: protobuf, publish: protobuf };
+const PROTOBUF: Parsers =
+    Parsers { find: protobuf, batch: protobuf, explain: protobuf, register: protobuf, publish: protobuf };
 
 fn json<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     parse_json(body).ok()
@@ -181,27 +184,29 @@ fn protobuf<T: Message + Default>(body: &[u8]) -> Option<T> {
     T::decode(body).ok()
 }
 
-fn read(kind: u8, body: &[u8], form: &Form) -> bool {
-    let (limits, caller) = (&*LIMITS, Caller::anyone());
-    let asked = |request: &v1::MatchRequest| {
-        ValidatedQuery::of_match(request, limits, &caller).is_ok_and(asked_of_nobody)
+fn parse_request(kind: u8, body: &[u8], parsers: &Parsers) -> bool {
+    let (limits, caller) = (&*LIMITS, Caller::unrestricted());
+    let is_valid = |request: &v1::MatchRequest| {
+        ValidatedQuery::from_match(request, limits, &caller).is_ok_and(query_empty_index)
     };
     match kind % 5 {
-        0 => (form.find)(body).is_some_and(|request| asked(&request)),
-        1 => (form.batch)(body).is_some_and(|batch| batch.requests.iter().take(limits.batch).all(asked)),
-        2 => (form.explain)(body).is_some_and(|request| {
-            ValidatedQuery::of_explain(&request, limits, &caller).is_ok_and(asked_of_nobody)
+        0 => (parsers.find)(body).is_some_and(|request| is_valid(&request)),
+        1 => {
+            (parsers.batch)(body).is_some_and(|batch| batch.requests.iter().take(limits.batch).all(is_valid))
+        }
+        2 => (parsers.explain)(body).is_some_and(|request| {
+            ValidatedQuery::from_explain(&request, limits, &caller).is_ok_and(query_empty_index)
         }),
-        3 => (form.register)(body)
+        3 => (parsers.register)(body)
             .is_some_and(|request| raw_worker(request).check(GapPolicy::default()).is_ok()),
-        _ => (form.publish)(body).is_some_and(|request| publication(request).is_ok()),
+        _ => (parsers.publish)(body).is_some_and(|request| publication(request).is_ok()),
     }
 }
 
 /// Queries an empty index.
 #[allow(clippy::needless_pass_by_value)] // is_ok_and passes it by value
-fn asked_of_nobody(question: ValidatedQuery<'_>) -> bool {
-    find_matches(&Index::default().reader(), &question.query(), &mut Scratch::default()).is_ok()
+fn query_empty_index(validated: ValidatedQuery<'_>) -> bool {
+    find_matches(&Index::default().reader(), &validated.query(), &mut Scratch::default()).is_ok()
 }
 
 /// Parses a configuration file or an access file. Printing and parsing a valid configuration must not change it.
@@ -212,14 +217,14 @@ fn asked_of_nobody(question: ValidatedQuery<'_>) -> bool {
 pub fn configuration(input: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(input) else { return false };
     let access = check_access(text).is_ok();
-    let Ok(config) = Config::of_text(text) else { return access };
+    let Ok(config) = Config::from_toml(text) else { return access };
     // Static workers are not printed.
     let printed: String = config
         .settings()
         .into_iter()
         .map(|Setting { key, value, .. }| format!("{key} = {value}\n"))
         .collect();
-    match Config::of_text(&printed) {
+    match Config::from_toml(&printed) {
         Ok(again) => assert_eq!(again.settings(), config.settings(), "{printed}"),
         Err(error) => panic!("the printed configuration is not valid: {error}: {printed}"),
     }
@@ -234,9 +239,9 @@ pub fn configuration(input: &[u8]) -> bool {
 #[must_use]
 pub fn snapshot(input: &[u8]) -> bool {
     const HEADER: usize = 24;
-    const SUM: usize = 8;
+    const CHECKSUM: usize = 8;
     let mut bytes = input.to_vec();
-    if let Some(body) = bytes.len().checked_sub(HEADER + SUM) {
+    if let Some(body) = bytes.len().checked_sub(HEADER + CHECKSUM) {
         bytes[HEADER - 8..HEADER].copy_from_slice(&(body as u64).to_le_bytes());
         let sum = xxh3_64(&bytes[..HEADER + body]);
         bytes[HEADER + body..].copy_from_slice(&sum.to_le_bytes());

@@ -17,10 +17,11 @@ pub mod node;
 mod ui;
 mod workers;
 
-pub use access::{AccessError, NewToken, NoRandom, check_access};
+pub use access::{AccessError, NewToken, RandomError, check_access};
 pub use api::CALL_TARGET;
 pub use app::{
-    App, AppError, ListenError, Listeners, Running, StartError, StopError, UnprotectedListener, unprotected,
+    App, AppError, ListenError, Listeners, RunningApp, StartError, StopError, UnprotectedListener,
+    unprotected,
 };
 pub use compat::tokenizer;
 pub use file_watcher::FileWatcher;

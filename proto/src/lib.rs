@@ -18,7 +18,7 @@ pub mod v1 {
 impl v1::TrustState {
     /// Returns the name of the state, as in JSON and metrics; `unspecified` if it is not set.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Live => "live",
             Self::Suspect => "suspect",
@@ -128,7 +128,7 @@ mod tests {
     fn trust_state_names_match_json() {
         for number in 0..=4 {
             let state = super::v1::TrustState::try_from(number).unwrap();
-            assert_eq!(serde_json::to_value(state).unwrap(), state.word());
+            assert_eq!(serde_json::to_value(state).unwrap(), state.name());
         }
         assert!(super::v1::TrustState::try_from(5).is_err(), "a new state needs a name");
     }

@@ -192,26 +192,26 @@ impl<R: Read> Reader<R> {
     fn check(&self, header: &Header) -> Result<(), RecordingError> {
         let engines = header.engines.len();
         self.limit(|| "number of engines".into(), engines as u64, MAX_ENGINES as u64)?;
-        for (place, engine) in header.engines.iter().enumerate() {
-            if engine.index as usize != place {
-                return Err(self.bad_header(format!("engine at position {place} has index {}", engine.index)));
+        for (index, engine) in header.engines.iter().enumerate() {
+            if engine.index as usize != index {
+                return Err(self.bad_header(format!("engine at position {index} has index {}", engine.index)));
             }
             if engine.block_size == 0 || engine.hash_block_size() == 0 {
-                return Err(self.bad_header(format!("engine {place} has block size 0")));
+                return Err(self.bad_header(format!("engine {index} has block size 0")));
             }
         }
         Ok(())
     }
 
-    fn record(&mut self, place: usize, engines: usize) -> Result<Option<Record>, RecordingError> {
+    fn record(&mut self, index: usize, engines: usize) -> Result<Option<Record>, RecordingError> {
         let mut head = [0; RECORD_HEAD_BYTES];
         // The file may only end between two records.
-        let got = self.read_some(&mut head, || format!("record {place}"))?;
+        let got = self.read_some(&mut head, || format!("record {index}"))?;
         if got == 0 {
             return Ok(None);
         }
         if got < head.len() {
-            return Err(self.truncated(format!("the head of record {place}")));
+            return Err(self.truncated(format!("the head of record {index}")));
         }
         let engine = u32::from_be_bytes(field(&head, 0));
         let topic_bytes = u16::from_be_bytes(field(&head, 20));
@@ -219,20 +219,20 @@ impl<R: Read> Reader<R> {
         if engine as usize >= engines {
             return Err(RecordingError::UnknownEngine {
                 path: self.path.clone(),
-                record: place,
+                record: index,
                 engine,
                 engines,
             });
         }
         self.limit(
-            || format!("payload length of record {place}"),
+            || format!("payload length of record {index}"),
             payload_bytes.into(),
             MAX_PAYLOAD_BYTES.into(),
         )?;
         let mut topic = vec![0; topic_bytes.into()];
-        self.fill(&mut topic, || format!("the topic of record {place}"))?;
+        self.fill(&mut topic, || format!("the topic of record {index}"))?;
         let mut payload = vec![0; payload_bytes as usize];
-        self.fill(&mut payload, || format!("the payload of record {place}"))?;
+        self.fill(&mut payload, || format!("the payload of record {index}"))?;
         Ok(Some(Record {
             engine,
             seq: u64::from_be_bytes(field(&head, 4)),

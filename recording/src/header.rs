@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer};
 /// Metadata of a case.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Header {
-    /// Name of the case, the key of [`Bar::of`](crate::Bar::of).
+    /// Name of the case, the key of [`Baseline::of`](crate::Baseline::of).
     pub case: String,
     /// One-line description of the case.
     #[serde(default)]
@@ -31,12 +31,12 @@ pub struct Header {
 
 impl Header {
     /// First vLLM release whose events contain the kind and window of each KV-cache group.
-    pub const VLLM_NAMES_GROUP_KINDS: Version = Version { major: 0, minor: 22, patch: 0 };
+    pub const VLLM_GROUP_KINDS_SINCE: Version = Version { major: 0, minor: 22, patch: 0 };
 
     /// Returns true if the KV-cache groups must be configured, because there are several and the events do not contain
     /// their kinds.
-    pub fn hides_group_kinds(&self) -> bool {
-        let old = self.engine == EngineKind::Vllm && self.version < Self::VLLM_NAMES_GROUP_KINDS;
+    pub fn lacks_group_kinds(&self) -> bool {
+        let old = self.engine == EngineKind::Vllm && self.version < Self::VLLM_GROUP_KINDS_SINCE;
         old && self.engines.iter().any(|engine| engine.groups.len() > 1)
     }
 

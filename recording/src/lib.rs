@@ -29,14 +29,14 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod bar;
+mod baseline;
 mod container;
 mod header;
 mod publisher;
 mod tokens;
 mod truth;
 
-pub use bar::{Bar, Line};
+pub use baseline::{Baseline, BaselineCounts};
 pub use container::{Record, Recording, RecordingError};
 pub use header::{EngineHeader, EngineKind, GroupHeader, Header, Version};
 pub use publisher::{

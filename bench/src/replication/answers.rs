@@ -20,7 +20,7 @@ const FILLED: f64 = 0.4;
 
 /// Latencies of one node in one round.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Times {
+pub(super) struct Latencies {
     pub(super) p50: Duration,
     pub(super) p99: Duration,
 }
@@ -28,13 +28,13 @@ pub(super) struct Times {
 /// Latencies of the single node and of the follower.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pair {
-    pub(super) alone: Times,
-    pub(super) follower: Times,
+    pub(super) alone: Latencies,
+    pub(super) follower: Latencies,
 }
 
 /// Results of one round.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Asked {
+pub(super) struct QueryRound {
     pub(super) idle: Pair,
     pub(super) busy: Pair,
     /// Blocks per second that both nodes ingested meanwhile.
@@ -42,16 +42,16 @@ pub(super) struct Asked {
 }
 
 /// Both nodes, their engines and the queries.
-struct Stage {
+struct QuerySetup {
     alone: Cluster,
     cluster: Cluster,
     follower: usize,
     engines: Engines,
-    questions: Vec<v1::MatchRequest>,
+    queries: Vec<v1::MatchRequest>,
 }
 
 /// Returns the queries recorded at a checkpoint, for every fleet.
-fn questions(bench: &Bench, fleets: usize) -> anyhow::Result<(Vec<v1::MatchRequest>, usize)> {
+fn queries(bench: &Bench, fleets: usize) -> anyhow::Result<(Vec<v1::MatchRequest>, usize)> {
     let checkpoint = bench.case.checkpoint_near(FILLED)?;
     let asked = checkpoint.queries.iter().filter(|query| !query.tokens.is_empty());
     let of_fleets = asked.flat_map(|query| {
@@ -65,28 +65,28 @@ fn questions(bench: &Bench, fleets: usize) -> anyhow::Result<(Vec<v1::MatchReque
     Ok((of_fleets.collect(), checkpoint.pos * fleets))
 }
 
-impl Stage {
+impl QuerySetup {
     async fn set_up(bench: &Bench) -> anyhow::Result<Self> {
         let fleets = bench.scale.asked_fleets;
-        let alone = started(Cluster::alone(bench.options(&[]), "asked-alone")?, 1).await?;
+        let alone = started(Cluster::standalone(bench.options(&[]), "asked-alone")?, 1).await?;
         let cluster = started(Cluster::start(bench.options(&[]), "asked", NODES)?, NODES).await?;
         let pace = Pace::Rate(bench.scale.asked_batches);
         let engines = Engines::start(bench.case.fleets(fleets), pace, 1 + NODES)?;
         engines.register(alone.channel(0)?).await?;
         engines.register(cluster.channel(0)?).await?;
-        engines.until_heard().await?;
+        engines.until_subscribed().await?;
         if bench.scale.balanced {
             cluster.until_balanced().await?;
         }
         let led = cluster.leaders(0).await?;
         let follower = (0..led.len()).min_by_key(|number| led.get(*number).map(Vec::len));
-        let (questions, _) = questions(bench, fleets)?;
+        let (questions, _) = queries(bench, fleets)?;
         Ok(Self {
             alone,
             cluster,
             follower: follower.context("the cluster has no follower")?,
             engines,
-            questions,
+            queries: questions,
         })
     }
 
@@ -97,16 +97,16 @@ impl Stage {
     }
 
     /// Checks that both give equal answers, with at least one match.
-    async fn agree(&self) -> anyhow::Result<()> {
+    async fn check_equal_answers(&self) -> anyhow::Result<()> {
         let mut alone = QueryServiceClient::new(self.alone.channel(0)?);
         let mut follower = QueryServiceClient::new(self.cluster.channel(self.follower)?);
         let mut found = 0;
-        for question in &self.questions {
+        for question in &self.queries {
             let [one, other] = [
                 alone.r#match(question.clone()).await?.into_inner(),
                 follower.r#match(question.clone()).await?.into_inner(),
             ]
-            .map(held);
+            .map(matched);
             ensure!(one == other, "answers differ: follower {other:?}, single node {one:?}");
             found += one.iter().map(|(_, blocks)| blocks).sum::<u64>();
         }
@@ -115,17 +115,17 @@ impl Stage {
     }
 
     /// Queries both nodes in turn while `more` returns true for the number of answers per node.
-    async fn ask(&self, every: Duration, more: impl Fn(usize) -> bool) -> anyhow::Result<Pair> {
+    async fn measure(&self, every: Duration, more: impl Fn(usize) -> bool) -> anyhow::Result<Pair> {
         let mut clients = [self.alone.channel(0)?, self.cluster.channel(self.follower)?].map(Client::new);
         let mut due = tokio::time::interval(every);
         due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         for number in (0..).take_while(|number| more(*number)) {
-            let question = self.questions.get(number % self.questions.len()).context("no question")?;
+            let question = self.queries.get(number % self.queries.len()).context("no question")?;
             // Alternate the order, because the second query finds warm CPU caches.
             let order = if number % 2 == 0 { [0, 1] } else { [1, 0] };
             for client in order {
                 due.tick().await;
-                clients[client].ask(question.clone()).await?;
+                clients[client].query(question.clone()).await?;
             }
         }
         let [alone, follower] = clients.map(|client| times(client.times));
@@ -144,7 +144,7 @@ impl Client {
         Self { client: QueryServiceClient::new(channel), times: Vec::new() }
     }
 
-    async fn ask(&mut self, question: v1::MatchRequest) -> anyhow::Result<()> {
+    async fn query(&mut self, question: v1::MatchRequest) -> anyhow::Result<()> {
         let asked = Instant::now();
         self.client.r#match(question).await?;
         self.times.push(asked.elapsed());
@@ -152,29 +152,29 @@ impl Client {
     }
 }
 
-fn held(answer: v1::MatchResponse) -> Vec<(String, u64)> {
+fn matched(answer: v1::MatchResponse) -> Vec<(String, u64)> {
     let mut held: Vec<_> =
         answer.workers.into_iter().map(|worker| (worker.worker_id, worker.matched_blocks)).collect();
     held.sort_unstable();
     held
 }
 
-fn times(mut times: Vec<Duration>) -> Times {
+fn times(mut times: Vec<Duration>) -> Latencies {
     times.sort_unstable();
     let at = |share: f64| times.get((times.len() as f64 * share) as usize).copied().unwrap_or_default();
-    Times { p50: at(0.5), p99: at(0.99) }
+    Latencies { p50: at(0.5), p99: at(0.99) }
 }
 
 /// Runs all rounds on one pair of nodes.
-pub(super) async fn rounds(bench: &Bench) -> anyhow::Result<Vec<Asked>> {
-    let (scale, stage) = (&bench.scale, Stage::set_up(bench).await?);
-    let (_, filled) = questions(bench, scale.asked_fleets)?;
+pub(super) async fn rounds(bench: &Bench) -> anyhow::Result<Vec<QueryRound>> {
+    let (scale, stage) = (&bench.scale, QuerySetup::set_up(bench).await?);
+    let (_, filled) = queries(bench, scale.asked_fleets)?;
     stage.engines.play_until(filled).await?;
     stage.until_applied(filled).await?;
-    stage.agree().await?;
+    stage.check_equal_answers().await?;
     let mut asked = Vec::new();
     for round in 0..scale.rounds {
-        let idle = stage.ask(scale.ask_every, |answers| answers < scale.asks).await?;
+        let idle = stage.measure(scale.ask_every, |answers| answers < scale.asks).await?;
         let left = stage.engines.records() - filled;
         let end = filled + left * (round + 1) / scale.rounds;
         let begin = filled + left * round / scale.rounds;
@@ -185,10 +185,10 @@ pub(super) async fn rounds(bench: &Bench) -> anyhow::Result<Vec<Asked>> {
             played
         };
         let (busy, played) =
-            tokio::join!(stage.ask(scale.ask_every, |_| playing.load(Ordering::Relaxed)), play);
-        let rate = (end - begin) as f64 * bench.case.blocks_a_record() / played?.as_secs_f64();
+            tokio::join!(stage.measure(scale.ask_every, |_| playing.load(Ordering::Relaxed)), play);
+        let rate = (end - begin) as f64 * bench.case.blocks_per_batch() / played?.as_secs_f64();
         stage.until_applied(end).await?;
-        asked.push(Asked { idle, busy: busy?, rate });
+        asked.push(QueryRound { idle, busy: busy?, rate });
     }
     Ok(asked)
 }

@@ -11,12 +11,12 @@ use kvindex_proto::v1;
 use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use kvindex_recording::{Pace, Publisher, PublisherOptions};
 
-use super::load::Load;
+use super::load::EventLoad;
 
 /// Timeout for subscribing to all engines, and for applying all events.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 /// Polling interval of a node's progress. Not shorter, because polling uses the node's CPU time.
-const LOOK: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Engines that play a load.
 pub(super) struct Engines {
@@ -26,7 +26,7 @@ pub(super) struct Engines {
 
 impl Engines {
     /// Opens the engines' sockets for `nodes` subscribers.
-    pub(super) fn start(load: Load, pace: Pace, nodes: usize) -> anyhow::Result<Self> {
+    pub(super) fn start(load: EventLoad, pace: Pace, nodes: usize) -> anyhow::Result<Self> {
         let options = PublisherOptions { pace, subscribers: nodes, ..PublisherOptions::default() };
         let publisher = Publisher::start(load.recording, options)?;
         Ok(Self { publisher: Arc::new(publisher), models: load.models })
@@ -57,9 +57,9 @@ impl Engines {
     }
 
     /// Waits until every engine has all its subscribers.
-    pub(super) async fn until_heard(&self) -> anyhow::Result<()> {
+    pub(super) async fn until_subscribed(&self) -> anyhow::Result<()> {
         let publisher = Arc::clone(&self.publisher);
-        let heard = tokio::task::spawn_blocking(move || publisher.wait_for_subscribers(PATIENCE)).await?;
+        let heard = tokio::task::spawn_blocking(move || publisher.wait_for_subscribers(TIMEOUT)).await?;
         ensure!(heard, "not all nodes subscribed to all engines");
         Ok(())
     }
@@ -102,10 +102,10 @@ impl Engines {
                     |(worker, seq): (&&str, &u64)| now.get(*worker).is_some_and(|(_, at)| *at >= Some(*seq));
                 last.iter().all(has)
             }) {
-                if started.elapsed() > PATIENCE {
-                    bail!("node {} has not applied everything after {} s", number + 1, PATIENCE.as_secs());
+                if started.elapsed() > TIMEOUT {
+                    bail!("node {} has not applied everything after {} s", number + 1, TIMEOUT.as_secs());
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())

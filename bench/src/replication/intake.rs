@@ -13,7 +13,7 @@ use crate::machine::cpu_seconds;
 
 /// Configuration of the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Takers {
+pub(super) enum Topology {
     /// A single node without a cluster.
     Alone,
     /// Three nodes with this `durability`.
@@ -26,7 +26,7 @@ pub(super) enum Takers {
 
 /// Results of one round.
 #[derive(Debug, Clone)]
-pub(super) struct Taken {
+pub(super) struct IngestRound {
     pub(super) blocks: usize,
     /// Time from the first event until the slowest node has applied the last one.
     pub(super) whole: Duration,
@@ -42,7 +42,7 @@ pub(super) struct Taken {
     entries: u64,
 }
 
-impl Taken {
+impl IngestRound {
     /// Returns the blocks ingested per second.
     pub(super) fn rate(&self) -> f64 {
         self.blocks as f64 / self.whole.as_secs_f64()
@@ -59,10 +59,10 @@ impl Taken {
     }
 }
 
-impl Takers {
+impl Topology {
     fn cluster(self, bench: &Bench) -> anyhow::Result<Cluster> {
         match self {
-            Self::Alone => Cluster::alone(bench.options(&[]), "alone"),
+            Self::Alone => Cluster::standalone(bench.options(&[]), "alone"),
             Self::Three(durability) => {
                 Cluster::start(bench.options(&["--cluster-durability", durability]), durability, NODES)
             }
@@ -84,7 +84,7 @@ pub(super) async fn started(mut cluster: Cluster, nodes: usize) -> anyhow::Resul
         cluster.run(number)?;
     }
     if nodes == 1 {
-        cluster.until_serving(0, super::PATIENCE).await?;
+        cluster.until_serving(0, super::TIMEOUT).await?;
     } else {
         cluster.until_ready().await?;
     }
@@ -92,15 +92,15 @@ pub(super) async fn started(mut cluster: Cluster, nodes: usize) -> anyhow::Resul
 }
 
 /// Ingests all events of `fleets` fleets with this configuration.
-pub(super) async fn round(bench: &Bench, takers: Takers, fleets: usize) -> anyhow::Result<Taken> {
-    let nodes = if takers == Takers::Alone { 1 } else { NODES };
+pub(super) async fn round(bench: &Bench, takers: Topology, fleets: usize) -> anyhow::Result<IngestRound> {
+    let nodes = if takers == Topology::Alone { 1 } else { NODES };
     let cluster = started(takers.cluster(bench)?, nodes).await?;
     let load = bench.case.fleets(fleets);
     let blocks = load.blocks;
-    let listeners = if takers == Takers::NoStandby { 1 } else { nodes };
+    let listeners = if takers == Topology::NoStandby { 1 } else { nodes };
     let engines = Engines::start(load, Pace::Unpaced, listeners)?;
     engines.register(cluster.channel(0)?).await?;
-    engines.until_heard().await?;
+    engines.until_subscribed().await?;
     if nodes > 1 && bench.scale.balanced {
         cluster.until_balanced().await?;
     }
@@ -119,12 +119,12 @@ pub(super) async fn round(bench: &Bench, takers: Takers, fleets: usize) -> anyho
     let (whole, after) = (start.elapsed(), cpu()?);
     let publisher_cpu = cpu_seconds(std::process::id())? - own_before;
     let mut cpu = difference(&after, &before);
-    if takers == Takers::OneShard {
+    if takers == Topology::OneShard {
         let leads = cluster.leaders(0).await?.iter().position(|led| !led.is_empty()).unwrap_or(0);
         cpu.swap(0, leads);
     }
     let entries = check(&cluster, nodes).await?;
-    Ok(Taken { blocks, whole, published, idle, cpu, publisher_cpu, entries })
+    Ok(IngestRound { blocks, whole, published, idle, cpu, publisher_cpu, entries })
 }
 
 fn difference(after: &[f64], before: &[f64]) -> Vec<f64> {
@@ -144,7 +144,7 @@ async fn check(cluster: &Cluster, nodes: usize) -> anyhow::Result<u64> {
 }
 
 /// Checks that all configurations ended with the same number of entries.
-pub(super) fn agree(taken: &[&Taken]) -> anyhow::Result<()> {
+pub(super) fn check_equal_entries(taken: &[&IngestRound]) -> anyhow::Result<()> {
     let entries: Vec<u64> = taken.iter().map(|taken| taken.entries).collect();
     ensure!(entries.windows(2).all(|two| two[0] == two[1]), "the nodes' indexes differ: {entries:?} entries");
     Ok(())

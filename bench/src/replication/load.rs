@@ -19,7 +19,7 @@ const CONVERSATIONS: u64 = 32;
 const STEP: usize = 128;
 
 /// Events to be played.
-pub(super) struct Load {
+pub(super) struct EventLoad {
     pub(super) recording: Recording,
     /// The model of each engine.
     pub(super) models: Vec<String>,
@@ -28,13 +28,13 @@ pub(super) struct Load {
 }
 
 /// The recording that fleets play, with its queries.
-pub(super) struct Case {
+pub(super) struct RecordedCase {
     recording: Recording,
     checkpoints: Vec<Checkpoint>,
     blocks: usize,
 }
 
-impl Case {
+impl RecordedCase {
     /// Opens a recording up to the first restart of an engine. Batch numbers identify progress only until then.
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
         let mut recording = Recording::open(path)?;
@@ -55,12 +55,12 @@ impl Case {
     }
 
     /// Returns the average number of blocks per batch.
-    pub(super) fn blocks_a_record(&self) -> f64 {
+    pub(super) fn blocks_per_batch(&self) -> f64 {
         self.blocks as f64 / self.recording.records.len().max(1) as f64
     }
 
     /// Returns a load of `fleets` fleets that all play the recording. Each has its own model, and so its own blocks.
-    pub(super) fn fleets(&self, fleets: usize) -> Load {
+    pub(super) fn fleets(&self, fleets: usize) -> EventLoad {
         let mut recording = Recording { header: self.recording.header.clone(), records: Vec::new() };
         let engines = std::mem::take(&mut recording.header.engines);
         let mut models = Vec::new();
@@ -80,7 +80,7 @@ impl Case {
             };
             recording.records.extend((0..fleets).map(of_fleet));
         }
-        Load { recording, models, blocks: self.blocks * fleets }
+        EventLoad { recording, models, blocks: self.blocks * fleets }
     }
 
     /// Returns the checkpoint closest to a share of the recording.
@@ -98,10 +98,10 @@ pub(super) fn model(fleet: usize) -> String {
 
 /// Returns prefills with at least `entries` (block, holder) entries: conversations with shared system prompts, each
 /// held by two engines. With `alike`, all engines use the same hashes.
-pub(super) fn prefills(case: &Case, entries: usize, alike: bool) -> Load {
+pub(super) fn prefills(case: &RecordedCase, entries: usize, alike: bool) -> EventLoad {
     let mut recording = Recording { header: case.recording.header.clone(), records: Vec::new() };
     let Some(pattern) = recording.header.engines.first().cloned() else {
-        return Load { recording, models: Vec::new(), blocks: 0 };
+        return EventLoad { recording, models: Vec::new(), blocks: 0 };
     };
     let engine = |index: u32| {
         let (mut engine, name) = (pattern.clone(), format!("engine-{index}"));
@@ -125,7 +125,7 @@ pub(super) fn prefills(case: &Case, entries: usize, alike: bool) -> Load {
         conversation += 1;
     }
     recording.records = load.records;
-    Load { recording, models: vec![model(0); ENGINES as usize], blocks: stored }
+    EventLoad { recording, models: vec![model(0); ENGINES as usize], blocks: stored }
 }
 
 struct Prefills {

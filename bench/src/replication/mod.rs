@@ -16,13 +16,13 @@ use anyhow::ensure;
 use kvindex_faults::cluster::Options;
 use kvindex_faults::network::Network;
 
-use intake::{Taken, Takers};
-use load::Case;
+use intake::{IngestRound, Topology};
+use load::RecordedCase;
 
 /// Number of nodes of every cluster.
 const NODES: usize = 3;
 /// Timeout for starting a node and for catching up.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Amount of measurements.
 #[derive(Debug, Clone)]
@@ -110,7 +110,7 @@ pub(crate) enum Part {
 /// Data shared by all parts.
 struct Bench {
     program: PathBuf,
-    case: Case,
+    case: RecordedCase,
     scale: Scale,
 }
 
@@ -123,17 +123,22 @@ impl Bench {
 
 /// Results of all rounds.
 #[derive(Default)]
-struct Measured {
+struct ReplicationResults {
     /// Per round, in the order of [`settings`].
-    ingest: Vec<Vec<Taken>>,
-    asked: Vec<answers::Asked>,
-    returned: Vec<returning::Returned>,
+    ingest: Vec<Vec<IngestRound>>,
+    asked: Vec<answers::QueryRound>,
+    returned: Vec<returning::RejoinResults>,
 }
 
 /// Returns the configurations. The first is the single node that the others are compared with.
-fn settings(scale: &Scale) -> Vec<Takers> {
-    let all =
-        [Takers::Alone, Takers::Three("async"), Takers::Three("fsync"), Takers::NoStandby, Takers::OneShard];
+fn settings(scale: &Scale) -> Vec<Topology> {
+    let all = [
+        Topology::Alone,
+        Topology::Three("async"),
+        Topology::Three("fsync"),
+        Topology::NoStandby,
+        Topology::OneShard,
+    ];
     all.into_iter().take(if scale.whole { all.len() } else { 2 }).collect()
 }
 
@@ -150,8 +155,8 @@ pub(crate) async fn run(
     parts: &[Part],
 ) -> anyhow::Result<String> {
     ensure!(program.exists(), "{} not found; run `cargo build --release --bin kvindex`", program.display());
-    let bench = Bench { program, case: Case::open(recording)?, scale };
-    let mut measured = Measured::default();
+    let bench = Bench { program, case: RecordedCase::open(recording)?, scale };
+    let mut measured = ReplicationResults::default();
     let wanted = |part| parts.is_empty() || parts.contains(&part);
     for round in (0..bench.scale.rounds).filter(|_| wanted(Part::Ingest)) {
         let mut row = Vec::new();
@@ -160,7 +165,7 @@ pub(crate) async fn run(
             eprintln!("round {}, {takers:?}: {:.2} M blocks/s", round + 1, taken.rate() / 1e6);
             row.push(taken);
         }
-        intake::agree(&row.iter().collect::<Vec<_>>())?;
+        intake::check_equal_entries(&row.iter().collect::<Vec<_>>())?;
         measured.ingest.push(row);
     }
     if wanted(Part::Match) {

@@ -3,21 +3,21 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use super::answers::{Asked, Pair, Times};
-use super::intake::{Taken, Takers};
-use super::returning::Returned;
-use super::{Bench, Measured, settings};
+use super::answers::{Latencies, Pair, QueryRound};
+use super::intake::{IngestRound, Topology};
+use super::returning::RejoinResults;
+use super::{Bench, ReplicationResults, settings};
 use crate::machine;
 
 /// Median, minimum and maximum.
 #[derive(Debug, Clone, Copy)]
-struct Middle {
+struct Spread {
     middle: f64,
     least: f64,
     greatest: f64,
 }
 
-impl Middle {
+impl Spread {
     fn of(values: impl IntoIterator<Item = f64>) -> Self {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_unstable_by(f64::total_cmp);
@@ -37,7 +37,7 @@ impl Middle {
 }
 
 /// Returns the page.
-pub(super) fn of(bench: &Bench, measured: &Measured) -> String {
+pub(super) fn of(bench: &Bench, measured: &ReplicationResults) -> String {
     let rounds = bench.scale.rounds;
     let mut page = format!(
         "# Cost of replication\n\n\
@@ -52,38 +52,42 @@ pub(super) fn of(bench: &Bench, measured: &Measured) -> String {
         ingest(&mut page, bench, &measured.ingest);
     }
     if !measured.asked.is_empty() {
-        asked(&mut page, bench, &measured.asked);
+        query_section(&mut page, bench, &measured.asked);
     }
     if !measured.returned.is_empty() {
-        returned(&mut page, &measured.returned);
+        rejoin_section(&mut page, &measured.returned);
     }
     page
 }
 
 /// Returns the ratio of a configuration's ingest rate to the single node's, over all rounds.
-fn ratios(rounds: &[Vec<Taken>], setting: usize) -> Middle {
-    Middle::of(rounds.iter().filter_map(|row| Some(row.get(setting)?.rate() / row.first()?.rate())))
+fn ratios(rounds: &[Vec<IngestRound>], setting: usize) -> Spread {
+    Spread::of(rounds.iter().filter_map(|row| Some(row.get(setting)?.rate() / row.first()?.rate())))
 }
 
 /// Returns the ratio of the follower's latency to the single node's.
-fn slower(asked: &[Asked], of: impl Fn(&Asked) -> Pair, time: impl Fn(Times) -> Duration) -> Middle {
+fn latency_ratio(
+    asked: &[QueryRound],
+    of: impl Fn(&QueryRound) -> Pair,
+    time: impl Fn(Latencies) -> Duration,
+) -> Spread {
     let ratio = |pair: Pair| time(pair.follower).as_secs_f64() / time(pair.alone).as_secs_f64();
-    Middle::of(asked.iter().map(|asked| ratio(of(asked))))
+    Spread::of(asked.iter().map(|asked| ratio(of(asked))))
 }
 
-fn restarts(returned: &Returned) -> Middle {
-    Middle::of(returned.restarts.iter().map(Duration::as_secs_f64))
+fn restarts(returned: &RejoinResults) -> Spread {
+    Spread::of(returned.restarts.iter().map(Duration::as_secs_f64))
 }
 
 /// Returns the catch-up rate in million entries per second.
-fn joins(returned: &Returned) -> Middle {
+fn joins(returned: &RejoinResults) -> Spread {
     let rate = |time: Duration| returned.entries as f64 / time.as_secs_f64() / 1e6;
-    Middle::of(returned.joins.iter().map(|joined| rate(joined.caught_up)))
+    Spread::of(returned.joins.iter().map(|joined| rate(joined.caught_up)))
 }
 
-fn targets(page: &mut String, measured: &Measured) {
+fn targets(page: &mut String, measured: &ReplicationResults) {
     page.push_str("\n| figure | median (min – max) | target | reached |\n|---|---|---|---|\n");
-    let mut row = |name: &str, value: Middle, digits, (sign, target): (&str, f64)| {
+    let mut row = |name: &str, value: Spread, digits, (sign, target): (&str, f64)| {
         let reached = value.against(target, sign == "≥");
         let _ = writeln!(page, "| {name} | {} | {sign} {target} | {reached} |", value.show(digits));
     };
@@ -94,33 +98,33 @@ fn targets(page: &mut String, measured: &Measured) {
         row("ingest, three nodes ÷ one, `fsync`", ratios(&measured.ingest, 2), 2, ("≥", 0.35));
     }
     if !measured.asked.is_empty() {
-        let idle = slower(&measured.asked, |asked| asked.idle, |times| times.p99);
-        let busy = slower(&measured.asked, |asked| asked.busy, |times| times.p99);
+        let idle = latency_ratio(&measured.asked, |asked| asked.idle, |times| times.p99);
+        let busy = latency_ratio(&measured.asked, |asked| asked.busy, |times| times.p99);
         row("match p99, follower ÷ single node, idle", idle, 2, ("≤", 1.2));
         row("match p99, follower ÷ single node, during ingest", busy, 2, ("≤", 1.2));
     }
     for returned in &measured.returned {
-        let of = format!("{:.1} M entries, {}", returned.entries as f64 / 1e6, names(returned));
+        let of = format!("{:.1} M entries, {}", returned.entries as f64 / 1e6, hash_kind(returned));
         row(&format!("restart to ready, s: {of}"), restarts(returned), 2, ("≤", 10.0));
         row(&format!("catch-up, M entries/s: {of}"), joins(returned), 2, ("≥", 1.0));
     }
 }
 
-fn names(returned: &Returned) -> &'static str {
+fn hash_kind(returned: &RejoinResults) -> &'static str {
     if returned.alike { "same hashes on all engines" } else { "different hashes per engine" }
 }
 
-fn setting(takers: Takers) -> &'static str {
+fn setting(takers: Topology) -> &'static str {
     match takers {
-        Takers::Alone => "one node, no cluster",
-        Takers::Three("fsync") => "three nodes, `fsync`",
-        Takers::Three(_) => "three nodes, `async`",
-        Takers::NoStandby => "three nodes, `async`, `cluster.standby = false`",
-        Takers::OneShard => "three nodes, `async`, one shard",
+        Topology::Alone => "one node, no cluster",
+        Topology::Three("fsync") => "three nodes, `fsync`",
+        Topology::Three(_) => "three nodes, `async`",
+        Topology::NoStandby => "three nodes, `async`, `cluster.standby = false`",
+        Topology::OneShard => "three nodes, `async`, one shard",
     }
 }
 
-fn ingest(page: &mut String, bench: &Bench, rounds: &[Vec<Taken>]) {
+fn ingest(page: &mut String, bench: &Bench, rounds: &[Vec<IngestRound>]) {
     let Some(first) = rounds.first().and_then(|row| row.first()) else { return };
     let _ = write!(
         page,
@@ -138,10 +142,10 @@ fn ingest(page: &mut String, bench: &Bench, rounds: &[Vec<Taken>]) {
         first.blocks as f64 / 1e6,
     );
     for (number, takers) in settings(&bench.scale).into_iter().enumerate() {
-        let taken: Vec<&Taken> = rounds.iter().filter_map(|row| row.get(number)).collect();
-        let middle = |of: &dyn Fn(&Taken) -> f64| Middle::of(taken.iter().map(|taken| of(taken)));
+        let taken: Vec<&IngestRound> = rounds.iter().filter_map(|row| row.get(number)).collect();
+        let middle = |of: &dyn Fn(&IngestRound) -> f64| Spread::of(taken.iter().map(|taken| of(taken)));
         let cpu = match takers {
-            Takers::OneShard => {
+            Topology::OneShard => {
                 let leader = middle(&|taken| taken.per_million(taken.cpu.first().copied().unwrap_or(0.0)));
                 let follower = middle(&|taken| {
                     let followers = taken.cpu.get(1..).unwrap_or_default();
@@ -166,12 +170,12 @@ fn ingest(page: &mut String, bench: &Bench, rounds: &[Vec<Taken>]) {
 }
 
 /// Estimates the result with a separate machine per node from the CPU times.
-fn own_machines(page: &mut String, rounds: &[Vec<Taken>]) {
+fn own_machines(page: &mut String, rounds: &[Vec<IngestRound>]) {
     let ratio = |setting: usize| {
-        let cpu = |taken: &Taken| taken.per_million(taken.mean_cpu());
-        Middle::of(rounds.iter().filter_map(|row| Some(cpu(row.first()?) / cpu(row.get(setting)?))))
+        let cpu = |taken: &IngestRound| taken.per_million(taken.mean_cpu());
+        Spread::of(rounds.iter().filter_map(|row| Some(cpu(row.first()?) / cpu(row.get(setting)?))))
     };
-    let shares = Middle::of(rounds.iter().filter_map(|row| {
+    let shares = Spread::of(rounds.iter().filter_map(|row| {
         let taken = row.get(1)?;
         let used = taken.cpu.iter().sum::<f64>() + taken.publisher_cpu;
         Some(100.0 * used / taken.whole.as_secs_f64() / machine::cores() as f64)
@@ -193,8 +197,8 @@ fn own_machines(page: &mut String, rounds: &[Vec<Taken>]) {
     );
 }
 
-fn asked(page: &mut String, bench: &Bench, asked: &[Asked]) {
-    let rate = Middle::of(asked.iter().map(|asked| asked.rate / 1e3));
+fn query_section(page: &mut String, bench: &Bench, asked: &[QueryRound]) {
+    let rate = Spread::of(asked.iter().map(|asked| asked.rate / 1e3));
     let _ = write!(
         page,
         "\n## Match on a follower\n\n\
@@ -209,27 +213,27 @@ fn asked(page: &mut String, bench: &Bench, asked: &[Asked]) {
         bench.scale.asks,
         rate.show(0),
     );
-    type Of = fn(&Asked) -> Pair;
+    type Of = fn(&QueryRound) -> Pair;
     let phases: [(&str, Of); 2] = [("idle", |asked| asked.idle), ("during ingest", |asked| asked.busy)];
-    type Kind = fn(Times) -> Duration;
+    type Kind = fn(Latencies) -> Duration;
     let kinds: [(&str, Kind); 2] = [("p50", |times| times.p50), ("p99", |times| times.p99)];
     for (phase, of) in phases {
         for (kind, time) in kinds {
-            let micros = |who: fn(Pair) -> Times| {
-                Middle::of(asked.iter().map(|asked| time(who(of(asked))).as_secs_f64() * 1e6)).show(0)
+            let micros = |who: fn(Pair) -> Latencies| {
+                Spread::of(asked.iter().map(|asked| time(who(of(asked))).as_secs_f64() * 1e6)).show(0)
             };
             let _ = writeln!(
                 page,
                 "| {phase}, {kind} | {} | {} | {} |",
                 micros(|pair| pair.alone),
                 micros(|pair| pair.follower),
-                slower(asked, of, time).show(2)
+                latency_ratio(asked, of, time).show(2)
             );
         }
     }
 }
 
-fn returned(page: &mut String, all: &[Returned]) {
+fn rejoin_section(page: &mut String, all: &[RejoinResults]) {
     page.push_str(
         "\n## Restart and catch-up\n\n\
          Synthetic prefills: conversations with shared system prompts, each held by two of 64 engines. *Restart*: time \
@@ -242,17 +246,17 @@ fn returned(page: &mut String, all: &[Returned]) {
     );
     for returned in all {
         let mb = returned.snapshots as f64 / 1e6;
-        let sent = Middle::of(returned.joins.iter().map(|joined| joined.bytes as f64));
+        let sent = Spread::of(returned.joins.iter().map(|joined| joined.bytes as f64));
         let _ = writeln!(
             page,
             "| {} | {:.1} M | {mb:.0} | {} | {} | {} | {:.1} | {} | {} |",
-            names(returned),
+            hash_kind(returned),
             returned.entries as f64 / 1e6,
             restarts(returned).show(2),
-            Middle::of(returned.joins.iter().map(|joined| joined.member.as_secs_f64())).show(2),
-            Middle::of(returned.joins.iter().map(|joined| joined.by_snapshot as f64)).show(0),
+            Spread::of(returned.joins.iter().map(|joined| joined.member.as_secs_f64())).show(2),
+            Spread::of(returned.joins.iter().map(|joined| joined.by_snapshot as f64)).show(0),
             sent.middle / returned.entries as f64,
-            Middle::of(returned.joins.iter().map(|joined| joined.caught_up.as_secs_f64())).show(2),
+            Spread::of(returned.joins.iter().map(|joined| joined.caught_up.as_secs_f64())).show(2),
             joins(returned).show(2),
         );
     }

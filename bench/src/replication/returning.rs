@@ -11,16 +11,16 @@ use kvindex_recording::Pace;
 use super::engines::Engines;
 use super::intake::started;
 use super::load::prefills;
-use super::{Bench, NODES, PATIENCE};
+use super::{Bench, NODES, TIMEOUT};
 use crate::machine::bytes_in;
 
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Number of the node that is killed.
 const KILLED: usize = NODES - 1;
 
 /// Results with one kind of engine hashes.
 #[derive(Debug, Clone)]
-pub(super) struct Returned {
+pub(super) struct RejoinResults {
     /// True if all engines use the same hashes.
     pub(super) alike: bool,
     pub(super) entries: u64,
@@ -54,14 +54,14 @@ async fn filled(bench: &Bench, alike: bool) -> anyhow::Result<(Cluster, Engines,
     let entries = load.blocks as u64;
     let engines = Engines::start(load, Pace::Rate(bench.scale.fill_batches), NODES)?;
     engines.register(cluster.channel(0)?).await?;
-    engines.until_heard().await?;
+    engines.until_subscribed().await?;
     if bench.scale.balanced {
         cluster.until_balanced().await?;
     }
     engines.play_until(usize::MAX).await?;
     engines.until_applied(&cluster, cluster.all(), engines.records()).await?;
     for number in cluster.all() {
-        ensure_held(&cluster, number, entries)?;
+        check_entries(&cluster, number, entries)?;
     }
     Ok((cluster, engines, entries))
 }
@@ -83,7 +83,7 @@ async fn settled_snapshots(cluster: &Cluster) -> anyhow::Result<u64> {
 }
 
 /// Checks the number of entries of a node. Walks the whole index, so it must not be used for polling.
-fn ensure_held(cluster: &Cluster, number: usize, entries: u64) -> anyhow::Result<()> {
+fn check_entries(cluster: &Cluster, number: usize, entries: u64) -> anyhow::Result<()> {
     let held = cluster.metric(number, "kvindex_index_entries");
     ensure!(held == Some(entries), "node {} holds {held:?} of {entries} entries", number + 1);
     Ok(())
@@ -94,9 +94,9 @@ async fn restart(cluster: &mut Cluster, entries: u64) -> anyhow::Result<Duration
     cluster.kill(KILLED)?;
     let started = Instant::now();
     cluster.run(KILLED)?;
-    cluster.until_serving(KILLED, PATIENCE).await?;
+    cluster.until_serving(KILLED, TIMEOUT).await?;
     let took = started.elapsed();
-    ensure_held(cluster, KILLED, entries)?;
+    check_entries(cluster, KILLED, entries)?;
     cluster.until_ready().await?;
     Ok(took)
 }
@@ -107,7 +107,7 @@ async fn join(
     (cluster, engines): (&mut Cluster, &Engines),
     entries: u64,
 ) -> anyhow::Result<Joined> {
-    let number = cluster.one_more()?;
+    let number = cluster.add_node()?;
     let started = Instant::now();
     cluster.run(number)?;
     let id = loop {
@@ -117,14 +117,14 @@ async fn join(
         {
             break id;
         }
-        ensure!(started.elapsed() < PATIENCE, "the node did not join the cluster in time");
-        tokio::time::sleep(LOOK).await;
+        ensure!(started.elapsed() < TIMEOUT, "the node did not join the cluster in time");
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     let member = started.elapsed();
     engines.until_applied(cluster, [number], engines.records()).await?;
-    cluster.until_serving(number, PATIENCE).await?;
+    cluster.until_serving(number, TIMEOUT).await?;
     let caught_up = started.elapsed() - member;
-    ensure_held(cluster, number, entries)?;
+    check_entries(cluster, number, entries)?;
     let snapshots = cluster.data(number).join("snapshots");
     let of_shard = |shard: &u16| snapshots.join(format!("shard-{shard}.snapshot")).exists();
     let by_snapshot = (0..bench.scale.shards).filter(of_shard).count();
@@ -140,7 +140,7 @@ async fn join(
 }
 
 /// Runs all rounds on one cluster.
-pub(super) async fn rounds(bench: &Bench, alike: bool) -> anyhow::Result<Returned> {
+pub(super) async fn rounds(bench: &Bench, alike: bool) -> anyhow::Result<RejoinResults> {
     let (mut cluster, engines, entries) = filled(bench, alike).await?;
     let snapshots = settled_snapshots(&cluster).await?;
     let (mut restarts, mut joins) = (Vec::new(), Vec::new());
@@ -150,5 +150,5 @@ pub(super) async fn rounds(bench: &Bench, alike: bool) -> anyhow::Result<Returne
     for _ in 0..bench.scale.rounds {
         joins.push(join(bench, (&mut cluster, &engines), entries).await?);
     }
-    Ok(Returned { alike, entries, snapshots, restarts, joins })
+    Ok(RejoinResults { alike, entries, snapshots, restarts, joins })
 }

@@ -10,9 +10,9 @@ use kvindex_recording::Pace;
 
 use super::engines::Engines;
 use super::intake::started;
-use super::load::{Case, prefills};
+use super::load::{RecordedCase, prefills};
 use super::{Bench, Scale};
-use crate::cpu::{Server, fill, questions};
+use crate::cpu::{Server, fill, queries};
 use crate::machine::{cpu_seconds, resident_bytes};
 use crate::prompt::some_tokens;
 
@@ -28,7 +28,7 @@ pub(crate) async fn run(
     time: Duration,
 ) -> anyhow::Result<String> {
     ensure!(program.exists(), "{} not found; run `cargo build --release --bin kvindex`", program.display());
-    let bench = Bench { program, case: Case::open(recording)?, scale: Scale::full() };
+    let bench = Bench { program, case: RecordedCase::open(recording)?, scale: Scale::full() };
     let mut page = format!(
         "One node, {entries} entries of 64 engines, queries of {TOKENS} tokens. The last three columns are a load of \
          events and queries at once.\n\n| engines' hashes | bytes/entry | µs/block | µs/query | blocks/s and queries/s \
@@ -46,18 +46,18 @@ async fn round(
     entries: usize,
     time: Duration,
 ) -> anyhow::Result<String> {
-    let cluster = started(Cluster::alone(bench.options(&[]), name)?, 1).await?;
+    let cluster = started(Cluster::standalone(bench.options(&[]), name)?, 1).await?;
     let server = Server { name: "kvindex", pid: cluster.pid(0)?, address: cluster.address(0) };
     let tokens = some_tokens(TOKENS);
     fill(cluster.channel(0)?, &tokens).await?;
-    let query = questions(&tokens).pop().context("no query")?.body();
+    let query = queries(&tokens).pop().context("no query")?.body();
 
     let load = prefills(&bench.case, entries, alike);
     let records = load.recording.records.len();
     let pace = Pace::Rate(records as f64 / 2.0 / time.as_secs_f64());
     let engines = Engines::start(load, pace, 1)?;
     engines.register(cluster.channel(0)?).await?;
-    engines.until_heard().await?;
+    engines.until_subscribed().await?;
     let held =
         || cluster.metric(0, "kvindex_index_entries").context("no metrics").map(|entries| entries as f64);
 
@@ -69,11 +69,11 @@ async fn round(
     let half = held()? - held_before;
     let (bytes, block) = ((resident_bytes(server.pid)? - empty) / half, cpu_of_half / half);
 
-    let (cpu, answered) = server.ask(query.clone(), time).await?;
+    let (cpu, answered) = server.run_load(query.clone(), time).await?;
     let per_query = cpu / f64::from(answered);
 
     let (held_before, before) = (held()?, cpu_seconds(server.pid)?);
-    let (played, asked) = tokio::join!(engines.play_until(usize::MAX), server.ask(query, time));
+    let (played, asked) = tokio::join!(engines.play_until(usize::MAX), server.run_load(query, time));
     let (seconds, (_, answered)) = (played?.as_secs_f64(), asked?);
     engines.until_applied(&cluster, [0], records).await?;
     let measured = (cpu_seconds(server.pid)? - before) / seconds;

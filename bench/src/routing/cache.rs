@@ -36,7 +36,7 @@ impl BlockCache {
 
     /// Reserves `all` blocks for a request, including the cached ones of its prompt. Returns the evicted blocks in
     /// order, or `None` without any change if there is not enough space.
-    pub(super) fn take(&mut self, blocks: &[u64], all: usize) -> Option<Vec<u64>> {
+    pub(super) fn reserve(&mut self, blocks: &[u64], all: usize) -> Option<Vec<u64>> {
         let held = self.prefix(blocks);
         let kept = blocks.get(..held)?;
         let idle_kept = kept.iter().filter(|block| self.users(**block) == 0).count();
@@ -59,7 +59,7 @@ impl BlockCache {
     }
 
     /// Stores the hashes of a computed prompt's blocks, which stay reserved. Returns the number of new ones.
-    pub(super) fn name(&mut self, blocks: &[u64], taken: usize) -> usize {
+    pub(super) fn store(&mut self, blocks: &[u64], taken: usize) -> usize {
         let new = blocks.get(taken..).unwrap_or_default();
         for block in new {
             self.hold(*block);
@@ -69,7 +69,7 @@ impl BlockCache {
     }
 
     /// Releases a request's blocks. Those of the prompt stay cached until they are evicted.
-    pub(super) fn give_back(&mut self, blocks: &[u64], all: usize) {
+    pub(super) fn release(&mut self, blocks: &[u64], all: usize) {
         self.nameless -= all.saturating_sub(blocks.len());
         for block in blocks.iter().rev() {
             let Some(entry) = self.named.get_mut(block) else { continue };
@@ -143,7 +143,7 @@ mod tests {
             }
         }
 
-        fn give_back(&mut self, blocks: &[u64], all: usize) {
+        fn release(&mut self, blocks: &[u64], all: usize) {
             self.nameless -= all - blocks.len();
             for block in blocks.iter().rev() {
                 let at = self.at(*block).unwrap();
@@ -174,20 +174,20 @@ mod tests {
                         (0..length).map(|at| if at < 2 { at } else { at * 10 + branch }).collect();
                     let all = blocks.len() + draw(4) as usize;
                     let held = cache.prefix(&blocks);
-                    let (ours, theirs) = (cache.take(&blocks, all), naive.take(&blocks, all));
+                    let (ours, theirs) = (cache.reserve(&blocks, all), naive.take(&blocks, all));
                     assert_eq!(ours, theirs, "seed {seed}");
                     refusals += usize::from(ours.is_none());
                     if let Some(gone) = ours {
                         evictions += gone.len();
                         taken_times += 1;
-                        assert_eq!(cache.name(&blocks, held), blocks.len() - held);
+                        assert_eq!(cache.store(&blocks, held), blocks.len() - held);
                         naive.name(&blocks, held);
                         running.push((blocks, all));
                     }
                 } else if !running.is_empty() {
                     let (blocks, all) = running.remove(draw(running.len() as u64) as usize);
-                    cache.give_back(&blocks, all);
-                    naive.give_back(&blocks, all);
+                    cache.release(&blocks, all);
+                    naive.release(&blocks, all);
                 }
                 assert_eq!(cache.named.len(), naive.blocks.len(), "seed {seed}");
                 assert!(cache.named.len() + cache.nameless <= 24, "seed {seed}");
@@ -202,11 +202,11 @@ mod tests {
     #[test]
     fn prompts_are_evicted_from_their_end() {
         let mut cache = BlockCache::new(4);
-        assert_eq!(cache.take(&[1, 2, 3], 3), Some(vec![]));
-        cache.name(&[1, 2, 3], 0);
-        assert_eq!(cache.take(&[9], 2), None, "only one block is free");
-        cache.give_back(&[1, 2, 3], 3);
-        assert_eq!(cache.take(&[9], 3), Some(vec![3, 2]));
+        assert_eq!(cache.reserve(&[1, 2, 3], 3), Some(vec![]));
+        cache.store(&[1, 2, 3], 0);
+        assert_eq!(cache.reserve(&[9], 2), None, "only one block is free");
+        cache.release(&[1, 2, 3], 3);
+        assert_eq!(cache.reserve(&[9], 3), Some(vec![3, 2]));
         assert_eq!(cache.prefix(&[1, 2, 3]), 1);
     }
 }

@@ -10,7 +10,7 @@ use super::trace::Request;
 
 /// Speed of an engine.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Pace {
+pub(super) struct Speed {
     /// Tokens per second of a prefill without concurrent decoding.
     pub(super) prefill: f64,
     /// Cost of decoding, if answers are decoded here.
@@ -30,7 +30,7 @@ pub(super) struct Decode {
 
 /// Event of an engine.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Happening {
+pub(super) enum EngineEvent {
     /// A request's prefill is complete, which yields the first token; `saved` prompt tokens were cached.
     FirstToken { request: usize, saved: u64 },
     /// A request's answer is complete.
@@ -57,7 +57,7 @@ struct Answer<'a> {
 
 /// State of an engine. All times are simulated seconds.
 pub(super) struct Engine<'a> {
-    pace: Pace,
+    pace: Speed,
     cache: BlockCache,
     queue: VecDeque<&'a Request>,
     prefill: Option<Prefill<'a>>,
@@ -68,10 +68,10 @@ pub(super) struct Engine<'a> {
 }
 
 /// Tolerance for rounding errors of times; far below one token.
-const NOTHING: f64 = 1e-6;
+const EPSILON: f64 = 1e-6;
 
 impl<'a> Engine<'a> {
-    pub(super) fn new(pace: Pace, cache_blocks: usize) -> Self {
+    pub(super) fn new(pace: Speed, cache_blocks: usize) -> Self {
         Self {
             pace,
             cache: BlockCache::new(cache_blocks),
@@ -90,7 +90,7 @@ impl<'a> Engine<'a> {
     }
 
     /// Adds a request to the queue.
-    pub(super) fn submit(&mut self, now: f64, request: &'a Request, out: &mut Vec<Happening>) {
+    pub(super) fn submit(&mut self, now: f64, request: &'a Request, out: &mut Vec<EngineEvent>) {
         self.advance(now);
         self.queue.push_back(request);
         self.begin(out);
@@ -109,14 +109,14 @@ impl<'a> Engine<'a> {
     }
 
     /// Advances the engine to `time`, which must not be after [`Engine::next`].
-    pub(super) fn run_to(&mut self, time: f64, out: &mut Vec<Happening>) {
+    pub(super) fn run_to(&mut self, time: f64, out: &mut Vec<EngineEvent>) {
         self.advance(time);
-        if self.prefill.as_ref().is_some_and(|prefill| prefill.left <= NOTHING)
+        if self.prefill.as_ref().is_some_and(|prefill| prefill.left <= EPSILON)
             && let Some(done) = self.prefill.take()
         {
             self.end_prefill(&done, out);
         }
-        while self.answers.peek().is_some_and(|answer| answer.until <= self.steps + NOTHING) {
+        while self.answers.peek().is_some_and(|answer| answer.until <= self.steps + EPSILON) {
             let Some(done) = self.answers.pop() else { break };
             self.finish(done.request, out);
         }
@@ -148,15 +148,15 @@ impl<'a> Engine<'a> {
     }
 
     /// Starts the next prefill if none is running and the cache has enough space.
-    fn begin(&mut self, out: &mut Vec<Happening>) {
+    fn begin(&mut self, out: &mut Vec<EngineEvent>) {
         if self.prefill.is_some() {
             return;
         }
         let Some(request) = self.queue.front().copied() else { return };
         let held = self.cache.prefix(&request.blocks);
-        let Some(blocks) = self.cache.take(&request.blocks, self.blocks_of(request)) else { return };
+        let Some(blocks) = self.cache.reserve(&request.blocks, self.blocks_of(request)) else { return };
         if !blocks.is_empty() {
-            out.push(Happening::Removed { blocks });
+            out.push(EngineEvent::Removed { blocks });
         }
         self.queue.pop_front();
         let left = (request.tokens - request.saved_by(held)) as f64;
@@ -168,13 +168,13 @@ impl<'a> Engine<'a> {
         if self.pace.decode.is_some() { request.all_blocks() } else { request.prompt_blocks() }
     }
 
-    fn end_prefill(&mut self, done: &Prefill<'a>, out: &mut Vec<Happening>) {
+    fn end_prefill(&mut self, done: &Prefill<'a>, out: &mut Vec<EngineEvent>) {
         let request = done.request;
-        out.push(Happening::FirstToken { request: request.number, saved: request.saved_by(done.held) });
-        if self.cache.name(&request.blocks, done.held) > 0 {
+        out.push(EngineEvent::FirstToken { request: request.number, saved: request.saved_by(done.held) });
+        if self.cache.store(&request.blocks, done.held) > 0 {
             let blocks = request.blocks.get(done.held..).unwrap_or_default().to_vec();
             let parent = done.held.checked_sub(1).and_then(|last| request.blocks.get(last)).copied();
-            out.push(Happening::Stored { blocks, parent });
+            out.push(EngineEvent::Stored { blocks, parent });
         }
         if self.pace.decode.is_some() && request.output > 1 {
             self.answers.push(Answer { request, until: self.steps + (request.output - 1) as f64 });
@@ -183,9 +183,9 @@ impl<'a> Engine<'a> {
         }
     }
 
-    fn finish(&mut self, request: &Request, out: &mut Vec<Happening>) {
-        self.cache.give_back(&request.blocks, self.blocks_of(request));
-        out.push(Happening::Finished { request: request.number });
+    fn finish(&mut self, request: &Request, out: &mut Vec<EngineEvent>) {
+        self.cache.release(&request.blocks, self.blocks_of(request));
+        out.push(EngineEvent::Finished { request: request.number });
     }
 }
 

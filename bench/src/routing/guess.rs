@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 
 /// Expected cache content of one worker.
 #[derive(Debug)]
-pub(super) struct Guess {
+pub(super) struct EstimatedCache {
     capacity: usize,
     /// Seconds after which a block expires if it is not sent again.
     ttl_s: f64,
@@ -16,7 +16,7 @@ pub(super) struct Guess {
     clock: u64,
 }
 
-impl Guess {
+impl EstimatedCache {
     pub(super) fn new(capacity: usize, ttl_s: f64) -> Self {
         Self { capacity, ttl_s, last: HashMap::new(), order: BTreeMap::new(), clock: 0 }
     }
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn least_recently_sent_and_expired_blocks_are_evicted() {
-        let mut guess = Guess::new(4, 10.0);
+        let mut guess = EstimatedCache::new(4, 10.0);
         guess.sent(&[1, 2, 3], 0.0);
         guess.sent(&[1, 8, 9], 6.0);
         assert_eq!(guess.prefix(&[1, 2, 3], 6.0), 2, "3 was evicted by the fifth block");

@@ -19,7 +19,7 @@ use anyhow::Context;
 use clap::Args;
 
 use router::Policy;
-use scenario::{Measured, Scenarios};
+use scenario::{Scenarios, TraceResults};
 
 /// Settings of the model. The defaults are those of the published page.
 #[derive(Args, Debug, Clone)]
@@ -92,7 +92,7 @@ pub(crate) fn run(args: &RoutingArgs) -> anyhow::Result<String> {
         let requests = trace::read(path, args.requests)?;
         let name = path.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
         let name = name.trim_end_matches(".gz").trim_end_matches(".jsonl").to_owned();
-        measured.push(Measured { runs: scenarios.run(&name, &requests)?, name, requests });
+        measured.push(TraceResults { runs: scenarios.run(&name, &requests)?, name, requests });
     }
     if let Some(file) = &args.plot {
         let svg = plot::svg(&scenarios, &measured);

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use super::RoutingArgs;
 use super::figures::Figures;
 use super::router::Policy;
-use super::scenario::{Case, Kind, Measured, Scenarios};
+use super::scenario::{FleetCase, Kind, Scenarios, TraceResults};
 use super::trace::{BLOCK_TOKENS, repeated};
 
 /// Targets for mean TTFT and throughput as ratios to random routing, from the figures that InferNex' README (26.6)
@@ -17,7 +17,7 @@ const RATE_TARGET: f64 = 1.0 + 0.20;
 pub(super) fn page(
     args: &RoutingArgs,
     scenarios: &Scenarios,
-    measured: &[Measured],
+    measured: &[TraceResults],
     plot: Option<&str>,
 ) -> String {
     let mut page = String::from(
@@ -30,7 +30,7 @@ pub(super) fn page(
         let _ = writeln!(page, "\n![TTFT by load, and prefix hit rates]({plot})");
     }
     targets(&mut page, scenarios, measured);
-    beside_guess(&mut page, scenarios, measured);
+    versus_estimate(&mut page, scenarios, measured);
     assumptions(&mut page, args);
     for trace in measured {
         one_trace(&mut page, args, scenarios, trace);
@@ -38,7 +38,7 @@ pub(super) fn page(
     page
 }
 
-fn label(scenarios: &Scenarios, case: Case) -> String {
+fn label(scenarios: &Scenarios, case: FleetCase) -> String {
     let kind = match case.kind {
         Kind::Load(load) => format!("load {load}"),
         Kind::Closed => "saturated".to_owned(),
@@ -55,9 +55,9 @@ fn label(scenarios: &Scenarios, case: Case) -> String {
 }
 
 /// Returns the cases of the middle fleet that the summary compares.
-fn cases(scenarios: &Scenarios) -> Vec<Case> {
+fn cases(scenarios: &Scenarios) -> Vec<FleetCase> {
     let mut cases = scenarios.cases();
-    let usual = Kind::Load(scenarios.usual_load());
+    let usual = Kind::Load(scenarios.default_load());
     cases.retain(|case| {
         let is_asked = !matches!(case.kind, Kind::Load(_)) || case.kind == usual;
         case.engines == scenarios.middle() && is_asked
@@ -70,13 +70,13 @@ fn change(ratio: f64) -> String {
 }
 
 /// Formats the figures of both kvindex policies as one cell.
-fn both(trace: &Measured, case: Case, show: impl Fn(&Figures) -> String) -> Option<String> {
+fn both(trace: &TraceResults, case: FleetCase, show: impl Fn(&Figures) -> String) -> Option<String> {
     let ways = [Policy::Kvindex, Policy::KvindexSpeculative].map(|policy| trace.of(case, policy));
     let shown: Vec<String> = ways.into_iter().flatten().map(show).collect();
     (!shown.is_empty()).then(|| shown.join(" / "))
 }
 
-fn targets(page: &mut String, scenarios: &Scenarios, measured: &[Measured]) {
+fn targets(page: &mut String, scenarios: &Scenarios, measured: &[TraceResults]) {
     page.push_str(
         "\n## kvindex compared with round-robin\n\n\
          The targets are what InferNex reports for its own stack compared with random routing: mean TTFT −54 %, \
@@ -124,7 +124,7 @@ fn targets(page: &mut String, scenarios: &Scenarios, measured: &[Measured]) {
     );
 }
 
-fn beside_guess(page: &mut String, scenarios: &Scenarios, measured: &[Measured]) {
+fn versus_estimate(page: &mut String, scenarios: &Scenarios, measured: &[TraceResults]) {
     page.push_str(
         "\n## kvindex compared with approximate prefix routing\n\n\
          An approximate router estimates the caches from its own requests. *Sized*: it remembers as many blocks per \
@@ -157,11 +157,11 @@ fn beside_guess(page: &mut String, scenarios: &Scenarios, measured: &[Measured])
             let _ = writeln!(page, "| {} | {} | {} |", trace.name, label(scenarios, case), cells.join(" | "));
         }
     }
-    page.push_str(READING);
+    page.push_str(INTERPRETATION);
 }
 
 /// Interpretation of the tables. Written for the published page; review it with every new run.
-const READING: &str = "\nA single router that sees every request and knows the cache sizes can simulate the engines' \
+const INTERPRETATION: &str = "\nA single router that sees every request and knows the cache sizes can simulate the engines' \
     evictions. In this model the simulation is accurate: no engine restarts, there are no other clients, and nearly \
     all cache memory holds prompts. The index gains nothing over such a router.\n\n\
     With long queues, kvindex alone is worse: events describe what an engine holds now, but a request needs what the \
@@ -243,7 +243,7 @@ fn command(args: &RoutingArgs) -> String {
     command
 }
 
-fn one_trace(page: &mut String, args: &RoutingArgs, scenarios: &Scenarios, trace: &Measured) {
+fn one_trace(page: &mut String, args: &RoutingArgs, scenarios: &Scenarios, trace: &TraceResults) {
     let tokens: u64 = trace.requests.iter().map(|request| request.tokens).sum();
     let span = trace.requests.last().map_or(0.0, |last| last.at_s);
     let applied = trace.runs.iter().map(|run| run.applied).sum::<u64>();
@@ -260,12 +260,12 @@ fn one_trace(page: &mut String, args: &RoutingArgs, scenarios: &Scenarios, trace
         100.0 * repeated(&trace.requests) as f64 / tokens as f64,
         applied as f64 / 1e6,
     );
-    let usual = Kind::Load(scenarios.usual_load());
-    let _ = writeln!(page, "\n### Prefill pools at load {}\n", scenarios.usual_load());
+    let usual = Kind::Load(scenarios.default_load());
+    let _ = writeln!(page, "\n### Prefill pools at load {}\n", scenarios.default_load());
     table(page, scenarios, trace, &scenarios.fleets(1, usual));
     loads(page, scenarios, trace);
     if args.routers > 1 {
-        let _ = writeln!(page, "\n### {} routers, load {}\n", args.routers, scenarios.usual_load());
+        let _ = writeln!(page, "\n### {} routers, load {}\n", args.routers, scenarios.default_load());
         let mut several = scenarios.fleets(args.routers, usual);
         several.retain(|case| case.engines == scenarios.middle());
         table(page, scenarios, trace, &several);
@@ -280,7 +280,7 @@ fn one_trace(page: &mut String, args: &RoutingArgs, scenarios: &Scenarios, trace
     table(page, scenarios, trace, &scenarios.fleets(1, Kind::ClosedWithAnswers));
 }
 
-fn table(page: &mut String, scenarios: &Scenarios, trace: &Measured, cases: &[Case]) {
+fn table(page: &mut String, scenarios: &Scenarios, trace: &TraceResults, cases: &[FleetCase]) {
     page.push_str(
         "| engines | cache blocks | policy | hit rate | saved tokens, M | mean TTFT, s | vs. round-robin | p50 | p90 \
          | p99 | requests/s | vs. round-robin | busiest engine ÷ mean | wrongly expected | not expected |\n\
@@ -319,7 +319,7 @@ fn table(page: &mut String, scenarios: &Scenarios, trace: &Measured, cases: &[Ca
 }
 
 /// Adds the table of mean TTFT by load for the middle fleet.
-fn loads(page: &mut String, scenarios: &Scenarios, trace: &Measured) {
+fn loads(page: &mut String, scenarios: &Scenarios, trace: &TraceResults) {
     let engines = scenarios.middle();
     let _ = write!(page, "\n### {engines} engines, mean TTFT by load, s\n\n| cache blocks | policy |");
     for load in &scenarios.loads {
@@ -330,7 +330,8 @@ fn loads(page: &mut String, scenarios: &Scenarios, trace: &Measured) {
         for policy in &scenarios.policies {
             let _ = write!(page, "| {cache_blocks} | {} |", policy.name());
             for load in &scenarios.loads {
-                let case = Case { engines, cache_blocks: *cache_blocks, routers: 1, kind: Kind::Load(*load) };
+                let case =
+                    FleetCase { engines, cache_blocks: *cache_blocks, routers: 1, kind: Kind::Load(*load) };
                 let mean = trace.of(case, *policy).map_or(f64::NAN, |figures| figures.ttft_mean);
                 let _ = write!(page, " {mean:.2} |");
             }

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use super::figures::Figures;
 use super::router::Policy;
-use super::scenario::{Case, Kind, Measured, Scenarios};
+use super::scenario::{FleetCase, Kind, Scenarios, TraceResults};
 
 const WIDTH: f64 = 1080.0;
 const HEAD: f64 = 64.0;
@@ -34,7 +34,7 @@ fn colour(policy: Policy) -> &'static str {
 }
 
 /// Returns the plot as SVG, with one row of panels per trace.
-pub(super) fn svg(scenarios: &Scenarios, measured: &[Measured]) -> String {
+pub(super) fn svg(scenarios: &Scenarios, measured: &[TraceResults]) -> String {
     let height = HEAD + ROW * measured.len() as f64;
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" \
@@ -90,11 +90,12 @@ fn rule(svg: &mut String, panel: &Panel, y: f64, words: &str) {
 }
 
 /// Draws the mean TTFT by load, on a logarithmic scale because the times differ by orders of magnitude.
-fn lines(svg: &mut String, panel: &Panel, scenarios: &Scenarios, trace: &Measured, cache_blocks: usize) {
+fn lines(svg: &mut String, panel: &Panel, scenarios: &Scenarios, trace: &TraceResults, cache_blocks: usize) {
     let title = format!("{}: mean TTFT, s, by load; {cache_blocks} blocks", trace.name);
     text(svg, panel.x - 30.0, panel.y - 12.0, "start", INK, &title);
     let mean = |load: f64, policy: Policy| {
-        let case = Case { engines: scenarios.middle(), cache_blocks, routers: 1, kind: Kind::Load(load) };
+        let case =
+            FleetCase { engines: scenarios.middle(), cache_blocks, routers: 1, kind: Kind::Load(load) };
         trace.of(case, policy).map(|figures| figures.ttft_mean.max(1e-3))
     };
     let all = scenarios
@@ -136,8 +137,8 @@ fn lines(svg: &mut String, panel: &Panel, scenarios: &Scenarios, trace: &Measure
 }
 
 /// Draws the hit rates at the usual load, for one and for several routers.
-fn bars(svg: &mut String, panel: &Panel, scenarios: &Scenarios, trace: &Measured) {
-    let load = scenarios.usual_load();
+fn bars(svg: &mut String, panel: &Panel, scenarios: &Scenarios, trace: &TraceResults) {
+    let load = scenarios.default_load();
     let title = format!("{}: prefix hit rate at load {load}", trace.name);
     text(svg, panel.x - 30.0, panel.y - 12.0, "start", INK, &title);
     let groups: Vec<(usize, usize)> = scenarios
@@ -146,7 +147,7 @@ fn bars(svg: &mut String, panel: &Panel, scenarios: &Scenarios, trace: &Measured
         .flat_map(|cache| scenarios.router_counts().into_iter().map(move |routers| (*cache, routers)))
         .collect();
     let rate = |(cache_blocks, routers), policy| {
-        let case = Case { engines: scenarios.middle(), cache_blocks, routers, kind: Kind::Load(load) };
+        let case = FleetCase { engines: scenarios.middle(), cache_blocks, routers, kind: Kind::Load(load) };
         trace.of(case, policy).map_or(0.0, Figures::hit_rate)
     };
     let rates = groups.iter().flat_map(|group| scenarios.policies.iter().map(|policy| rate(*group, *policy)));

@@ -1,6 +1,6 @@
 //! Replays one trace on one fleet under one policy, and records the result of every request.
 
-use super::engine::{Engine, Happening, Pace};
+use super::engine::{Engine, EngineEvent, Speed};
 use super::router::{Router, Setup};
 use super::trace::Request;
 
@@ -52,7 +52,7 @@ pub(super) fn replay(
     requests: &[Request],
     sessions: &[u64],
     setup: Setup,
-    pace: Pace,
+    pace: Speed,
     arrivals: Arrivals,
 ) -> anyhow::Result<Replayed> {
     let mut replay = Replay {
@@ -85,7 +85,7 @@ impl Replay<'_> {
                 if let Some(engine) = self.engines.get_mut(engine) {
                     engine.run_to(time, &mut out);
                 }
-                self.heard(engine, &out);
+                self.handle_events(engine, &out);
                 Ok(true)
             }
         }
@@ -120,28 +120,28 @@ impl Replay<'_> {
         if let Some(engine) = self.engines.get_mut(choice.engine) {
             engine.submit(time, request, &mut out);
         }
-        self.heard(choice.engine, &out);
+        self.handle_events(choice.engine, &out);
         Ok(true)
     }
 
-    fn heard(&mut self, engine: usize, happenings: &[Happening]) {
+    fn handle_events(&mut self, engine: usize, happenings: &[EngineEvent]) {
         for happening in happenings {
-            self.router.notice(self.now, engine, happening);
+            self.router.handle_event(self.now, engine, happening);
             match happening {
-                Happening::FirstToken { request, saved } => {
+                EngineEvent::FirstToken { request, saved } => {
                     if let Some(Some(open)) = self.open.get_mut(*request) {
                         open.first_token_s = self.now;
                         open.saved = *saved;
                     }
                 }
-                Happening::Finished { request } => {
+                EngineEvent::Finished { request } => {
                     self.running -= 1;
                     let open = self.open.get_mut(*request).and_then(Option::take);
                     if let (Some(place), Some(open)) = (self.served.get_mut(*request), open) {
                         *place = Some(Served { finished_s: self.now, ..open });
                     }
                 }
-                Happening::Stored { .. } | Happening::Removed { .. } => {}
+                EngineEvent::Stored { .. } | EngineEvent::Removed { .. } => {}
             }
         }
     }

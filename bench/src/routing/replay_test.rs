@@ -12,7 +12,7 @@ use crate::routing::figures::Figures;
 use crate::routing::router::Policy;
 use crate::routing::trace::{BLOCK_TOKENS, sessions};
 
-const PACE: Pace = Pace { prefill: 10_000.0, decode: None };
+const PACE: Speed = Speed { prefill: 10_000.0, decode: None };
 const SETUP: Setup = Setup {
     policy: Policy::Kvindex,
     engines: 3,
@@ -43,7 +43,7 @@ fn conversations(turns: usize, seed: u64) -> Vec<Request> {
         .collect()
 }
 
-fn run(policy: Policy, pace: Pace, arrivals: Arrivals) -> (Figures, Replayed) {
+fn run(policy: Policy, pace: Speed, arrivals: Arrivals) -> (Figures, Replayed) {
     let requests = conversations(200, 3);
     let sessions = sessions(&requests);
     let replayed = replay(&requests, &sessions, Setup { policy, ..SETUP }, pace, arrivals).unwrap();
@@ -55,7 +55,7 @@ fn run(policy: Policy, pace: Pace, arrivals: Arrivals) -> (Figures, Replayed) {
 fn every_policy_serves_every_request_once() {
     let decode = Some(Decode { step_s: 0.01, each_s: 0.001, chunk: 2048.0 });
     for policy in Policy::value_variants() {
-        for pace in [PACE, Pace { decode, ..PACE }] {
+        for pace in [PACE, Speed { decode, ..PACE }] {
             for arrivals in [Arrivals::Faster(1.0), Arrivals::Faster(50.0), Arrivals::Closed(6)] {
                 let (figures, replayed) = run(*policy, pace, arrivals);
                 assert_eq!(figures.requests, 200, "{policy:?} {arrivals:?}");

@@ -6,8 +6,8 @@ use std::collections::{HashMap, VecDeque};
 use clap::ValueEnum;
 use kvindex_recording::splitmix64;
 
-use super::engine::Happening;
-use super::guess::Guess;
+use super::engine::EngineEvent;
+use super::guess::EstimatedCache;
 use super::index_feed::IndexFeed;
 use super::trace::Request;
 
@@ -73,15 +73,15 @@ pub(super) struct Choice {
 
 /// Local state of one router.
 struct Replica {
-    loads: Vec<Load>,
+    loads: Vec<EngineLoad>,
     /// One entry per engine; empty unless the policy uses it.
-    guesses: Vec<Guess>,
+    guesses: Vec<EstimatedCache>,
     turn: usize,
 }
 
 /// A router's knowledge about an engine's load, from its own requests only.
 #[derive(Debug, Default, Clone)]
-struct Load {
+struct EngineLoad {
     /// Prompt tokens left to compute for requests without a first token, as expected when they were sent.
     pending: u64,
     /// Tokens of unfinished requests.
@@ -115,9 +115,10 @@ pub(super) struct Router<'a> {
 
 impl<'a> Router<'a> {
     pub(super) fn new(setup: Setup, requests: &'a [Request], sessions: &'a [u64]) -> anyhow::Result<Self> {
-        let guesses = |blocks| (0..setup.engines).map(|_| Guess::new(blocks, setup.guess_ttl_s)).collect();
+        let guesses =
+            |blocks| (0..setup.engines).map(|_| EstimatedCache::new(blocks, setup.guess_ttl_s)).collect();
         let replica = || Replica {
-            loads: vec![Load::default(); setup.engines],
+            loads: vec![EngineLoad::default(); setup.engines],
             guesses: match setup.policy {
                 Policy::Guess => guesses(setup.cache_blocks),
                 Policy::GuessDefault => guesses(setup.guess_blocks),
@@ -148,9 +149,9 @@ impl<'a> Router<'a> {
     pub(super) fn choose(&mut self, now: f64, request: &Request) -> anyhow::Result<Choice> {
         let replica =
             (splitmix64(self.setup.seed ^ request.number as u64) % self.setup.routers as u64) as usize;
-        self.look(now, request, replica)?;
+        self.estimate_matches(now, request, replica)?;
         let engine = match self.setup.policy {
-            Policy::RoundRobin => self.turn(replica),
+            Policy::RoundRobin => self.round_robin(replica),
             Policy::Session => {
                 let session = self.sessions.get(request.number).copied().unwrap_or_default();
                 match self.homes.get(&session) {
@@ -170,9 +171,9 @@ impl<'a> Router<'a> {
     }
 
     /// Updates the state after an engine's event.
-    pub(super) fn notice(&mut self, now: f64, engine: usize, happening: &Happening) {
+    pub(super) fn handle_event(&mut self, now: f64, engine: usize, happening: &EngineEvent) {
         match happening {
-            Happening::FirstToken { request, .. } => {
+            EngineEvent::FirstToken { request, .. } => {
                 let Some(sent) = self.sent.get_mut(request) else { return };
                 let pending = std::mem::take(&mut sent.pending);
                 let load = self.replicas.get_mut(sent.replica).and_then(|own| own.loads.get_mut(engine));
@@ -182,19 +183,19 @@ impl<'a> Router<'a> {
                     *until = now + self.setup.delay_s;
                 }
             }
-            Happening::Finished { request } => {
+            EngineEvent::Finished { request } => {
                 let Some(sent) = self.sent.remove(request) else { return };
                 let load = self.replicas.get_mut(sent.replica).and_then(|own| own.loads.get_mut(sent.engine));
                 if let Some(load) = load {
                     load.held -= sent.held;
                 }
             }
-            Happening::Stored { blocks, parent } => {
+            EngineEvent::Stored { blocks, parent } => {
                 if let Some(index) = &mut self.index {
                     index.stored(now, engine, blocks, *parent);
                 }
             }
-            Happening::Removed { blocks } => {
+            EngineEvent::Removed { blocks } => {
                 if let Some(index) = &mut self.index {
                     index.removed(now, engine, blocks);
                 }
@@ -208,7 +209,7 @@ impl<'a> Router<'a> {
     }
 
     /// Writes the expected match of each engine into `matched`.
-    fn look(&mut self, now: f64, request: &Request, replica: usize) -> anyhow::Result<()> {
+    fn estimate_matches(&mut self, now: f64, request: &Request, replica: usize) -> anyhow::Result<()> {
         if let Some(index) = &mut self.index {
             index.matched(now, &request.blocks, &mut self.matched)?;
         }
@@ -230,7 +231,7 @@ impl<'a> Router<'a> {
         Ok(())
     }
 
-    fn turn(&mut self, replica: usize) -> usize {
+    fn round_robin(&mut self, replica: usize) -> usize {
         let Some(replica) = self.replicas.get_mut(replica) else { return 0 };
         replica.turn += 1;
         (replica.turn - 1) % self.setup.engines

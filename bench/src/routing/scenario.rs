@@ -4,7 +4,7 @@ use anyhow::Context;
 use clap::ValueEnum;
 
 use super::RoutingArgs;
-use super::engine::{Decode, Pace};
+use super::engine::{Decode, Speed};
 use super::figures::Figures;
 use super::replay::{Arrivals, Served, replay};
 use super::router::{Policy, Setup};
@@ -23,7 +23,7 @@ pub(super) enum Kind {
 
 /// A fleet with its arrivals.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Case {
+pub(super) struct FleetCase {
     pub(super) engines: usize,
     pub(super) cache_blocks: usize,
     /// Number of routers.
@@ -33,7 +33,7 @@ pub(super) struct Case {
 
 /// A case with one policy.
 pub(super) struct Run {
-    pub(super) case: Case,
+    pub(super) case: FleetCase,
     pub(super) policy: Policy,
     pub(super) figures: Figures,
     /// Stored and removed blocks that reached the index.
@@ -41,15 +41,15 @@ pub(super) struct Run {
 }
 
 /// A trace with all its runs.
-pub(super) struct Measured {
+pub(super) struct TraceResults {
     pub(super) name: String,
     pub(super) requests: Vec<Request>,
     pub(super) runs: Vec<Run>,
 }
 
-impl Measured {
+impl TraceResults {
     /// Returns the figures of a run, or `None` if it was not made.
-    pub(super) fn of(&self, case: Case, policy: Policy) -> Option<&Figures> {
+    pub(super) fn of(&self, case: FleetCase, policy: Policy) -> Option<&Figures> {
         self.runs.iter().find(|run| run.case == case && run.policy == policy).map(|run| &run.figures)
     }
 
@@ -85,16 +85,21 @@ impl Scenarios {
     }
 
     /// Returns the load that is used for all fleet sizes.
-    pub(super) fn usual_load(&self) -> f64 {
+    pub(super) fn default_load(&self) -> f64 {
         self.args.load.first().copied().unwrap_or(1.0)
     }
 
     /// Returns a case for every fleet size and cache size.
-    pub(super) fn fleets(&self, routers: usize, kind: Kind) -> Vec<Case> {
+    pub(super) fn fleets(&self, routers: usize, kind: Kind) -> Vec<FleetCase> {
         let sizes = self.args.engines.iter();
         let cases = sizes.flat_map(|engines| {
             let caches = self.args.cache_blocks.iter();
-            caches.map(|cache_blocks| Case { engines: *engines, cache_blocks: *cache_blocks, routers, kind })
+            caches.map(|cache_blocks| FleetCase {
+                engines: *engines,
+                cache_blocks: *cache_blocks,
+                routers,
+                kind,
+            })
         });
         cases.collect()
     }
@@ -109,15 +114,15 @@ impl Scenarios {
         &self.args.cache_blocks
     }
 
-    pub(super) fn cases(&self) -> Vec<Case> {
-        let mut cases = self.fleets(1, Kind::Load(self.usual_load()));
-        for load in self.loads.iter().filter(|load| **load != self.usual_load()) {
+    pub(super) fn cases(&self) -> Vec<FleetCase> {
+        let mut cases = self.fleets(1, Kind::Load(self.default_load()));
+        for load in self.loads.iter().filter(|load| **load != self.default_load()) {
             cases.extend(
                 self.fleets(1, Kind::Load(*load)).into_iter().filter(|at| at.engines == self.middle()),
             );
         }
         for routers in self.router_counts().into_iter().filter(|count| *count > 1) {
-            let several = self.fleets(routers, Kind::Load(self.usual_load()));
+            let several = self.fleets(routers, Kind::Load(self.default_load()));
             cases.extend(several.into_iter().filter(|at| at.engines == self.middle()));
         }
         cases.extend(self.fleets(1, Kind::Closed));
@@ -140,7 +145,13 @@ impl Scenarios {
         Ok(runs)
     }
 
-    fn one(&self, case: Case, policy: Policy, requests: &[Request], sessions: &[u64]) -> anyhow::Result<Run> {
+    fn one(
+        &self,
+        case: FleetCase,
+        policy: Policy,
+        requests: &[Request],
+        sessions: &[u64],
+    ) -> anyhow::Result<Run> {
         let answers = case.kind == Kind::ClosedWithAnswers;
         let setup = Setup {
             policy,
@@ -159,7 +170,7 @@ impl Scenarios {
             each_s: self.args.each_ms / 1e3,
             chunk: self.args.chunk,
         };
-        let pace = Pace { prefill: self.args.prefill_rate, decode: answers.then_some(decode) };
+        let pace = Speed { prefill: self.args.prefill_rate, decode: answers.then_some(decode) };
         let arrivals = match case.kind {
             Kind::Load(load) => Arrivals::Faster(self.factor(requests, case.engines, load)),
             Kind::Closed | Kind::ClosedWithAnswers => Arrivals::Closed(self.args.concurrency * case.engines),

@@ -14,17 +14,17 @@ use crate::args::{Output, ServerArgs};
 use crate::connect::with_client;
 use crate::{failure, output};
 use plan::{Change, Plan};
-use view::View;
+use view::ClusterView;
 
 /// Show the status of a cluster, or change its members, voters and leaders.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: ClusterCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum ClusterCommand {
     /// Show all nodes, and all shards as seen by the queried node
     Status(StatusArgs),
     /// Remove a node permanently; its ID is never reused
@@ -55,7 +55,7 @@ struct RemoveArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    consent: ConsentArgs,
+    confirmation: ConfirmArgs,
     #[command(flatten)]
     server: ServerArgs,
 }
@@ -66,7 +66,7 @@ struct NodeArgs {
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     node: u64,
     #[command(flatten)]
-    consent: ConsentArgs,
+    confirmation: ConfirmArgs,
     #[command(flatten)]
     server: ServerArgs,
 }
@@ -80,14 +80,14 @@ struct TransferArgs {
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     to: u64,
     #[command(flatten)]
-    consent: ConsentArgs,
+    confirmation: ConfirmArgs,
     #[command(flatten)]
     server: ServerArgs,
 }
 
 /// Whether to apply a change.
 #[derive(Debug, Args)]
-struct ConsentArgs {
+struct ConfirmArgs {
     /// Apply the change without confirmation
     #[arg(long, short, conflicts_with = "dry_run")]
     yes: bool,
@@ -97,29 +97,35 @@ struct ConsentArgs {
 }
 
 pub(crate) fn run(args: ClusterArgs, format: Output) -> anyhow::Result<ExitCode> {
-    match args.verb {
-        Verb::Status(args) => status(&args, format),
-        Verb::Remove(args) => {
+    match args.command {
+        ClusterCommand::Status(args) => status(&args, format),
+        ClusterCommand::Remove(args) => {
             let change = Change::Remove { node: args.node, force: args.force };
-            make(change, &args.consent, &args.server, format)
+            plan_and_apply(change, &args.confirmation, &args.server, format)
         }
-        Verb::Promote(args) => {
-            make(Change::Vote { node: args.node, voter: true }, &args.consent, &args.server, format)
-        }
-        Verb::Demote(args) => {
-            make(Change::Vote { node: args.node, voter: false }, &args.consent, &args.server, format)
-        }
-        Verb::Transfer(args) => {
+        ClusterCommand::Promote(args) => plan_and_apply(
+            Change::Vote { node: args.node, voter: true },
+            &args.confirmation,
+            &args.server,
+            format,
+        ),
+        ClusterCommand::Demote(args) => plan_and_apply(
+            Change::Vote { node: args.node, voter: false },
+            &args.confirmation,
+            &args.server,
+            format,
+        ),
+        ClusterCommand::Transfer(args) => {
             let change = Change::Transfer { shard: args.shard, to: args.to };
-            make(change, &args.consent, &args.server, format)
+            plan_and_apply(change, &args.confirmation, &args.server, format)
         }
     }
 }
 
 fn status(args: &StatusArgs, format: Output) -> anyhow::Result<ExitCode> {
     let response = with_client(&args.server, async |client| {
-        let called = client.cluster_status(args.digests).await;
-        called.map_err(|error| failure::of_call(&args.server.server, error))
+        let result = client.cluster_status(args.digests).await;
+        result.map_err(|error| failure::from_call(&args.server.server, error))
     })?;
     match format {
         Output::Json => output::json_line(&response)?,
@@ -129,26 +135,26 @@ fn status(args: &StatusArgs, format: Output) -> anyhow::Result<ExitCode> {
 }
 
 /// Plans a change, asks for confirmation, and applies it.
-fn make(
+fn plan_and_apply(
     change: Change,
-    consent: &ConsentArgs,
+    confirmation: &ConfirmArgs,
     server: &ServerArgs,
     format: Output,
 ) -> anyhow::Result<ExitCode> {
     with_client(server, async |client| {
-        let view = View::of(&client, server).await?;
-        let plan = Plan::of(change, &view).map_err(anyhow::Error::msg)?;
-        if consent.dry_run {
+        let view = ClusterView::fetch(&client, server).await?;
+        let plan = Plan::new(change, &view).map_err(anyhow::Error::msg)?;
+        if confirmation.dry_run {
             match format {
                 Output::Json => output::json_line(&plan)?,
                 Output::Table => output::line(&plan.text())?,
             }
             return Ok(ExitCode::SUCCESS);
         }
-        if !consent.yes && !agreed(&plan)? {
+        if !confirmation.yes && !confirm(&plan)? {
             return Err(anyhow::anyhow!("cancelled; nothing was changed"));
         }
-        apply(&client, change).await.map_err(|error| failure::of_call(&server.server, error))?;
+        apply(&client, change).await.map_err(|error| failure::from_call(&server.server, error))?;
         match format {
             Output::Json => output::json_line(&plan)?,
             Output::Table => {
@@ -171,7 +177,7 @@ async fn apply(client: &Client, change: Change) -> Result<(), kvindex_client::Ca
 }
 
 /// Shows the plan and asks for confirmation, on standard error because standard output is for the result.
-fn agreed(plan: &Plan) -> anyhow::Result<bool> {
+fn confirm(plan: &Plan) -> anyhow::Result<bool> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
         let message =

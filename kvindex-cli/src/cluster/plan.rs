@@ -4,7 +4,7 @@
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-use super::view::View;
+use super::view::ClusterView;
 use crate::tables::{self, cell};
 
 /// A change of the cluster.
@@ -46,7 +46,7 @@ pub(super) struct ShardPlan {
 
 impl Plan {
     /// Plans a change. Returns an error if it is not possible.
-    pub(super) fn of(change: Change, view: &View) -> Result<Self, String> {
+    pub(super) fn new(change: Change, view: &ClusterView) -> Result<Self, String> {
         match change {
             Change::Remove { node, force } => Self::removal(node, force, view),
             Change::Vote { node, voter } => Self::vote(node, voter, view),
@@ -54,12 +54,12 @@ impl Plan {
         }
     }
 
-    fn removal(node: u64, force: bool, view: &View) -> Result<Self, String> {
-        let address = known(node, view)?;
+    fn removal(node: u64, force: bool, view: &ClusterView) -> Result<Self, String> {
+        let address = node_address(node, view)?;
         let mut after = voters(view);
         after.remove(&node);
-        let mut plan = Self::with(format!("remove node {node} ({address})"), &after, view)?;
-        plan.note_of_led(node, view);
+        let mut plan = Self::with_voters(format!("remove node {node} ({address})"), &after, view)?;
+        plan.note_led_shards(node, view);
         plan.notes.push("its ID is never reused; to join again, it needs an empty server.data_dir".into());
         if !plan.writable {
             plan.notes.push(match force {
@@ -72,39 +72,42 @@ impl Plan {
         Ok(plan)
     }
 
-    fn vote(node: u64, voter: bool, view: &View) -> Result<Self, String> {
-        let address = known(node, view)?;
+    fn vote(node: u64, voter: bool, view: &ClusterView) -> Result<Self, String> {
+        let address = node_address(node, view)?;
         let mut after = voters(view);
         let changed = if voter { after.insert(node) } else { after.remove(&node) };
         let what = match voter {
             true => format!("promote node {node} ({address}) to voter"),
             false => format!("demote node {node} ({address}) to learner"),
         };
-        let mut plan = Self::with(what, &after, view)?;
+        let mut plan = Self::with_voters(what, &after, view)?;
         match (changed, voter) {
             (false, true) => plan.notes.push("it is already a voter".into()),
             (false, false) => plan.notes.push("it is already a learner".into()),
             (true, true) => plan.notes.push("it votes in each shard once it has caught up".into()),
-            (true, false) => plan.note_of_led(node, view),
+            (true, false) => plan.note_led_shards(node, view),
         }
         Ok(plan)
     }
 
-    fn transfer(shard: u32, to: u64, view: &View) -> Result<Self, String> {
+    fn transfer(shard: u32, to: u64, view: &ClusterView) -> Result<Self, String> {
         let state = view.shards.get(&shard).ok_or_else(|| {
-            format!("there is no shard {shard}: the cluster has {}, numbered from 0", view.asked.shards.len())
+            format!(
+                "there is no shard {shard}: the cluster has {}, numbered from 0",
+                view.queried.shards.len()
+            )
         })?;
-        known(to, view)?;
-        let heir = state.members.iter().find(|member| member.node_id == to && member.voter);
-        let heir =
-            heir.ok_or_else(|| format!("node {to} is not a voter of shard {shard}; promote it first"))?;
+        node_address(to, view)?;
+        let target = state.members.iter().find(|member| member.node_id == to && member.voter);
+        let target =
+            target.ok_or_else(|| format!("node {to} is not a voter of shard {shard}; promote it first"))?;
         let after = state.members.iter().filter(|member| member.voter).map(|member| member.node_id).collect();
-        let mut plan = Self::with(format!("make node {to} leader of shard {shard}"), &after, view)?;
-        plan.shards.retain(|concerned| concerned.shard == shard);
+        let mut plan = Self::with_voters(format!("make node {to} leader of shard {shard}"), &after, view)?;
+        plan.shards.retain(|affected| affected.shard == shard);
         if state.leader == to {
             plan.notes.push("it already leads the shard".into());
         }
-        if let (Some(last), Some(matched)) = (state.last, heir.matched)
+        if let (Some(last), Some(matched)) = (state.last, target.matched)
             && matched < last
         {
             plan.notes.push(format!(
@@ -112,7 +115,7 @@ impl Plan {
                 last - matched
             ));
         }
-        if !view.answering.contains(&to) {
+        if !view.responding.contains(&to) {
             plan.notes.push(format!(
                 "node {to} does not respond; if it cannot take over, the current leader stays"
             ));
@@ -122,13 +125,13 @@ impl Plan {
     }
 
     /// Returns the plan for a change after which the nodes in `after` are the voters.
-    fn with(what: String, after: &BTreeSet<u64>, view: &View) -> Result<Self, String> {
+    fn with_voters(what: String, after: &BTreeSet<u64>, view: &ClusterView) -> Result<Self, String> {
         if after.is_empty() {
             return Err("this is the last voter: promote another node first".into());
         }
         let shards: Vec<ShardPlan> = (view.shards.values())
             .map(|state| {
-                let answering = after.intersection(&view.answering).count();
+                let answering = after.intersection(&view.responding).count();
                 let quorum = after.len() / 2 + 1;
                 ShardPlan {
                     shard: state.shard,
@@ -142,20 +145,20 @@ impl Plan {
             })
             .collect();
         let mut notes = Vec::new();
-        for node in view.asked.nodes.iter().filter(|node| !view.answering.contains(&node.node_id)) {
+        for node in view.queried.nodes.iter().filter(|node| !view.responding.contains(&node.node_id)) {
             notes.push(format!("node {} does not respond to this machine at {}", node.node_id, node.address));
         }
-        let headless: Vec<String> = (view.shards.values())
+        let leaderless: Vec<String> = (view.shards.values())
             .filter(|state| state.leader == 0)
             .map(|state| state.shard.to_string())
             .collect();
-        if !headless.is_empty() {
-            notes.push(format!("no known leader of shard {}", headless.join(", ")));
+        if !leaderless.is_empty() {
+            notes.push(format!("no known leader of shard {}", leaderless.join(", ")));
         }
         Ok(Self { what, writable: shards.iter().all(|shard| shard.writable), shards, notes })
     }
 
-    fn note_of_led(&mut self, node: u64, view: &View) {
+    fn note_led_shards(&mut self, node: u64, view: &ClusterView) {
         let led: Vec<String> = (view.shards.values())
             .filter(|state| state.leader == node)
             .map(|state| state.shard.to_string())
@@ -189,15 +192,15 @@ impl Plan {
 }
 
 /// Returns the nodes that are to be voters, according to the cluster's directory.
-fn voters(view: &View) -> BTreeSet<u64> {
-    view.asked.nodes.iter().filter(|node| node.voter).map(|node| node.node_id).collect()
+fn voters(view: &ClusterView) -> BTreeSet<u64> {
+    view.queried.nodes.iter().filter(|node| node.voter).map(|node| node.node_id).collect()
 }
 
 /// Returns the address of a node, or an error if the cluster has no such node.
-fn known(node: u64, view: &View) -> Result<&str, String> {
-    let known = view.node(node).map(|known| known.address.as_str());
-    known.ok_or_else(|| {
-        let ids: Vec<String> = view.asked.nodes.iter().map(|known| known.node_id.to_string()).collect();
+fn node_address(node: u64, view: &ClusterView) -> Result<&str, String> {
+    let entry = view.node(node).map(|entry| entry.address.as_str());
+    entry.ok_or_else(|| {
+        let ids: Vec<String> = view.queried.nodes.iter().map(|entry| entry.node_id.to_string()).collect();
         format!("node {node} is not in the cluster; its nodes are {}", ids.join(", "))
     })
 }
@@ -211,7 +214,7 @@ mod tests {
 
     /// Returns a view of nodes 1 to `nodes`. Those up to `voters` are voters, and those in `answering` respond. Node 1
     /// leads the only shard.
-    fn view(nodes: u64, voters: u64, answering: &[u64]) -> View {
+    fn view(nodes: u64, voters: u64, answering: &[u64]) -> ClusterView {
         let node = |id: u64| v1::ClusterNode {
             node_id: id,
             address: format!("10.0.0.{id}:9590"),
@@ -232,19 +235,19 @@ mod tests {
             shards: vec![shard.clone()],
             waits_for: String::new(),
         };
-        View::new(status(1), answering.iter().filter(|id| **id != 1).map(|id| status(*id)))
+        ClusterView::new(status(1), answering.iter().filter(|id| **id != 1).map(|id| status(*id)))
     }
 
     #[test]
     fn removal_counts_the_remaining_voters_that_respond() {
-        let plan = Plan::of(Change::Remove { node: 3, force: false }, &view(3, 3, &[1, 2, 3])).unwrap();
+        let plan = Plan::new(Change::Remove { node: 3, force: false }, &view(3, 3, &[1, 2, 3])).unwrap();
         assert!(plan.writable);
         let shard = &plan.shards[0];
         assert_eq!(
             (shard.voters, shard.voters_after, shard.answering_after, shard.quorum_after),
             (3, 2, 2, 2)
         );
-        let plan = Plan::of(Change::Remove { node: 3, force: false }, &view(3, 3, &[1, 3])).unwrap();
+        let plan = Plan::new(Change::Remove { node: 3, force: false }, &view(3, 3, &[1, 3])).unwrap();
         assert!(!plan.writable);
         let text = plan.text();
         assert!(text.contains("refused without --force") && text.contains("not writable"), "{text}");
@@ -253,7 +256,8 @@ mod tests {
 
     #[test]
     fn notes_mention_unchanged_votes_and_demoted_leaders() {
-        let notes = |node, voter, view: &View| Plan::of(Change::Vote { node, voter }, view).unwrap().notes;
+        let notes =
+            |node, voter, view: &ClusterView| Plan::new(Change::Vote { node, voter }, view).unwrap().notes;
         let four = view(4, 3, &[1, 2, 3, 4]);
         assert!(notes(4, true, &four)[0].contains("once it has caught up"));
         assert!(notes(3, true, &four)[0].contains("already"));
@@ -263,7 +267,7 @@ mod tests {
 
     #[test]
     fn impossible_changes_are_rejected_in_advance() {
-        let refused = |change, view: &View| Plan::of(change, view).unwrap_err();
+        let refused = |change, view: &ClusterView| Plan::new(change, view).unwrap_err();
         let (alone, two) = (view(1, 1, &[1]), view(2, 1, &[1, 2]));
         assert!(refused(Change::Remove { node: 1, force: true }, &alone).contains("last voter"));
         assert!(refused(Change::Vote { node: 1, voter: false }, &two).contains("last voter"));
@@ -274,14 +278,14 @@ mod tests {
 
     #[test]
     fn transfer_plan_shows_how_far_the_new_leader_is_behind() {
-        let plan = Plan::of(Change::Transfer { shard: 0, to: 2 }, &view(3, 3, &[1, 2, 3])).unwrap();
+        let plan = Plan::new(Change::Transfer { shard: 0, to: 2 }, &view(3, 3, &[1, 2, 3])).unwrap();
         assert!(plan.writable && plan.notes[0].contains("1 entries behind"), "{plan:?}");
-        let plan = Plan::of(Change::Transfer { shard: 0, to: 2 }, &view(3, 3, &[1, 3])).unwrap();
+        let plan = Plan::new(Change::Transfer { shard: 0, to: 2 }, &view(3, 3, &[1, 3])).unwrap();
         assert!(
             !plan.writable && plan.notes.iter().any(|note| note.contains("does not respond")),
             "{plan:?}"
         );
-        let plan = Plan::of(Change::Transfer { shard: 0, to: 1 }, &view(3, 3, &[1, 2, 3])).unwrap();
+        let plan = Plan::new(Change::Transfer { shard: 0, to: 1 }, &view(3, 3, &[1, 2, 3])).unwrap();
         assert!(plan.notes.iter().any(|note| note.contains("already")), "{plan:?}");
     }
 }

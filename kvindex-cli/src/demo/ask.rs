@@ -8,12 +8,12 @@ use kvindex_recording::{Answer, EngineHeader, EngineKind, Header, Query, Version
 use super::MODEL;
 
 /// First versions whose events contain the name of the LoRA adapter.
-const VLLM_NAMES_LORA: Version = Version { major: 0, minor: 14, patch: 0 };
-const SGLANG_NAMES_LORA: Version = Version { major: 0, minor: 5, patch: 22 };
+const VLLM_LORA_NAME_SINCE: Version = Version { major: 0, minor: 14, patch: 0 };
+const SGLANG_LORA_NAME_SINCE: Version = Version { major: 0, minor: 5, patch: 22 };
 
 /// How a query identifies the prompt, and which tier it is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Way {
+pub(super) enum QueryMode {
     /// By token IDs, for device memory.
     Tokens,
     /// By the engines' own block hashes, for device memory.
@@ -22,7 +22,7 @@ pub(super) enum Way {
     Host,
 }
 
-impl Way {
+impl QueryMode {
     /// All ways, in the order of the output.
     pub(super) const ALL: [Self; 3] = [Self::Tokens, Self::Hashes, Self::Host];
 
@@ -46,16 +46,16 @@ impl Way {
 
     /// Returns the tier to query. Engines with one tier are queried without it, as by a router.
     fn tier(self, query: &Query) -> Option<String> {
-        let several = query.engines.iter().any(|answer| answer.present_cpu.is_some());
+        let has_host_tier = query.engines.iter().any(|answer| answer.present_cpu.is_some());
         match self {
             Self::Host => Some("host".into()),
-            Self::Tokens | Self::Hashes => several.then(|| "device".into()),
+            Self::Tokens | Self::Hashes => has_host_tier.then(|| "device".into()),
         }
     }
 
     /// Returns the number of tokens that the engine itself has cached. From the host tier it can load only a prefix of
     /// the prompt.
-    pub(super) fn own_tokens(self, answer: &Answer, engine: &EngineHeader) -> u64 {
+    pub(super) fn engine_tokens(self, answer: &Answer, engine: &EngineHeader) -> u64 {
         match self {
             Self::Tokens | Self::Hashes => answer.expected_tokens(),
             Self::Host => answer.host_prefix().unwrap_or(0) * u64::from(engine.hash_block_size()),
@@ -65,9 +65,9 @@ impl Way {
 
 /// A request whose response is compared with one or more engines.
 #[derive(Debug)]
-pub(super) struct Question {
+pub(super) struct DemoQuery {
     /// How it identifies the prompt.
-    pub(super) way: Way,
+    pub(super) mode: QueryMode,
     /// Index of the query in its checkpoint.
     pub(super) query: usize,
     /// Indexes of the engines to compare with.
@@ -77,7 +77,7 @@ pub(super) struct Question {
 }
 
 /// Returns the requests that cover a query for all engines: by tokens, and by hashes if there are any, for each tier.
-pub(super) fn questions(header: &Header, place: usize, query: &Query) -> Vec<Question> {
+pub(super) fn build_queries(header: &Header, query_index: usize, query: &Query) -> Vec<DemoQuery> {
     // Adapter names and hash block sizes can differ between engines. Engines with the same share a request.
     let mut by_lora: BTreeMap<Option<&str>, Vec<usize>> = BTreeMap::new();
     let mut by_block_size: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
@@ -87,7 +87,7 @@ pub(super) fn questions(header: &Header, place: usize, query: &Query) -> Vec<Que
     }
     let by_tokens = by_lora.into_iter().map(|(lora, engines)| {
         let prompt = (!query.tokens.is_empty()).then(|| by_tokens(query, lora));
-        (Way::Tokens, engines, prompt)
+        (QueryMode::Tokens, engines, prompt)
     });
     let with_host = |engines: &[usize]| {
         engines.iter().any(|i| query.engines.get(*i).is_some_and(|answer| answer.present_cpu.is_some()))
@@ -95,11 +95,14 @@ pub(super) fn questions(header: &Header, place: usize, query: &Query) -> Vec<Que
     let by_hashes = by_block_size.into_iter().flat_map(|(block_size, engines)| {
         let hashes = query.block_hashes_for(block_size);
         let prompt = hashes.filter(|hashes| !hashes.is_empty()).map(|hashes| by_hashes(hashes, block_size));
-        let ways = [(Way::Hashes, hashes.is_some()), (Way::Host, hashes.is_some() && with_host(&engines))];
-        let asked = ways.into_iter().filter(|(_, asked)| *asked);
-        asked.map(move |(way, _)| (way, engines.clone(), prompt.clone())).collect::<Vec<_>>()
+        let modes = [
+            (QueryMode::Hashes, hashes.is_some()),
+            (QueryMode::Host, hashes.is_some() && with_host(&engines)),
+        ];
+        let enabled = modes.into_iter().filter(|(_, enabled)| *enabled);
+        enabled.map(move |(mode, _)| (mode, engines.clone(), prompt.clone())).collect::<Vec<_>>()
     });
-    let question = |(way, engines, prompt): (Way, Vec<usize>, Option<v1::Prompt>)| {
+    let build = |(mode, engines, prompt): (QueryMode, Vec<usize>, Option<v1::Prompt>)| {
         let candidates = if engines.len() == header.engines.len() {
             Vec::new()
         } else {
@@ -108,12 +111,12 @@ pub(super) fn questions(header: &Header, place: usize, query: &Query) -> Vec<Que
         let request = prompt.map(|prompt| v1::MatchRequest {
             prompt: Some(prompt),
             candidates,
-            tier: way.tier(query),
+            tier: mode.tier(query),
             ..v1::MatchRequest::default()
         });
-        Question { way, query: place, engines, request }
+        DemoQuery { mode, query: query_index, engines, request }
     };
-    by_tokens.chain(by_hashes).map(question).collect()
+    by_tokens.chain(by_hashes).map(build).collect()
 }
 
 fn by_tokens(query: &Query, lora: Option<&str>) -> v1::Prompt {
@@ -144,8 +147,10 @@ fn by_hashes(hashes: &[u64], block_size: u32) -> v1::Prompt {
 /// Returns the adapter's name as in this engine's events, which routers use as well.
 fn lora_name<'a>(header: &Header, engine: &'a EngineHeader, query: &'a Query) -> Option<&'a str> {
     match header.engine {
-        EngineKind::Vllm if header.version >= VLLM_NAMES_LORA => query.lora.as_ref().map(|l| l.name.as_str()),
-        EngineKind::Sglang if header.version >= SGLANG_NAMES_LORA => {
+        EngineKind::Vllm if header.version >= VLLM_LORA_NAME_SINCE => {
+            query.lora.as_ref().map(|l| l.name.as_str())
+        }
+        EngineKind::Sglang if header.version >= SGLANG_LORA_NAME_SINCE => {
             let key = query.extra_key.as_ref()?;
             engine.lora_names.get(key).map(String::as_str)
         }
@@ -155,7 +160,7 @@ fn lora_name<'a>(header: &Header, engine: &'a EngineHeader, query: &'a Query) ->
 
 /// The node's answer about one worker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Said {
+pub(super) struct NodeAnswer {
     /// Number of cached tokens.
     pub(super) tokens: u64,
     /// Names of the doubts that flag the answer as uncertain.
@@ -163,8 +168,8 @@ pub(super) struct Said {
 }
 
 /// Returns the answer about a worker. A worker that is not listed has nothing cached.
-pub(super) fn said_of(answer: Option<&v1::MatchResponse>, worker: &str) -> Said {
+pub(super) fn node_answer(answer: Option<&v1::MatchResponse>, worker: &str) -> NodeAnswer {
     let workers = answer.map_or(&[][..], |answer| &answer.workers);
     let found = workers.iter().filter(|w| w.worker_id == worker).max_by_key(|w| w.matched_tokens);
-    found.map(|w| Said { tokens: w.matched_tokens, doubts: w.doubts.clone() }).unwrap_or_default()
+    found.map(|w| NodeAnswer { tokens: w.matched_tokens, doubts: w.doubts.clone() }).unwrap_or_default()
 }

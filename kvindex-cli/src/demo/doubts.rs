@@ -3,8 +3,8 @@
 use kvindex_core::Doubt;
 
 /// Returns why answers with this doubt may differ, or an empty string if it is unknown.
-pub(super) fn sentence(name: &str) -> &'static str {
-    Doubt::from_name(name).map_or("", Doubt::sentence)
+pub(super) fn description(name: &str) -> &'static str {
+    Doubt::from_name(name).map_or("", Doubt::description)
 }
 
 /// Returns true if the doubt can make an answer too high or, if `too_high` is false, too low. An unknown doubt can do
@@ -25,6 +25,6 @@ mod tests {
         assert_eq!(both("unplaced_blocks"), (false, true));
         assert_eq!(both("content_hashes"), (true, true));
         assert_eq!(both("of another version"), (true, true));
-        assert_eq!(sentence("of another version"), "");
+        assert_eq!(description("of another version"), "");
     }
 }

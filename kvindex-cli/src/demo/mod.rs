@@ -6,10 +6,10 @@ mod doubts;
 mod format;
 mod play;
 mod processes;
-pub(crate) mod roster;
+pub(crate) mod registration;
+mod setup;
 mod show;
 mod source;
-mod stage;
 mod stay;
 mod tally;
 mod verdict;
@@ -20,9 +20,9 @@ use std::process::ExitCode;
 
 pub(crate) use format::Output;
 pub(crate) use play::progress_bar;
+use setup::DemoSetup;
 use source::Case;
 pub(crate) use source::without_suffix;
-use stage::Stage;
 
 /// Model name of the demo's workers.
 const MODEL: &str = "demo-model";
@@ -50,17 +50,17 @@ pub(crate) struct DemoArgs {
 pub(crate) fn run(args: DemoArgs, output: Output) -> anyhow::Result<ExitCode> {
     let DemoArgs { recording, stay, listen, nodes } = args;
     let mut case = Case::open(recording.as_deref())?;
-    let mut stage = Stage::set_up(&case, listen, nodes)?;
-    show::opening(output, &case, &stage)?;
-    let checked = play::play_and_check(&mut case, &mut stage)?;
-    let verdict = verdict::Verdict::of(&checked.tally, kvindex_recording::Bar::of(&case.header().case));
+    let mut setup = DemoSetup::start(&case, listen, nodes)?;
+    show::print_intro(output, &case, &setup)?;
+    let checked = play::play_and_check(&mut case, &mut setup)?;
+    let verdict = verdict::Verdict::of(&checked.tally, kvindex_recording::Baseline::of(&case.header().case));
     // Printed before the verdict, which must be the last line.
-    let stay = stay.then(|| stay::SampleCommands::write(&checked, &stage)).transpose()?;
-    let cluster = stage.verdict()?;
-    show::closing(output, &case, &checked, &verdict, stay.as_ref(), cluster.as_ref())?;
+    let stay = stay.then(|| stay::SampleCommands::write(&checked, &setup)).transpose()?;
+    let cluster = setup.verdict()?;
+    show::print_results(output, &case, &checked, &verdict, stay.as_ref(), cluster.as_ref())?;
     if stay.is_some() {
-        stage.until_interrupted()?;
+        setup.wait_for_ctrl_c()?;
     }
-    stage.take_down()?;
+    setup.shutdown()?;
     Ok(if verdict.is_good() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }

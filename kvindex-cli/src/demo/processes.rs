@@ -14,8 +14,8 @@ use tempfile::TempDir;
 use super::source::temporary_folder;
 
 /// Time limit for forming a cluster, and for catching up.
-const PATIENCE: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(50);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One node.
 #[derive(Debug)]
@@ -43,19 +43,19 @@ impl Processes {
         let nodes = nodes.collect();
         let mut processes = Self { folder, nodes };
         for number in 0..processes.nodes.len() {
-            processes.run(number)?;
+            processes.start_node(number)?;
         }
         Ok(processes)
     }
 
     /// Starts a node, or restarts it with its existing data.
-    pub(super) fn run(&mut self, number: usize) -> anyhow::Result<()> {
+    pub(super) fn start_node(&mut self, number: usize) -> anyhow::Result<()> {
         let peers: Vec<String> = self.nodes.iter().map(|node| node.cluster_listen.to_string()).collect();
         let (size, peers) = (self.nodes.len().to_string(), peers.join(","));
         let log = File::options()
             .create(true)
             .append(true)
-            .open(self.log(number))
+            .open(self.log_path(number))
             .context("cannot open the log of a node")?;
         let data = self.folder.path().join(format!("node-{}", number + 1));
         let node = self.nodes.get_mut(number).context("no such node")?;
@@ -99,17 +99,17 @@ impl Processes {
     }
 
     /// Waits until a node has joined the cluster and has applied all entries.
-    pub(super) async fn until_ready(&mut self, number: usize) -> anyhow::Result<()> {
+    pub(super) async fn wait_ready(&mut self, number: usize) -> anyhow::Result<()> {
         let started = Instant::now();
         while !self.is_ready(number).await {
             let node = self.nodes.get_mut(number).context("no such node")?;
             let ended = node.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
-            if ended.is_some() || started.elapsed() > PATIENCE {
-                let log = std::fs::read_to_string(self.log(number)).unwrap_or_default();
+            if ended.is_some() || started.elapsed() > READY_TIMEOUT {
+                let log = std::fs::read_to_string(self.log_path(number)).unwrap_or_default();
                 let last: Vec<&str> = log.lines().skip(log.lines().count().saturating_sub(5)).collect();
                 bail!("node {} is not ready; end of its log:\n{}", number + 1, last.join("\n"));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -132,7 +132,7 @@ impl Processes {
     }
 
     /// Waits until all nodes have equal digests of every shard. Returns the number of shards.
-    pub(super) async fn until_equal(&self) -> anyhow::Result<usize> {
+    pub(super) async fn wait_equal_digests(&self) -> anyhow::Result<usize> {
         let started = Instant::now();
         loop {
             let mut all = Vec::new();
@@ -144,14 +144,14 @@ impl Processes {
             if shards > 0 && all.iter().all(|digests| *digests == all[0]) {
                 return Ok(shards);
             }
-            if started.elapsed() > PATIENCE {
+            if started.elapsed() > READY_TIMEOUT {
                 bail!("the nodes' digests differ: {all:x?}");
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn log(&self, number: usize) -> PathBuf {
+    fn log_path(&self, number: usize) -> PathBuf {
         self.folder.path().join(format!("node-{}.log", number + 1))
     }
 

@@ -4,18 +4,18 @@ use comfy_table::{CellAlignment, Table, presets};
 use kvindex_client::v1;
 use serde_json::{Value, json};
 
-use super::play::{Checked, Sample};
+use super::play::{CheckResults, SampleQuery};
+use super::setup::{ClusterVerdict, DemoSetup};
 use super::source::Case;
-use super::stage::{ClusterVerdict, Stage};
 use super::stay::SampleCommands;
-use super::tally::{Compared, Count, Doubted};
+use super::tally::{Comparison, Count, DoubtMismatches};
 use super::verdict::Verdict;
-use super::{ask::Way, doubts};
+use super::{ask::QueryMode, doubts};
 use crate::demo::Output;
 use crate::output;
 
 /// Prints what is played.
-pub(super) fn opening(format: Output, case: &Case, stage: &Stage) -> anyhow::Result<()> {
+pub(super) fn print_intro(format: Output, case: &Case, setup: &DemoSetup) -> anyhow::Result<()> {
     if format == Output::Json {
         return Ok(());
     }
@@ -27,16 +27,16 @@ pub(super) fn opening(format: Output, case: &Case, stage: &Stage) -> anyhow::Res
         header.engines.len(),
         header.engine,
         header.version,
-        stage.who(),
-        stage.address()
+        setup.description(),
+        setup.address()
     ))
 }
 
 /// Prints the results. The verdict is the last line.
-pub(super) fn closing(
+pub(super) fn print_results(
     format: Output,
     case: &Case,
-    checked: &Checked,
+    checked: &CheckResults,
     verdict: &Verdict,
     stay: Option<&SampleCommands>,
     cluster: Option<&ClusterVerdict>,
@@ -58,7 +58,7 @@ pub(super) fn closing(
     }
 }
 
-fn as_text(case: &Case, checked: &Checked, verdict: &Verdict, stay: Option<&SampleCommands>) -> String {
+fn as_text(case: &Case, checked: &CheckResults, verdict: &Verdict, stay: Option<&SampleCommands>) -> String {
     let mut lines = Vec::new();
     if !checked.samples.is_empty() {
         lines.push(
@@ -67,26 +67,26 @@ fn as_text(case: &Case, checked: &Checked, verdict: &Verdict, stay: Option<&Samp
         );
         lines.push(table(case, &checked.samples).to_string());
     }
-    lines.extend(checked.tally.wrong.iter().map(sentence));
+    lines.extend(checked.tally.wrong.iter().map(mismatch_text));
     lines.extend(stay.map(|stay| format!("\n{}", stay.text())));
     lines.push(format!(
         "\n{} checkpoints; at each, all queries were compared with all engines.",
         checked.checkpoints
     ));
     lines.extend(verdict.lines.iter().cloned());
-    if !checked.tally.doubted.is_empty() {
+    if !checked.tally.by_doubt.is_empty() {
         lines.push("Answers that differ because the engines' events are ambiguous, by doubt:".to_owned());
-        lines.extend(checked.tally.doubted.iter().map(|(name, doubted)| doubted_text(name, doubted)));
+        lines.extend(checked.tally.by_doubt.iter().map(|(name, mismatches)| doubt_text(name, mismatches)));
     }
     lines.push(verdict.summary());
     lines.join("\n")
 }
 
-fn doubted_text(name: &str, doubted: &Doubted) -> String {
-    let Doubted { answers, first } = doubted;
-    let mut text = format!("  {name}, {answers} answers: {}", doubts::sentence(name));
+fn doubt_text(name: &str, mismatches: &DoubtMismatches) -> String {
+    let DoubtMismatches { answers, first } = mismatches;
+    let mut text = format!("  {name}, {answers} answers: {}", doubts::description(name));
     for compared in first {
-        text.push_str(&format!("\n    {}", sentence(compared)));
+        text.push_str(&format!("\n    {}", mismatch_text(compared)));
     }
     let more = answers - first.len() as u64;
     if more > 0 {
@@ -95,17 +95,17 @@ fn doubted_text(name: &str, doubted: &Doubted) -> String {
     text
 }
 
-fn sentence(compared: &Compared) -> String {
-    let Compared { way, checkpoint, query, worker, engine, node } = compared;
+fn mismatch_text(compared: &Comparison) -> String {
+    let Comparison { mode, checkpoint, query, worker, engine, node } = compared;
     format!(
         "checkpoint {checkpoint}, query {query}, {worker}: the engine has {engine} tokens cached, the node reports {} \
          ({})",
         node.tokens,
-        way.name()
+        mode.name()
     )
 }
 
-fn table(case: &Case, samples: &[Sample]) -> Table {
+fn table(case: &Case, samples: &[SampleQuery]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING);
     table.set_header([
@@ -124,7 +124,7 @@ fn table(case: &Case, samples: &[Sample]) -> Table {
                 worker.worker_id.clone(),
                 worker.matched_blocks.to_string(),
                 worker.matched_tokens.to_string(),
-                own_answer(case, sample, worker).map_or_else(|| "-".into(), |tokens| tokens.to_string()),
+                engine_answer(case, sample, worker).map_or_else(|| "-".into(), |tokens| tokens.to_string()),
                 worker.trust.as_ref().map_or("-", state).to_owned(),
                 if worker.doubts.is_empty() { "-".into() } else { worker.doubts.join(", ") },
             ]);
@@ -138,35 +138,35 @@ fn table(case: &Case, samples: &[Sample]) -> Table {
     table
 }
 
-fn own_answer(case: &Case, sample: &Sample, worker: &v1::WorkerMatch) -> Option<u64> {
-    let place = case.header().engines.iter().position(|engine| engine.name == worker.worker_id)?;
-    Some(sample.query.engines.get(place)?.expected_tokens())
+fn engine_answer(case: &Case, sample: &SampleQuery, worker: &v1::WorkerMatch) -> Option<u64> {
+    let index = case.header().engines.iter().position(|engine| engine.name == worker.worker_id)?;
+    Some(sample.query.engines.get(index)?.expected_tokens())
 }
 
 /// Returns the name of a trust state.
 pub(super) fn state(trust: &v1::Trust) -> &'static str {
-    trust.state().word()
+    trust.state().name()
 }
 
 fn count(count: &Count) -> Value {
-    let Count { answers, too_high, too_low, marked, wrong } = count;
-    json!({"answers": answers, "too_high": too_high, "too_low": too_low, "marked": marked, "wrong": wrong})
+    let Count { answers, too_high, too_low, flagged, wrong } = count;
+    json!({"answers": answers, "too_high": too_high, "too_low": too_low, "marked": flagged, "wrong": wrong})
 }
 
-fn as_json(case: &Case, checked: &Checked, verdict: &Verdict, stay: Option<&SampleCommands>) -> Value {
+fn as_json(case: &Case, checked: &CheckResults, verdict: &Verdict, stay: Option<&SampleCommands>) -> Value {
     let header = case.header();
-    let compared = |c: &Compared| {
-        json!({"asked_by": c.way.key(), "checkpoint": c.checkpoint, "query": c.query, "worker": c.worker,
+    let compared = |c: &Comparison| {
+        json!({"asked_by": c.mode.key(), "checkpoint": c.checkpoint, "query": c.query, "worker": c.worker,
                "engine_tokens": c.engine, "node_tokens": c.node.tokens, "doubts": c.node.doubts})
     };
-    let doubted = |(name, doubted): (&String, &Doubted)| {
-        json!({"doubt": name, "meaning": doubts::sentence(name), "answers": doubted.answers,
-               "first": doubted.first.iter().map(compared).collect::<Vec<_>>()})
+    let mismatches = |(name, mismatches): (&String, &DoubtMismatches)| {
+        json!({"doubt": name, "meaning": doubts::description(name), "answers": mismatches.answers,
+               "first": mismatches.first.iter().map(compared).collect::<Vec<_>>()})
     };
-    let sample = |sample: &Sample| {
+    let sample = |sample: &SampleQuery| {
         let worker = |w: &v1::WorkerMatch| {
             json!({"worker_id": w.worker_id, "matched_blocks": w.matched_blocks, "matched_tokens": w.matched_tokens,
-                   "engine_tokens": own_answer(case, sample, w), "trust": w.trust.as_ref().map(state),
+                   "engine_tokens": engine_answer(case, sample, w), "trust": w.trust.as_ref().map(state),
                    "doubts": w.doubts})
         };
         json!({"prompt_tokens": sample.answer.prompt_tokens,
@@ -178,15 +178,15 @@ fn as_json(case: &Case, checked: &Checked, verdict: &Verdict, stay: Option<&Samp
         "version": header.version.to_string(),
         "engines": header.engines.len(),
         "checkpoints": checked.checkpoints,
-        Way::Tokens.key(): count(&checked.tally.of(Way::Tokens)),
-        Way::Hashes.key(): count(&checked.tally.of(Way::Hashes)),
-        Way::Host.key(): count(&checked.tally.of(Way::Host)),
+        QueryMode::Tokens.key(): count(&checked.tally.of(QueryMode::Tokens)),
+        QueryMode::Hashes.key(): count(&checked.tally.of(QueryMode::Hashes)),
+        QueryMode::Host.key(): count(&checked.tally.of(QueryMode::Host)),
         "answers": verdict.answers,
         "equal": verdict.equal(),
         "undecidable": verdict.undecidable,
         "wrong": verdict.wrong,
-        "beyond_reference": verdict.beyond,
-        "doubted": checked.tally.doubted.iter().map(doubted).collect::<Vec<_>>(),
+        "beyond_reference": verdict.excess,
+        "doubted": checked.tally.by_doubt.iter().map(mismatches).collect::<Vec<_>>(),
         "differences": checked.tally.wrong.iter().map(compared).collect::<Vec<_>>(),
         "samples": checked.samples.iter().map(sample).collect::<Vec<_>>(),
         "stay": stay.map(SampleCommands::json),

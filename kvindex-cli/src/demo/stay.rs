@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::MODEL;
-use super::play::Checked;
+use super::play::CheckResults;
+use super::setup::DemoSetup;
 use super::source::temporary_folder;
-use super::stage::Stage;
 
 /// Address of the node and commands to try. The file with the prompt is removed on drop.
 pub(super) struct SampleCommands {
@@ -23,22 +23,22 @@ pub(super) struct SampleCommands {
 
 impl SampleCommands {
     /// Writes the token IDs of a sample prompt to a temporary file.
-    pub(super) fn write(checked: &Checked, stage: &Stage) -> anyhow::Result<Self> {
+    pub(super) fn write(checked: &CheckResults, setup: &DemoSetup) -> anyhow::Result<Self> {
         let folder = temporary_folder()?;
-        let server = format!("http://{}", stage.address());
+        let server = format!("http://{}", setup.address());
         // A prompt with images cannot be queried by its tokens alone.
         let sample = checked.samples.iter().find(|sample| sample.query.mm.is_empty());
-        let mut invitation = Self { server, tokens: None, lora: None, salt: None, _folder: folder };
+        let mut commands = Self { server, tokens: None, lora: None, salt: None, _folder: folder };
         if let Some(sample) = sample {
-            let path = invitation._folder.path().join("tokens.json");
+            let path = commands._folder.path().join("tokens.json");
             fs::write(&path, serde_json::to_vec(&sample.query.tokens)?)
                 .with_context(|| format!("cannot write {}", path.display()))?;
             let prompt = sample.request.prompt.as_ref();
-            invitation.tokens = Some(path);
-            invitation.lora = prompt.and_then(|prompt| prompt.lora_name.clone());
-            invitation.salt = prompt.and_then(|prompt| prompt.cache_salt.clone());
+            commands.tokens = Some(path);
+            commands.lora = prompt.and_then(|prompt| prompt.lora_name.clone());
+            commands.salt = prompt.and_then(|prompt| prompt.cache_salt.clone());
         }
-        Ok(invitation)
+        Ok(commands)
     }
 
     /// Returns the text output.

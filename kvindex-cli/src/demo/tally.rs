@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::ask::{Said, Way};
+use super::ask::{NodeAnswer, QueryMode};
 use super::doubts;
 
 /// Number of unexplained differences to show.
-const SHOWN: usize = 10;
+const MAX_SHOWN: usize = 10;
 /// Number of differences to show for each doubt.
-const SHOWN_OF_DOUBT: usize = 3;
+const MAX_SHOWN_PER_DOUBT: usize = 3;
 
 /// Counts for one way to query.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(super) struct Count {
     /// Answers with fewer tokens than the engine has cached.
     pub(super) too_low: u64,
     /// Answers with a doubt, whether they differ or not.
-    pub(super) marked: u64,
+    pub(super) flagged: u64,
     /// Answers that differ without a doubt that explains it.
     pub(super) wrong: u64,
 }
@@ -34,9 +34,9 @@ impl Count {
 
 /// An answer and the engine's own.
 #[derive(Debug, Clone)]
-pub(super) struct Compared {
+pub(super) struct Comparison {
     /// How the prompt was identified.
-    pub(super) way: Way,
+    pub(super) mode: QueryMode,
     /// Number and label of the checkpoint.
     pub(super) checkpoint: String,
     /// Index of the query in the checkpoint.
@@ -46,60 +46,60 @@ pub(super) struct Compared {
     /// Cached tokens according to the engine.
     pub(super) engine: u64,
     /// Answer of the node.
-    pub(super) node: Said,
+    pub(super) node: NodeAnswer,
 }
 
 /// Differences that the same doubt explains.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Doubted {
+pub(super) struct DoubtMismatches {
     /// Number of answers.
     pub(super) answers: u64,
     /// The first few answers.
-    pub(super) first: Vec<Compared>,
+    pub(super) first: Vec<Comparison>,
 }
 
 /// Counts of all answers so far.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
-    counts: BTreeMap<Way, Count>,
+    counts: BTreeMap<QueryMode, Count>,
     /// The first differences that no doubt explains.
-    pub(super) wrong: Vec<Compared>,
+    pub(super) wrong: Vec<Comparison>,
     /// Differences by the name of each doubt that explains them.
-    pub(super) doubted: BTreeMap<String, Doubted>,
+    pub(super) by_doubt: BTreeMap<String, DoubtMismatches>,
 }
 
 impl Tally {
     /// Counts an answer.
-    pub(super) fn count(&mut self, compared: Compared) {
-        let count = self.counts.entry(compared.way).or_default();
+    pub(super) fn count(&mut self, compared: Comparison) {
+        let count = self.counts.entry(compared.mode).or_default();
         let (node, engine) = (compared.node.tokens, compared.engine);
         count.answers += 1;
-        count.marked += u64::from(!compared.node.doubts.is_empty());
+        count.flagged += u64::from(!compared.node.doubts.is_empty());
         count.too_high += u64::from(node > engine);
         count.too_low += u64::from(node < engine);
         if node == engine {
             return;
         }
-        let mut allowed = false;
+        let mut explained = false;
         for doubt in compared.node.doubts.iter().filter(|doubt| doubts::explains(doubt, node > engine)) {
-            allowed = true;
-            let doubted = self.doubted.entry(doubt.clone()).or_default();
-            doubted.answers += 1;
-            if doubted.first.len() < SHOWN_OF_DOUBT {
-                doubted.first.push(compared.clone());
+            explained = true;
+            let mismatches = self.by_doubt.entry(doubt.clone()).or_default();
+            mismatches.answers += 1;
+            if mismatches.first.len() < MAX_SHOWN_PER_DOUBT {
+                mismatches.first.push(compared.clone());
             }
         }
-        if !allowed {
+        if !explained {
             count.wrong += 1;
-            if self.wrong.len() < SHOWN {
+            if self.wrong.len() < MAX_SHOWN {
                 self.wrong.push(compared);
             }
         }
     }
 
     /// Returns the counts for one way to query.
-    pub(super) fn of(&self, way: Way) -> Count {
-        self.counts.get(&way).cloned().unwrap_or_default()
+    pub(super) fn of(&self, mode: QueryMode) -> Count {
+        self.counts.get(&mode).cloned().unwrap_or_default()
     }
 }
 
@@ -120,15 +120,15 @@ mod tests {
             (48, 64, low),
             (32, 0, low),
         ] {
-            let node = Said { tokens, doubts: doubt.map(String::from).into_iter().collect() };
+            let node = NodeAnswer { tokens, doubts: doubt.map(String::from).into_iter().collect() };
             let (checkpoint, worker) = ("0".into(), "w".into());
-            tally.count(Compared { way: Way::Hashes, checkpoint, query: 0, worker, engine, node });
+            tally.count(Comparison { mode: QueryMode::Hashes, checkpoint, query: 0, worker, engine, node });
         }
-        let count = Count { answers: 7, too_high: 2, too_low: 3, marked: 5, wrong: 2 };
-        assert_eq!((tally.of(Way::Hashes), tally.of(Way::Tokens)), (count, Count::default()));
+        let count = Count { answers: 7, too_high: 2, too_low: 3, flagged: 5, wrong: 2 };
+        assert_eq!((tally.of(QueryMode::Hashes), tally.of(QueryMode::Tokens)), (count, Count::default()));
         let wrong: Vec<_> = tally.wrong.iter().map(|c| (c.engine, c.node.tokens)).collect();
         assert_eq!(wrong, [(32, 16), (48, 64)]);
-        let of = |name: &str| (tally.doubted[name].answers, tally.doubted[name].first[0].node.tokens);
+        let of = |name: &str| (tally.by_doubt[name].answers, tally.by_doubt[name].first[0].node.tokens);
         assert_eq!((of("hidden_identity"), of("unplaced_blocks")), ((1, 32), (2, 0)));
     }
 }

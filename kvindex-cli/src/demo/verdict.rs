@@ -1,9 +1,9 @@
 //! Judges the differences. The engines' events leave some answers open. These must be flagged as uncertain, and there
 //! may be no more of them than in the reference model of the recordings.
 
-use kvindex_recording::{Bar, Line};
+use kvindex_recording::{Baseline, BaselineCounts};
 
-use super::ask::Way;
+use super::ask::QueryMode;
 use super::tally::{Count, Tally};
 
 /// Result of the comparison.
@@ -18,66 +18,66 @@ pub(super) struct Verdict {
     /// Answers that differ without a doubt that explains it.
     pub(super) wrong: u64,
     /// Number of differences in excess of the reference model's, flagged or not.
-    pub(super) beyond: u64,
+    pub(super) excess: u64,
 }
 
 /// Returns the number of differences in the reference model, for one way to query.
-fn allowed(way: Way, bar: Option<Bar>) -> Option<u64> {
-    let line = |line: Option<Line>| line.map(|line| line.mismatches);
-    match way {
-        Way::Tokens => line(bar?.by_tokens),
-        Way::Hashes => line(bar?.by_hash),
-        Way::Host => bar?.by_hash.map(|line| line.host_mismatches),
+fn allowed(mode: QueryMode, baseline: Option<Baseline>) -> Option<u64> {
+    let line = |line: Option<BaselineCounts>| line.map(|line| line.mismatches);
+    match mode {
+        QueryMode::Tokens => line(baseline?.by_tokens),
+        QueryMode::Hashes => line(baseline?.by_hash),
+        QueryMode::Host => baseline?.by_hash.map(|line| line.host_mismatches),
     }
 }
 
 impl Verdict {
     /// Judges the counts. Without a baseline, only differences that are not flagged count as failures.
-    pub(super) fn of(tally: &Tally, bar: Option<Bar>) -> Self {
+    pub(super) fn of(tally: &Tally, baseline: Option<Baseline>) -> Self {
         let mut verdict = Self::default();
-        for way in Way::ALL {
-            verdict.judge(way, &tally.of(way), allowed(way, bar));
+        for mode in QueryMode::ALL {
+            verdict.judge(mode, &tally.of(mode), allowed(mode, baseline));
         }
         verdict
     }
 
-    fn judge(&mut self, way: Way, count: &Count, allowed: Option<u64>) {
-        let (name, answers, differ) = (way.name(), count.answers, count.mismatches());
-        match (way, answers) {
-            (Way::Host, 0) => return,
+    fn judge(&mut self, mode: QueryMode, count: &Count, allowed: Option<u64>) {
+        let (name, answers, differ) = (mode.name(), count.answers, count.mismatches());
+        match (mode, answers) {
+            (QueryMode::Host, 0) => return,
             (_, 0) => return self.lines.push(format!("{name}: skipped, the recording has no such queries")),
             _ => {}
         }
         self.answers += answers;
         self.wrong += count.wrong;
         self.undecidable += differ - count.wrong;
-        self.beyond += allowed.map_or(0, |allowed| differ.saturating_sub(allowed));
-        let Count { too_high, too_low, wrong, marked, .. } = count;
-        let marked = match marked {
+        self.excess += allowed.map_or(0, |allowed| differ.saturating_sub(allowed));
+        let Count { too_high, too_low, wrong, flagged, .. } = count;
+        let flagged = match flagged {
             0 => String::new(),
-            marked => format!("; {marked} answers are flagged as uncertain"),
+            flagged => format!("; {flagged} answers are flagged as uncertain"),
         };
         if differ == 0 {
-            return self.lines.push(format!("{name}: all {answers} answers equal the engines' own{marked}"));
+            return self.lines.push(format!("{name}: all {answers} answers equal the engines' own{flagged}"));
         }
         let reference = match allowed {
             Some(allowed) => format!("the reference model has {allowed}"),
             None => "the reference model has no such queries".into(),
         };
-        let marks = match (*wrong, differ - wrong) {
+        let flag_note = match (*wrong, differ - wrong) {
             (0, _) => "all flagged as uncertain".to_owned(),
             (_, 0) => "none flagged as uncertain".to_owned(),
             (wrong, _) => format!("{wrong} of them not flagged"),
         };
         self.lines.push(format!(
-            "{name}: {differ} of {answers} answers differ, {marks}: {too_high} too high, {too_low} too low; \
-             {reference}{marked}"
+            "{name}: {differ} of {answers} answers differ, {flag_note}: {too_high} too high, {too_low} too low; \
+             {reference}{flagged}"
         ));
     }
 
     /// Returns true if all differences are flagged as uncertain, and there are not more than in the reference model.
     pub(super) fn is_good(&self) -> bool {
-        self.wrong == 0 && self.beyond == 0
+        self.wrong == 0 && self.excess == 0
     }
 
     /// Returns the number of answers that equal the engine's own.
@@ -91,7 +91,7 @@ impl Verdict {
         for (count, what) in [
             (self.wrong, "wrong"),
             (self.undecidable, "flagged as uncertain"),
-            (self.beyond, "more than in the reference model"),
+            (self.excess, "more than in the reference model"),
         ] {
             if count > 0 {
                 text.push_str(&format!(", {count} {what}"));
@@ -103,30 +103,31 @@ impl Verdict {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ask::Said;
-    use super::super::tally::Compared;
+    use super::super::ask::NodeAnswer;
+    use super::super::tally::Comparison;
     use super::*;
 
-    fn tally(way: Way, answers: &[(u64, u64, bool)]) -> Tally {
+    fn tally(mode: QueryMode, answers: &[(u64, u64, bool)]) -> Tally {
         let mut tally = Tally::default();
-        for &(engine, tokens, marked) in answers {
-            let node = Said { tokens, doubts: if marked { vec!["a".into()] } else { Vec::new() } };
+        for &(engine, tokens, flagged) in answers {
+            let node = NodeAnswer { tokens, doubts: if flagged { vec!["a".into()] } else { Vec::new() } };
             let (checkpoint, worker) = ("0".into(), "w".into());
-            tally.count(Compared { way, checkpoint, query: 0, worker, engine, node });
+            tally.count(Comparison { mode, checkpoint, query: 0, worker, engine, node });
         }
         tally
     }
 
-    fn bar(mismatches: u64, host_mismatches: u64) -> Option<Bar> {
-        let line = Some(Line { answers: 3, mismatches, host_mismatches, ..Line::default() });
-        Some(Bar { by_hash: line, by_tokens: line, clearing_all: None })
+    fn bar(mismatches: u64, host_mismatches: u64) -> Option<Baseline> {
+        let line =
+            Some(BaselineCounts { answers: 3, mismatches, host_mismatches, ..BaselineCounts::default() });
+        Some(Baseline { by_hash: line, by_tokens: line, clearing_all: None })
     }
 
     #[test]
     fn equal_answers_pass_with_or_without_a_bar() {
-        let tally = tally(Way::Tokens, &[(16, 16, false), (0, 0, true)]);
-        for bar in [None, bar(0, 0), bar(2, 0)] {
-            let verdict = Verdict::of(&tally, bar);
+        let tally = tally(QueryMode::Tokens, &[(16, 16, false), (0, 0, true)]);
+        for baseline in [None, bar(0, 0), bar(2, 0)] {
+            let verdict = Verdict::of(&tally, baseline);
             assert!(verdict.is_good());
             assert_eq!(verdict.summary(), "2 of 2 equal");
             assert!(
@@ -138,9 +139,9 @@ mod tests {
 
     #[test]
     fn flagged_differences_are_allowed_up_to_the_bar() {
-        let tally = tally(Way::Tokens, &[(16, 32, true), (32, 16, true), (0, 0, false)]);
-        for bar in [None, bar(2, 0)] {
-            let within = Verdict::of(&tally, bar);
+        let tally = tally(QueryMode::Tokens, &[(16, 32, true), (32, 16, true), (0, 0, false)]);
+        for baseline in [None, bar(2, 0)] {
+            let within = Verdict::of(&tally, baseline);
             assert!(within.is_good());
             assert_eq!(within.summary(), "1 of 3 equal, 2 flagged as uncertain");
             assert!(
@@ -156,7 +157,7 @@ mod tests {
 
     #[test]
     fn unflagged_difference_is_always_wrong() {
-        let tally = tally(Way::Hashes, &[(16, 32, true), (32, 16, false)]);
+        let tally = tally(QueryMode::Hashes, &[(16, 32, true), (32, 16, false)]);
         let verdict = Verdict::of(&tally, bar(2, 0));
         assert!(!verdict.is_good());
         assert_eq!(verdict.summary(), "0 of 2 equal, 1 wrong, 1 flagged as uncertain");
@@ -165,7 +166,7 @@ mod tests {
 
     #[test]
     fn host_tier_has_its_own_bar() {
-        let tally = tally(Way::Host, &[(16, 32, true)]);
+        let tally = tally(QueryMode::Host, &[(16, 32, true)]);
         assert!(Verdict::of(&tally, bar(0, 1)).is_good());
         assert!(!Verdict::of(&tally, bar(1, 0)).is_good());
     }

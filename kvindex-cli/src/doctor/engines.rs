@@ -10,68 +10,74 @@ use super::finding::{Finding, Findings};
 use super::network::resolve;
 
 /// Time limit for a connection, and for its first bytes.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// Next step if the connection is refused.
-const START: &str =
+const REFUSED_HINT: &str =
     "start the engine with KV events enabled (docs/engines.md); a running node keeps retrying";
 /// Next step if the connection times out or fails otherwise.
-const REACH: &str =
+const UNREACHABLE_HINT: &str =
     "allow the connection (NetworkPolicy, firewall), or correct the address; a running node keeps retrying";
 /// First and last of the ten bytes that a ZeroMQ peer sends first (ZMTP 3.1, greeting).
 const SIGNATURE: (u8, u8) = (0xff, 0x7f);
 
-pub(super) async fn examine(workers: &[WorkerDefinition], findings: &mut Findings) {
+pub(super) async fn check(workers: &[WorkerDefinition], findings: &mut Findings) {
     for worker in workers {
         let id = &worker.spec.id;
         for stream in &worker.streams {
             let replay = stream.replay_endpoint.iter().map(|endpoint| ("replay_endpoint", endpoint));
             let sockets = [("endpoint", &stream.endpoint)].into_iter().chain(replay);
             for (field, endpoint) in sockets {
-                let whose = format!("worker {id}, rank {}: {field} {endpoint}", stream.dp_rank);
-                findings.note(socket(field, endpoint, &whose).await);
+                let subject = format!("worker {id}, rank {}: {field} {endpoint}", stream.dp_rank);
+                findings.push(check_endpoint(field, endpoint, &subject).await);
             }
             if stream.replay_endpoint.is_none() {
                 let what = format!("worker {id}, rank {}: has no replay_endpoint", stream.dp_rank);
                 let next = "set replay_endpoint if the engine has one: without it a lost batch purges the stream's blocks";
-                findings.note(Finding::doubtful("engines", what, next));
+                findings.push(Finding::warning("engines", what, next));
             }
         }
     }
 }
 
-async fn socket(field: &str, endpoint: &str, whose: &str) -> Finding {
+async fn check_endpoint(field: &str, endpoint: &str, subject: &str) -> Finding {
     let Some(address) = endpoint.strip_prefix("tcp://").filter(|address| !address.starts_with('*')) else {
-        return Finding::skipped("engines", format!("{whose}: not an address to connect to"));
+        return Finding::skipped("engines", format!("{subject}: not an address to connect to"));
     };
     let found = match resolve(address).await {
         Ok(found) => found,
         Err(reason) => {
-            return Finding::wrong("engines", format!("{whose}: {reason}"), format!("correct {field}"));
+            return Finding::failed("engines", format!("{subject}: {reason}"), format!("correct {field}"));
         }
     };
-    let (mut reason, mut next) = (String::new(), START);
+    let (mut reason, mut next) = (String::new(), REFUSED_HINT);
     for address in found {
-        match tokio::time::timeout(PATIENCE, TcpStream::connect(address)).await {
+        match tokio::time::timeout(TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
                 let next = format!("set {field} to the engine's kv-events port; this may be its HTTP port");
                 return match speaks_zeromq(stream).await {
-                    true => Finding::well("engines", format!("{whose}: speaks ZeroMQ")),
-                    false => Finding::wrong("engines", format!("{whose}: does not speak ZeroMQ"), next),
+                    true => Finding::ok("engines", format!("{subject}: speaks ZeroMQ")),
+                    false => Finding::failed("engines", format!("{subject}: does not speak ZeroMQ"), next),
                 };
             }
             Ok(Err(error)) => {
-                next = if error.kind() == io::ErrorKind::ConnectionRefused { START } else { REACH };
+                next = if error.kind() == io::ErrorKind::ConnectionRefused {
+                    REFUSED_HINT
+                } else {
+                    UNREACHABLE_HINT
+                };
                 reason = error.to_string();
             }
-            Err(_) => (reason, next) = (format!("no connection within {} s", PATIENCE.as_secs()), REACH),
+            Err(_) => {
+                (reason, next) = (format!("no connection within {} s", TIMEOUT.as_secs()), UNREACHABLE_HINT)
+            }
         }
     }
-    Finding::wrong("engines", format!("{whose}: {reason}"), next)
+    Finding::failed("engines", format!("{subject}: {reason}"), next)
 }
 
 /// Returns true if the peer sends a ZeroMQ greeting. An HTTP server sends nothing before it gets a request.
 async fn speaks_zeromq(mut stream: TcpStream) -> bool {
     let mut signature = [0; 10];
-    let heard = tokio::time::timeout(PATIENCE, stream.read_exact(&mut signature)).await;
-    matches!(heard, Ok(Ok(_))) && (signature[0], signature[9]) == SIGNATURE
+    let read = tokio::time::timeout(TIMEOUT, stream.read_exact(&mut signature)).await;
+    matches!(read, Ok(Ok(_))) && (signature[0], signature[9]) == SIGNATURE
 }

@@ -9,43 +9,44 @@ use std::time::{Duration, SystemTime};
 use super::finding::{Finding, Findings};
 
 /// Remaining validity below which a certificate should have been renewed.
-const SOON: Duration = Duration::from_secs(14 * 24 * 3600);
-const DAY: u64 = 24 * 3600;
+const RENEWAL_MARGIN: Duration = Duration::from_secs(14 * 24 * 3600);
+const SECS_PER_DAY: u64 = 24 * 3600;
 
-pub(super) fn examine(config: &Config, findings: &mut Findings) {
+pub(super) fn check(config: &Config, findings: &mut Findings) {
     certificates(config, findings);
     access(config, findings);
     for open in unprotected(config, config.listen, config.net.metrics_listen) {
-        let check = if open.in_clear { "certificates" } else { "access" };
-        let what = format!("the {} port, {}: {}", open.listener, open.address, open.what);
-        findings.note(Finding::doubtful(check, what, open.next));
+        let check = if open.unencrypted { "certificates" } else { "access" };
+        let what = format!("the {} port, {}: {}", open.listener, open.address, open.risk);
+        findings.push(Finding::warning(check, what, open.remedy));
     }
 }
 
 fn certificates(config: &Config, findings: &mut Findings) {
     let public = config.tls.public.as_ref().map(|tls| (&tls.files, tls.client_auth));
     let certificates = examine_certificates(public, config.tls.peer.as_ref().map(|tls| &tls.files));
-    let near = |address: SocketAddr| address.ip().to_canonical().is_loopback();
+    let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
     let peers = config.cluster.as_ref().and_then(|cluster| cluster.listen);
-    if certificates.is_empty() && near(config.listen) && peers.is_none_or(near) {
-        findings
-            .note(Finding::well("certificates", "not needed: the node listens only on loopback addresses"));
+    if certificates.is_empty() && is_local(config.listen) && peers.is_none_or(is_local) {
+        findings.push(Finding::ok("certificates", "not needed: the node listens only on loopback addresses"));
     }
-    for (listener, examined) in certificates {
-        findings.note(match examined {
+    for (listener, expiry) in certificates {
+        findings.push(match expiry {
             Err(error) => {
                 let next = "set a certificate, key and CA that match and are valid";
-                Finding::wrong("certificates", error.to_string(), next)
+                Finding::failed("certificates", error.to_string(), next)
             }
-            Ok(ends) => {
-                let left = ends.duration_since(SystemTime::now()).unwrap_or_default();
-                let what =
-                    format!("the {listener} certificate is valid for {} more days", left.as_secs() / DAY);
-                if left < SOON {
+            Ok(expires) => {
+                let left = expires.duration_since(SystemTime::now()).unwrap_or_default();
+                let what = format!(
+                    "the {listener} certificate is valid for {} more days",
+                    left.as_secs() / SECS_PER_DAY
+                );
+                if left < RENEWAL_MARGIN {
                     let next = "renew it; a running node reloads the files";
-                    Finding::doubtful("certificates", what, next)
+                    Finding::warning("certificates", what, next)
                 } else {
-                    Finding::well("certificates", what)
+                    Finding::ok("certificates", what)
                 }
             }
         });
@@ -55,18 +56,18 @@ fn certificates(config: &Config, findings: &mut Findings) {
 fn access(config: &Config, findings: &mut Findings) {
     let Some(path) = &config.access.file else {
         if config.listen.ip().to_canonical().is_loopback() {
-            findings.note(Finding::well("access", "not needed: the node listens only on a loopback address"));
+            findings.push(Finding::ok("access", "not needed: the node listens only on a loopback address"));
         }
         return;
     };
     let read =
         std::fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()));
     let checked = read.and_then(|text| check_access(&text).map_err(|error| error.to_string()));
-    findings.note(match checked {
-        Ok(()) => Finding::well("access", format!("{} is valid", path.display())),
+    findings.push(match checked {
+        Ok(()) => Finding::ok("access", format!("{} is valid", path.display())),
         Err(reason) => {
             let next = "correct it; a running node keeps its current rules, and a new one does not start";
-            Finding::wrong("access", format!("access.file = {}: {reason}", path.display()), next)
+            Finding::failed("access", format!("access.file = {}: {reason}", path.display()), next)
         }
     });
 }

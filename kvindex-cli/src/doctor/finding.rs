@@ -7,7 +7,7 @@ use crate::tables;
 /// Result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Verdict {
+pub(crate) enum CheckStatus {
     /// The node would not start, or not work correctly.
     Failed,
     /// May be intended, or may cause problems later.
@@ -18,8 +18,8 @@ pub(crate) enum Verdict {
     Ok,
 }
 
-impl Verdict {
-    fn word(self) -> &'static str {
+impl CheckStatus {
+    fn label(self) -> &'static str {
         match self {
             Self::Failed => "FAILED",
             Self::Warning => "warning",
@@ -32,7 +32,7 @@ impl Verdict {
 /// Result of a check, with details.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Finding {
-    verdict: Verdict,
+    verdict: CheckStatus,
     /// Name of the check.
     check: &'static str,
     /// What the check found.
@@ -42,20 +42,20 @@ pub(crate) struct Finding {
 }
 
 impl Finding {
-    pub(crate) fn wrong(check: &'static str, what: impl Into<String>, next: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Failed, check, what: what.into(), next: next.into() }
+    pub(crate) fn failed(check: &'static str, what: impl Into<String>, next: impl Into<String>) -> Self {
+        Self { verdict: CheckStatus::Failed, check, what: what.into(), next: next.into() }
     }
 
-    pub(crate) fn doubtful(check: &'static str, what: impl Into<String>, next: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Warning, check, what: what.into(), next: next.into() }
+    pub(crate) fn warning(check: &'static str, what: impl Into<String>, next: impl Into<String>) -> Self {
+        Self { verdict: CheckStatus::Warning, check, what: what.into(), next: next.into() }
     }
 
     pub(crate) fn skipped(check: &'static str, what: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Skipped, check, what: what.into(), next: String::new() }
+        Self { verdict: CheckStatus::Skipped, check, what: what.into(), next: String::new() }
     }
 
-    pub(crate) fn well(check: &'static str, what: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Ok, check, what: what.into(), next: String::new() }
+    pub(crate) fn ok(check: &'static str, what: impl Into<String>) -> Self {
+        Self { verdict: CheckStatus::Ok, check, what: what.into(), next: String::new() }
     }
 }
 
@@ -64,7 +64,7 @@ impl Finding {
 pub(crate) struct Findings(Vec<Finding>);
 
 impl Findings {
-    pub(crate) fn note(&mut self, finding: Finding) {
+    pub(crate) fn push(&mut self, finding: Finding) {
         self.0.push(finding);
     }
 
@@ -74,24 +74,24 @@ impl Findings {
 
     /// Returns true if any check failed.
     pub(crate) fn failed(&self) -> bool {
-        self.0.iter().any(|finding| finding.verdict == Verdict::Failed)
+        self.0.iter().any(|finding| finding.verdict == CheckStatus::Failed)
     }
 
     /// Formats the results, failures first. Passed checks are included only with `all`.
     pub(crate) fn table(&self, all: bool) -> String {
         let mut shown: Vec<&Finding> =
-            self.0.iter().filter(|finding| all || finding.verdict != Verdict::Ok).collect();
+            self.0.iter().filter(|finding| all || finding.verdict != CheckStatus::Ok).collect();
         shown.sort_by_key(|finding| finding.verdict);
         let mut rows = tables::table(&["", "check", "found", "next step"]);
         for finding in &shown {
             rows.add_row(
-                [finding.verdict.word(), finding.check, &finding.what, &finding.next].map(tables::cell),
+                [finding.verdict.label(), finding.check, &finding.what, &finding.next].map(tables::cell),
             );
         }
         let count = |verdict| self.0.iter().filter(|finding| finding.verdict == verdict).count();
-        let (wrong, doubtful) = (count(Verdict::Failed), count(Verdict::Warning));
-        let (skipped, well) = (count(Verdict::Skipped), count(Verdict::Ok));
-        let summary = format!("{wrong} failed, {doubtful} with warnings, {skipped} skipped, {well} ok");
+        let (failed, warnings) = (count(CheckStatus::Failed), count(CheckStatus::Warning));
+        let (skipped, ok) = (count(CheckStatus::Skipped), count(CheckStatus::Ok));
+        let summary = format!("{failed} failed, {warnings} with warnings, {skipped} skipped, {ok} ok");
         if shown.is_empty() { summary } else { format!("{}\n{summary}", tables::lines(&rows)) }
     }
 }

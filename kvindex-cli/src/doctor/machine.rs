@@ -1,6 +1,6 @@
 //! Checks the limits of the machine: open files, memory, disk space and disk speed.
 
-use kvindex_server::config::{Config, memory_granted};
+use kvindex_server::config::{Config, memory_limit};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -8,19 +8,19 @@ use std::time::{Duration, Instant};
 use super::finding::{Finding, Findings};
 
 /// Open files of a node besides those for engines and callers: logs, peers and event descriptors.
-const OWN_FILES: u64 = 128;
+const BASE_FILES: u64 = 128;
 /// Open files for each stream: libzmq opens sockets and event descriptors for the stream and for its replay.
-const FILES_A_STREAM: u64 = 6;
+const FILES_PER_STREAM: u64 = 6;
 /// Minimum free disk space in bytes. With less, the log fills the disk within minutes at full ingest.
-const LEAST_FREE: u64 = 1 << 30;
+const MIN_FREE_BYTES: u64 = 1 << 30;
 /// Percentage of free disk space below which there is a warning.
-const LITTLE_FREE_PERCENT: u64 = 10;
+const LOW_FREE_PERCENT: u64 = 10;
 /// Duration of a flush above which there is a warning. Writes are acknowledged after a flush.
 const SLOW_FLUSH: Duration = Duration::from_millis(20);
 /// Number of flushes to time, of which the median counts.
 const FLUSHES: usize = 9;
 
-pub(super) async fn examine(config: &Config, findings: &mut Findings) {
+pub(super) async fn check(config: &Config, findings: &mut Findings) {
     files(config, findings);
     memory(config, findings);
     let cluster = config.cluster.as_ref().map(|cluster| cluster.data_dir.clone());
@@ -30,14 +30,14 @@ pub(super) async fn examine(config: &Config, findings: &mut Findings) {
         .map(|folder| ("server.data_dir", folder))
         .or(snapshot.map(|folder| ("server.snapshot_path", folder)))
     else {
-        findings.note(Finding::skipped(
+        findings.push(Finding::skipped(
             "disk",
             "the node stores nothing on disk (server.data_dir and server.snapshot_path are not set)",
         ));
         return;
     };
     let probed = tokio::task::spawn_blocking(move || disk(key, &folder)).await;
-    probed.unwrap_or_default().into_iter().for_each(|finding| findings.note(finding));
+    probed.unwrap_or_default().into_iter().for_each(|finding| findings.push(finding));
 }
 
 fn parent(path: &Path) -> PathBuf {
@@ -50,33 +50,33 @@ fn parent(path: &Path) -> PathBuf {
 fn files(config: &Config, findings: &mut Findings) {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let Some(limit) = limit else {
-        return findings.note(Finding::well("open files", "no limit"));
+        return findings.push(Finding::ok("open files", "no limit"));
     };
     let streams: usize = config.workers.iter().map(|worker| worker.streams.len()).sum();
-    let needed = OWN_FILES + FILES_A_STREAM * streams as u64 + config.limits.streams as u64;
+    let needed = BASE_FILES + FILES_PER_STREAM * streams as u64 + config.limits.streams as u64;
     let what =
         format!("the limit is {limit}; {streams} engine streams and the allowed calls need about {needed}");
-    findings.note(if limit < needed {
-        Finding::wrong("open files", what, "raise the limit with `ulimit -n` or LimitNOFILE= of systemd")
+    findings.push(if limit < needed {
+        Finding::failed("open files", what, "raise the limit with `ulimit -n` or LimitNOFILE= of systemd")
     } else {
-        Finding::well("open files", what)
+        Finding::ok("open files", what)
     });
 }
 
 fn memory(config: &Config, findings: &mut Findings) {
     let machine = machine_memory();
-    let granted = memory_granted();
-    let least = granted.as_ref().map_or(machine, |(bytes, _)| (*bytes).min(machine));
-    let whose = granted.map_or_else(|| "the machine".into(), |(_, file)| file.display().to_string());
+    let granted = memory_limit();
+    let available = granted.as_ref().map_or(machine, |(bytes, _)| (*bytes).min(machine));
+    let source = granted.map_or_else(|| "the machine".into(), |(_, file)| file.display().to_string());
     let cap = config.limits.index_bytes as u64;
-    let what = format!("{least} bytes ({whose}); limits.max_index is {cap} bytes");
+    let what = format!("{available} bytes ({source}); limits.max_index is {cap} bytes");
     let next = "set limits.max_index to about half of the memory; logs, snapshots and queries need the rest";
-    findings.note(match cap {
-        0 => Finding::doubtful("memory", format!("{what}: the size of the index is not limited"), next),
-        cap if cap > least / 5 * 4 => {
-            Finding::wrong("memory", format!("{what}: more than 80 % of the memory"), next)
+    findings.push(match cap {
+        0 => Finding::warning("memory", format!("{what}: the size of the index is not limited"), next),
+        cap if cap > available / 5 * 4 => {
+            Finding::failed("memory", format!("{what}: more than 80 % of the memory"), next)
         }
-        _ => Finding::well("memory", what),
+        _ => Finding::ok("memory", what),
     });
 }
 
@@ -90,43 +90,47 @@ fn machine_memory() -> u64 {
 /// Writes a small file to the folder, and reports the duration of flushes and the free space.
 fn disk(key: &str, folder: &Path) -> Vec<Finding> {
     // The node creates a missing folder, so the closest existing parent must be writable.
-    let there = folder.ancestors().find(|folder| folder.exists()).unwrap_or(Path::new("."));
+    let existing = folder.ancestors().find(|folder| folder.exists()).unwrap_or(Path::new("."));
     let name = folder.display();
-    let mut found = Vec::new();
-    match flushes(there) {
+    let mut findings = Vec::new();
+    match median_flush_time(existing) {
         Ok(median) if median > SLOW_FLUSH => {
             let what = format!("{name}: a flush takes {} ms (median of {FLUSHES})", median.as_millis());
-            found.push(Finding::doubtful("disk", what, "use a faster disk, or cluster.durability = async"));
+            findings.push(Finding::warning("disk", what, "use a faster disk, or cluster.durability = async"));
         }
         Ok(median) => {
             let what = format!("{name} is writable; a flush takes {} µs", median.as_micros());
-            found.push(Finding::well("disk", what));
+            findings.push(Finding::ok("disk", what));
         }
         Err(error) => {
             let next = format!("set {key} to a folder that the node's user can write to");
-            found.push(Finding::wrong("disk", format!("{key} = {name} cannot be written: {error}"), next));
-            return found;
+            findings.push(Finding::failed(
+                "disk",
+                format!("{key} = {name} cannot be written: {error}"),
+                next,
+            ));
+            return findings;
         }
     }
-    if let Ok(disk) = rustix::fs::statvfs(there) {
+    if let Ok(disk) = rustix::fs::statvfs(existing) {
         let (free, total) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
         let what = format!("{name}: {} MiB of {} are free", free >> 20, total >> 20);
-        found.push(match free {
-            free if free < LEAST_FREE => {
-                Finding::wrong("free space", what, "free some space: a node stops if the disk is full")
+        findings.push(match free {
+            free if free < MIN_FREE_BYTES => {
+                Finding::failed("free space", what, "free some space: a node stops if the disk is full")
             }
-            free if free < total / 100 * LITTLE_FREE_PERCENT => Finding::doubtful(
+            free if free < total / 100 * LOW_FREE_PERCENT => Finding::warning(
                 "free space",
                 what,
                 "free some space, or monitor kvindex_data_dir_free_bytes",
             ),
-            _ => Finding::well("free space", what),
+            _ => Finding::ok("free space", what),
         });
     }
-    found
+    findings
 }
 
-fn flushes(folder: &Path) -> std::io::Result<Duration> {
+fn median_flush_time(folder: &Path) -> std::io::Result<Duration> {
     let path = folder.join(format!(".kvindex-doctor-{}", std::process::id()));
     let mut file = std::fs::File::create(&path)?;
     let mut flush = || {

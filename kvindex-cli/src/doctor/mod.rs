@@ -43,7 +43,7 @@ pub(crate) fn run(args: &DoctorArgs, output: Output) -> anyhow::Result<ExitCode>
         .enable_all()
         .build()
         .context("cannot start the async runtime")?;
-    let findings = runtime.block_on(examine(args));
+    let findings = runtime.block_on(run_checks(args));
     match output {
         Output::Json => output::json_line(&findings.all())?,
         Output::Table => output::line(&findings.table(args.all))?,
@@ -51,19 +51,19 @@ pub(crate) fn run(args: &DoctorArgs, output: Output) -> anyhow::Result<ExitCode>
     Ok(if findings.failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-async fn examine(args: &DoctorArgs) -> Findings {
+async fn run_checks(args: &DoctorArgs) -> Findings {
     let mut findings = Findings::default();
     if let Some(config) = configuration(args, &mut findings) {
-        files::examine(&config, &mut findings);
-        machine::examine(&config, &mut findings).await;
-        network::examine(&config, &mut findings).await;
-        kubernetes::examine(&config.discovery, &mut findings).await;
-        engines::examine(&config.workers, &mut findings).await;
+        files::check(&config, &mut findings);
+        machine::check(&config, &mut findings).await;
+        network::check(&config, &mut findings).await;
+        kubernetes::check(&config.discovery, &mut findings).await;
+        engines::check(&config.workers, &mut findings).await;
     }
     if args.offline {
-        findings.note(Finding::skipped("node", "not checked (--offline)"));
+        findings.push(Finding::skipped("node", "not checked (--offline)"));
     } else {
-        running::examine(&args.server, &mut findings).await;
+        running::check(&args.server, &mut findings).await;
     }
     findings
 }
@@ -74,9 +74,9 @@ fn configuration(args: &DoctorArgs, findings: &mut Findings) -> Option<Config> {
         Ok(loaded) => {
             for variable in &loaded.unknown_variables {
                 let what = format!("unknown environment variable {variable}");
-                findings.note(Finding::doubtful("configuration", what, "correct the name, or unset it"));
+                findings.push(Finding::warning("configuration", what, "correct the name, or unset it"));
             }
-            findings.note(Finding::well("configuration", "valid"));
+            findings.push(Finding::ok("configuration", "valid"));
             Some(loaded.config)
         }
         Err(error) => {
@@ -87,7 +87,7 @@ fn configuration(args: &DoctorArgs, findings: &mut Findings) -> Option<Config> {
                     "correct it and run this again; the machine was not checked"
                 }
             };
-            findings.note(Finding::wrong("configuration", error.to_string(), next));
+            findings.push(Finding::failed("configuration", error.to_string(), next));
             None
         }
     }

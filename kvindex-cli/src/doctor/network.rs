@@ -10,10 +10,10 @@ use tokio::net::{TcpListener, TcpStream};
 use super::finding::{Finding, Findings};
 
 /// Time limit for a DNS lookup or a connection, the same as between nodes.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) async fn examine(config: &Config, findings: &mut Findings) {
-    families(findings);
+pub(super) async fn check(config: &Config, findings: &mut Findings) {
+    check_address_families(findings);
     listen_address("server.listen", config.listen, findings).await;
     if let Some(cluster) = &config.cluster {
         if let Some(listen) = cluster.listen {
@@ -22,19 +22,19 @@ pub(super) async fn examine(config: &Config, findings: &mut Findings) {
         check_addresses(config, cluster, findings).await;
         peers(&cluster.peers, findings).await;
     }
-    overlaps(findings);
+    check_overlaps(findings);
 }
 
 /// Reports which address families the machine has. Addresses of a missing one are unreachable.
-fn families(findings: &mut Findings) {
+fn check_address_families(findings: &mut Findings) {
     let has = |address: &str| std::net::UdpSocket::bind(address).is_ok();
-    findings.note(match (has("127.0.0.1:0"), has("[::1]:0")) {
-        (true, true) => Finding::well("address families", "IPv4 and IPv6"),
-        (true, false) => Finding::well("address families", "IPv4 only"),
-        (false, true) => Finding::well("address families", "IPv6 only"),
+    findings.push(match (has("127.0.0.1:0"), has("[::1]:0")) {
+        (true, true) => Finding::ok("address families", "IPv4 and IPv6"),
+        (true, false) => Finding::ok("address families", "IPv4 only"),
+        (false, true) => Finding::ok("address families", "IPv6 only"),
         (false, false) => {
             let next = "bring the loopback interface up: `ip link set lo up`";
-            Finding::wrong("address families", "neither 127.0.0.1 nor ::1 is available", next)
+            Finding::failed("address families", "neither 127.0.0.1 nor ::1 is available", next)
         }
     });
 }
@@ -42,32 +42,32 @@ fn families(findings: &mut Findings) {
 /// Checks that a listen address is free, or that a kvindex node already uses it.
 async fn listen_address(key: &'static str, address: SocketAddr, findings: &mut Findings) {
     let finding = match TcpListener::bind(address).await {
-        Ok(_) => Finding::well(key, format!("{address} is free")),
+        Ok(_) => Finding::ok(key, format!("{address} is free")),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let dialled = if address.ip().is_unspecified() { loopback(address) } else { address };
             match answers_as_kvindex(dialled).await {
-                true => Finding::well(key, format!("a kvindex node already listens on {address}")),
+                true => Finding::ok(key, format!("a kvindex node already listens on {address}")),
                 // The peer port does not support HTTP/1, so the program there cannot be identified.
-                false if key == "cluster.listen" => Finding::doubtful(
+                false if key == "cluster.listen" => Finding::warning(
                     key,
                     format!("{address} is in use"),
                     "ignore this if the node is running; otherwise stop the other program",
                 ),
                 false => {
                     let next = format!("stop the other program, or set {key} to another port");
-                    Finding::wrong(key, format!("{address} is in use by a program other than kvindex"), next)
+                    Finding::failed(key, format!("{address} is in use by a program other than kvindex"), next)
                 }
             }
         }
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
             let next = format!("set {key} to an address of this machine, or to [::] for all");
-            Finding::wrong(key, format!("{address} is not an address of this machine"), next)
+            Finding::failed(key, format!("{address} is not an address of this machine"), next)
         }
         Err(error) => {
-            Finding::wrong(key, format!("{address}: {error}"), format!("set {key} to another address"))
+            Finding::failed(key, format!("{address}: {error}"), format!("set {key} to another address"))
         }
     };
-    findings.note(finding);
+    findings.push(finding);
 }
 
 fn loopback(address: SocketAddr) -> SocketAddr {
@@ -80,7 +80,7 @@ fn loopback(address: SocketAddr) -> SocketAddr {
 
 async fn answers_as_kvindex(address: SocketAddr) -> bool {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let asked = async {
+    let probe = async {
         let mut stream = TcpStream::connect(address).await?;
         let request = format!("GET /readyz HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
@@ -88,7 +88,7 @@ async fn answers_as_kvindex(address: SocketAddr) -> bool {
         stream.take(4096).read_to_end(&mut answer).await?;
         io::Result::Ok(String::from_utf8_lossy(&answer).into_owned())
     };
-    let answer = tokio::time::timeout(PATIENCE, asked).await;
+    let answer = tokio::time::timeout(TIMEOUT, probe).await;
     answer.is_ok_and(|answer| {
         answer.is_ok_and(|answer| answer.contains("ready") || answer.contains("this port requires TLS"))
     })
@@ -105,20 +105,20 @@ async fn check_addresses(config: &Config, cluster: &ClusterConfig, findings: &mu
         match resolve(address).await {
             Err(reason) => {
                 let next = format!("set {key} to a name or address that other nodes can resolve");
-                findings.note(Finding::wrong(key, format!("{address}: {reason}"), next));
+                findings.push(Finding::failed(key, format!("{address}: {reason}"), next));
             }
             Ok(found) => {
-                let alone = listen.is_some_and(|listen| listen.ip().is_loopback());
+                let local_only = listen.is_some_and(|listen| listen.ip().is_loopback());
                 let loopback = found.iter().any(|address| address.ip().is_loopback());
-                findings.note(if loopback && !alone {
+                findings.push(if loopback && !local_only {
                     let next = format!("set {key} to an address that is not loopback");
-                    Finding::wrong(
+                    Finding::failed(
                         key,
                         format!("{address} is a loopback address, which other machines cannot reach"),
                         next,
                     )
                 } else {
-                    Finding::well(key, format!("{address} resolves to {}", list(&found)))
+                    Finding::ok(key, format!("{address} resolves to {}", list(&found)))
                 });
             }
         }
@@ -133,15 +133,15 @@ async fn peers(peers: &[String], findings: &mut Findings) {
             Err(reason) => {
                 let next = "correct cluster.peers; in Kubernetes use a headless Service with \
                             publishNotReadyAddresses";
-                findings.note(Finding::wrong("peers", format!("{peer}: {reason}"), next));
+                findings.push(Finding::failed("peers", format!("{peer}: {reason}"), next));
                 continue;
             }
         };
         for address in found {
-            findings.note(match reach(address).await {
-                Ok(()) => Finding::well("peers", format!("{peer}: {address} is reachable")),
+            findings.push(match try_connect(address).await {
+                Ok(()) => Finding::ok("peers", format!("{peer}: {address} is reachable")),
                 // Only a warning, because the other nodes may not be running yet.
-                Err(reason) => Finding::doubtful(
+                Err(reason) => Finding::warning(
                     "peers",
                     format!("{peer}: {address}: {reason}"),
                     "start kvindex there, and open its peer port in firewalls",
@@ -152,7 +152,7 @@ async fn peers(peers: &[String], findings: &mut Findings) {
 }
 
 /// Reports interfaces whose networks overlap, because packets for one may leave through the other.
-fn overlaps(findings: &mut Findings) {
+fn check_overlaps(findings: &mut Findings) {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let networks: BTreeSet<(String, IpAddr, u8)> = interfaces
         .iter()
@@ -174,12 +174,12 @@ fn overlaps(findings: &mut Findings) {
                 found = true;
                 let what = format!("{name} ({ip}/{prefix}) and {other} ({other_ip}/{other_prefix}) overlap");
                 let next = "use separate networks for containers, pods and hosts";
-                findings.note(Finding::doubtful("networks", what, next));
+                findings.push(Finding::warning("networks", what, next));
             }
         }
     }
     if !found {
-        findings.note(Finding::well("networks", format!("{} interfaces, none overlap", networks.len())));
+        findings.push(Finding::ok("networks", format!("{} interfaces, none overlap", networks.len())));
     }
 }
 
@@ -196,21 +196,21 @@ fn overlap(a: IpAddr, a_prefix: u8, b: IpAddr, b_prefix: u8) -> bool {
 }
 
 pub(super) async fn resolve(name: &str) -> Result<Vec<SocketAddr>, String> {
-    match tokio::time::timeout(PATIENCE, tokio::net::lookup_host(name)).await {
+    match tokio::time::timeout(TIMEOUT, tokio::net::lookup_host(name)).await {
         Ok(Ok(found)) => {
             let found: Vec<SocketAddr> = found.collect();
             if found.is_empty() { Err("DNS lookup returned no address".into()) } else { Ok(found) }
         }
         Ok(Err(error)) => Err(format!("DNS lookup failed: {error}")),
-        Err(_) => Err(format!("no response to the DNS lookup within {} s", PATIENCE.as_secs())),
+        Err(_) => Err(format!("no response to the DNS lookup within {} s", TIMEOUT.as_secs())),
     }
 }
 
-async fn reach(address: SocketAddr) -> Result<(), String> {
-    match tokio::time::timeout(PATIENCE, TcpStream::connect(address)).await {
+async fn try_connect(address: SocketAddr) -> Result<(), String> {
+    match tokio::time::timeout(TIMEOUT, TcpStream::connect(address)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no connection within {} s", PATIENCE.as_secs())),
+        Err(_) => Err(format!("no connection within {} s", TIMEOUT.as_secs())),
     }
 }
 

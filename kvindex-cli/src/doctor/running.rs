@@ -10,33 +10,33 @@ use crate::connect;
 
 /// Maximum difference between the clocks. More makes timestamps in logs and `explain` misleading; answers do not depend
 /// on it.
-const APART: Duration = Duration::from_secs(5);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
-pub(super) async fn examine(server: &ServerArgs, findings: &mut Findings) {
+pub(super) async fn check(server: &ServerArgs, findings: &mut Findings) {
     let timeout = Duration::from_millis(server.timeout_ms);
     let connected = connect::config(server)
         .and_then(|config| Client::connect(config).map_err(|error| anyhow::anyhow!("--server: {error}")));
     let client = match connected {
         Ok(client) => client,
         Err(error) => {
-            return findings.note(Finding::wrong("node", format!("{error:#}"), "correct the server flags"));
+            return findings.push(Finding::failed("node", format!("{error:#}"), "correct the server flags"));
         }
     };
     match client.list_workers(v1::ListWorkersRequest::default()).await {
         Ok(listed) => {
-            findings.note(Finding::well("node", format!("{} responds", server.server)));
+            findings.push(Finding::ok("node", format!("{} responds", server.server)));
             listed.workers.iter().for_each(|worker| streams(worker, findings));
             if listed.workers.is_empty() {
                 let next = "register workers, list them in the configuration file, or enable discovery";
-                findings.note(Finding::doubtful("workers", "no workers are registered", next));
+                findings.push(Finding::warning("workers", "no workers are registered", next));
             }
         }
         Err(CallError::Refused { message, .. }) => {
-            findings.note(Finding::wrong("node", message, "use a token with the `read` right"));
+            findings.push(Finding::failed("node", message, "use a token with the `read` right"));
         }
         Err(error) => {
             let next = "start the node, set --server, or use --offline to skip this check";
-            findings.note(Finding::doubtful("node", error.to_string(), next));
+            findings.push(Finding::warning("node", error.to_string(), next));
             return;
         }
     }
@@ -45,26 +45,26 @@ pub(super) async fn examine(server: &ServerArgs, findings: &mut Findings) {
 
 fn streams(worker: &v1::Worker, findings: &mut Findings) {
     for stream in &worker.streams {
-        let whose = format!("worker {}, rank {}", worker.worker_id, stream.dp_rank);
+        let subject = format!("worker {}, rank {}", worker.worker_id, stream.dp_rank);
         if stream.hash_check == "differs" {
             let next = "start the engine with the hash algorithm and seed of its hash_profile, or correct the profile";
-            let what = format!("{whose}: block hashes do not match the hash_profile");
-            findings.note(Finding::wrong("hash flags", what, next));
+            let what = format!("{subject}: block hashes do not match the hash_profile");
+            findings.push(Finding::failed("hash flags", what, next));
         }
         let Some(trust) = &stream.trust else { continue };
-        let what = format!("{whose}: {}", trust.reason);
-        findings.note(match trust.state() {
+        let what = format!("{subject}: {}", trust.reason);
+        findings.push(match trust.state() {
             TrustState::Live if trust.reason.is_empty() => {
-                Finding::well("streams", format!("{whose} is live"))
+                Finding::ok("streams", format!("{subject} is live"))
             }
-            TrustState::Live => Finding::doubtful("streams", what, "see docs/engine-settings.md"),
-            TrustState::Pending => Finding::doubtful(
+            TrustState::Live => Finding::warning("streams", what, "see docs/engine-settings.md"),
+            TrustState::Pending => Finding::warning(
                 "streams",
                 what,
                 "start the engine with KV events enabled, and let the node connect to it (NetworkPolicy, firewall)",
             ),
             TrustState::Suspect | TrustState::Rebuilding | TrustState::Unspecified => {
-                Finding::doubtful("streams", what, "see docs/consistency.md for the effect on answers")
+                Finding::warning("streams", what, "see docs/consistency.md for the effect on answers")
             }
         });
     }
@@ -74,26 +74,26 @@ fn streams(worker: &v1::Worker, findings: &mut Findings) {
 async fn clock(server: &ServerArgs, timeout: Duration, findings: &mut Findings) {
     let url = format!("{}/healthz", server.server.trim_end_matches('/'));
     if !url.starts_with("http://") {
-        return findings.note(Finding::skipped("clock", "not compared over TLS"));
+        return findings.push(Finding::skipped("clock", "not compared over TLS"));
     }
-    let asked = tokio::task::spawn_blocking(move || {
+    let request = tokio::task::spawn_blocking(move || {
         let config = ureq::Agent::config_builder().timeout_global(Some(timeout)).proxy(None).build();
         let answer = ureq::Agent::new_with_config(config).get(&url).call().ok()?;
         httpdate::parse_http_date(answer.headers().get("date")?.to_str().ok()?).ok()
     });
-    let Ok(Some(theirs)) = asked.await else {
-        return findings.note(Finding::skipped("clock", "the node's response has no Date header"));
+    let Ok(Some(theirs)) = request.await else {
+        return findings.push(Finding::skipped("clock", "the node's response has no Date header"));
     };
     let ours = SystemTime::now();
-    let apart = ours.duration_since(theirs).unwrap_or_else(|behind| behind.duration());
-    let what = format!("the node's clock and this machine's differ by {} s", apart.as_secs());
-    findings.note(if apart > APART {
-        Finding::wrong(
+    let skew = ours.duration_since(theirs).unwrap_or_else(|behind| behind.duration());
+    let what = format!("the node's clock and this machine's differ by {} s", skew.as_secs());
+    findings.push(if skew > MAX_CLOCK_SKEW {
+        Finding::failed(
             "clock",
             what,
             "synchronise both with NTP: timestamps in logs and `explain` are misleading",
         )
     } else {
-        Finding::well("clock", what)
+        Finding::ok("clock", what)
     });
 }

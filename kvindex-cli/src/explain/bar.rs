@@ -2,10 +2,10 @@
 
 use kvindex_client::v1;
 
-use crate::paint::{Colour, Paint};
+use crate::paint::{Colour, OutputStyle};
 
 /// Character for tokens that are not cached.
-const NOTHING: char = '.';
+const NOT_CACHED: char = '.';
 
 /// Returns the letter and colour of a tier.
 pub(super) fn letter(tier: &str) -> (char, Colour) {
@@ -21,7 +21,12 @@ pub(super) fn letter(tier: &str) -> (char, Colour) {
 
 /// Draws a match as a bar of `cells` characters, which represents the whole prompt. Each part shows the slowest tier
 /// that is needed to match up to there.
-pub(super) fn bar(matched: &v1::WorkerMatch, prompt_tokens: u64, cells: usize, paint: &Paint) -> String {
+pub(super) fn bar(
+    matched: &v1::WorkerMatch,
+    prompt_tokens: u64,
+    cells: usize,
+    paint: &OutputStyle,
+) -> String {
     let until = |tokens: u64| cells_until(tokens, prompt_tokens, cells);
     let end = until(matched.matched_tokens);
     let mut drawn = 0;
@@ -34,7 +39,7 @@ pub(super) fn bar(matched: &v1::WorkerMatch, prompt_tokens: u64, cells: usize, p
     }
     // Matched tokens that belong to no single tier.
     bar += &paint.coloured(Colour::Bold, &"+".repeat(end - drawn));
-    bar += &paint.coloured(Colour::Dim, &NOTHING.to_string().repeat(cells - end));
+    bar += &paint.coloured(Colour::Dim, &NOT_CACHED.to_string().repeat(cells - end));
     bar
 }
 
@@ -54,7 +59,7 @@ fn cells_until(tokens: u64, whole: u64, cells: usize) -> usize {
 mod tests {
     use super::*;
 
-    const PLAIN: Paint = Paint { width: 80, colours: false };
+    const PLAIN: OutputStyle = OutputStyle { width: 80, colours: false };
 
     fn held(matched_tokens: u64, tiers: &[(&str, u64)]) -> v1::WorkerMatch {
         let tier = |(tier, prefix_tokens): &(&str, u64)| v1::TierMatch {

@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::args::{Output, ServerArgs};
 use crate::connect::with_client;
-use crate::paint::Paint;
+use crate::paint::OutputStyle;
 use crate::prompt::{FilterArgs, PromptArgs};
 use crate::{failure, output, tables};
 
@@ -40,7 +40,7 @@ pub(crate) fn run(args: ExplainArgs, format: Output) -> anyhow::Result<ExitCode>
         consistency: args.filter.consistency.unwrap_or_default(),
     };
     let response = with_client(&args.server, async |client| {
-        client.explain(request).await.map_err(|error| failure::of_call(&args.server.server, error))
+        client.explain(request).await.map_err(|error| failure::from_call(&args.server.server, error))
     })?;
     match format {
         Output::Json => output::json_line(&response)?,
@@ -48,7 +48,7 @@ pub(crate) fn run(args: ExplainArgs, format: Output) -> anyhow::Result<ExitCode>
         Output::Table => {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-            output::coloured(&tree::draw(&response, &Paint::of_stdout(), now_ms))?;
+            output::coloured(&tree::draw(&response, &OutputStyle::of_stdout(), now_ms))?;
         }
     }
     Ok(ExitCode::SUCCESS)

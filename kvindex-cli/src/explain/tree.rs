@@ -5,7 +5,7 @@ use kvindex_client::v1::{self, TrustState};
 use unicode_width::UnicodeWidthStr;
 
 use super::bar;
-use crate::paint::{Colour, Paint};
+use crate::paint::{Colour, OutputStyle};
 use crate::printable;
 use crate::tables;
 
@@ -13,7 +13,7 @@ use crate::tables;
 const NAME_LINES: usize = 4;
 
 /// Draws the tree. `now_ms` is the current time, in milliseconds since the Unix epoch.
-pub(super) fn draw(response: &v1::ExplainResponse, paint: &Paint, now_ms: u64) -> String {
+pub(super) fn draw(response: &v1::ExplainResponse, paint: &OutputStyle, now_ms: u64) -> String {
     let summary =
         format!("prompt of {} tokens{}", response.prompt_tokens, tables::timing(response.timing.as_ref()));
     if response.workers.is_empty() {
@@ -21,13 +21,13 @@ pub(super) fn draw(response: &v1::ExplainResponse, paint: &Paint, now_ms: u64) -
     }
     let tree = Tree { prompt: response.prompt_tokens, paint, now_ms };
     let mut lines = vec![paint.coloured(Colour::Bold, &summary), tree.legend(response), String::new()];
-    lines.push(tree.knot(tree.prompt, '┬', "end of the prompt"));
+    lines.push(tree.marker_line(tree.prompt, '┬', "end of the prompt"));
     for branch in branches(&response.workers) {
-        lines.push(tree.along(""));
+        lines.push(tree.trunk_line(""));
         tree.branch(&branch, &mut lines);
     }
-    lines.push(tree.along(""));
-    lines.push(tree.knot(0, '┴', "start of the prompt"));
+    lines.push(tree.trunk_line(""));
+    lines.push(tree.marker_line(0, '┴', "start of the prompt"));
     lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n")
 }
 
@@ -46,7 +46,7 @@ fn branches(workers: &[v1::WorkerExplanation]) -> Vec<Branch<'_>> {
             .iter_mut()
             .rev()
             .take_while(|branch| branch.first().is_some_and(|first| tokens_of(first) == depth))
-            .find(|branch| branch.first().is_some_and(|first| alike(first, worker)));
+            .find(|branch| branch.first().is_some_and(|first| same_branch(first, worker)));
         match same {
             Some(branch) => branch.push(worker),
             None => branches.push(vec![worker]),
@@ -55,16 +55,16 @@ fn branches(workers: &[v1::WorkerExplanation]) -> Vec<Branch<'_>> {
     branches
 }
 
-fn alike(one: &v1::WorkerExplanation, other: &v1::WorkerExplanation) -> bool {
+fn same_branch(one: &v1::WorkerExplanation, other: &v1::WorkerExplanation) -> bool {
     let (Some(mine), Some(theirs)) = (&one.matched, &other.matched) else { return false };
-    fn said(matched: &v1::WorkerMatch) -> Option<(i32, &str)> {
+    fn trust_key(matched: &v1::WorkerMatch) -> Option<(i32, &str)> {
         matched.trust.as_ref().map(|trust| (trust.state, trust.reason.as_str()))
     }
     (one.prompt_blocks, one.broke_at, one.held_beyond, &one.detail, one.at_ms)
         == (other.prompt_blocks, other.broke_at, other.held_beyond, &other.detail, other.at_ms)
         && (mine.matched_blocks, mine.block_size, &mine.tiers, &mine.doubts)
             == (theirs.matched_blocks, theirs.block_size, &theirs.tiers, &theirs.doubts)
-        && said(mine) == said(theirs)
+        && trust_key(mine) == trust_key(theirs)
 }
 
 fn tokens_of(worker: &v1::WorkerExplanation) -> u64 {
@@ -74,7 +74,7 @@ fn tokens_of(worker: &v1::WorkerExplanation) -> u64 {
 /// Values that all branches share.
 struct Tree<'a> {
     prompt: u64,
-    paint: &'a Paint,
+    paint: &'a OutputStyle,
     now_ms: u64,
 }
 
@@ -85,17 +85,17 @@ impl Tree<'_> {
     }
 
     /// Returns the width right of the trunk.
-    fn room(&self) -> usize {
+    fn text_width(&self) -> usize {
         self.paint.width.saturating_sub(self.margin() + 4).max(20)
     }
 
     /// Returns a line with a number left of the trunk and a text right of it.
-    fn knot(&self, tokens: u64, knot: char, text: &str) -> String {
-        format!("{tokens:>width$} {knot} {text}", width = self.margin())
+    fn marker_line(&self, tokens: u64, marker: char, text: &str) -> String {
+        format!("{tokens:>width$} {marker} {text}", width = self.margin())
     }
 
     /// Returns a line with a text right of the trunk.
-    fn along(&self, text: &str) -> String {
+    fn trunk_line(&self, text: &str) -> String {
         format!("{:width$} │  {text}", "", width = self.margin())
     }
 
@@ -120,12 +120,12 @@ impl Tree<'_> {
         let Some(first) = branch.first() else { return };
         let matched = first.matched.clone().unwrap_or_default();
         self.names(branch, &matched, lines);
-        let cells = self.room().saturating_sub(8);
+        let cells = self.text_width().saturating_sub(8);
         let drawn = bar::bar(&matched, self.prompt, cells, self.paint);
-        let share = tables::share(matched.matched_tokens, self.prompt);
-        lines.push(self.along(&format!("[{drawn}] {share:>5}")));
-        self.text(None, &held(first, &matched), lines);
-        self.text(Some(Colour::Bold), &format!("why: {}", self.why(first)), lines);
+        let share = tables::percentage(matched.matched_tokens, self.prompt);
+        lines.push(self.trunk_line(&format!("[{drawn}] {share:>5}")));
+        self.text(None, &match_summary(first, &matched), lines);
+        self.text(Some(Colour::Bold), &format!("why: {}", self.reason(first)), lines);
         if let Some(trust) = matched.trust.as_ref().filter(|trust| !trust.reason.is_empty()) {
             self.text(Some(Colour::Yellow), &format!("trust: {}", trust.reason), lines);
         }
@@ -147,7 +147,7 @@ impl Tree<'_> {
         });
         let named: Vec<String> = named.collect();
         let state = matched.trust.as_ref().map_or(TrustState::Unspecified, v1::Trust::state);
-        let word = tables::trust_word(matched.trust.as_ref());
+        let word = tables::trust_name(matched.trust.as_ref());
         let colour = match state {
             TrustState::Live => Colour::Green,
             TrustState::Suspect => Colour::Red,
@@ -156,7 +156,7 @@ impl Tree<'_> {
         };
         let trusted = self.paint.coloured(colour, word);
         let (depth, margin) = (matched.matched_tokens, self.margin());
-        let heads = wrapped(&named.join("; "), self.room().saturating_sub(word.width() + 2));
+        let heads = wrapped(&named.join("; "), self.text_width().saturating_sub(word.width() + 2));
         let last = heads.len().min(NAME_LINES).saturating_sub(1);
         for (index, head) in heads.iter().take(NAME_LINES).enumerate() {
             let mut head = self.paint.coloured(Colour::Bold, head);
@@ -165,7 +165,7 @@ impl Tree<'_> {
             }
             lines.push(match index {
                 0 => format!("{depth:>margin$} ├─ {head}"),
-                _ => self.along(&head),
+                _ => self.trunk_line(&head),
             });
         }
         if heads.len() > NAME_LINES {
@@ -175,7 +175,7 @@ impl Tree<'_> {
     }
 
     /// Returns the reason, with times relative to now.
-    fn why(&self, worker: &v1::WorkerExplanation) -> String {
+    fn reason(&self, worker: &v1::WorkerExplanation) -> String {
         let Some(at_ms) = worker.at_ms else { return worker.detail.clone() };
         let Some(past) = self.now_ms.checked_sub(at_ms) else { return worker.detail.clone() };
         let (stamp, since) = (format!(" at {at_ms} ms"), format!(" since {at_ms} ms"));
@@ -184,8 +184,8 @@ impl Tree<'_> {
     }
 
     fn text(&self, colour: Option<Colour>, text: &str, lines: &mut Vec<String>) {
-        for line in wrapped(&printable::name(text), self.room()) {
-            lines.push(self.along(&match colour {
+        for line in wrapped(&printable::name(text), self.text_width()) {
+            lines.push(self.trunk_line(&match colour {
                 Some(colour) => self.paint.coloured(colour, &line),
                 None => line,
             }));
@@ -193,7 +193,7 @@ impl Tree<'_> {
     }
 }
 
-fn held(worker: &v1::WorkerExplanation, matched: &v1::WorkerMatch) -> String {
+fn match_summary(worker: &v1::WorkerExplanation, matched: &v1::WorkerMatch) -> String {
     if matched.block_size == 0 {
         return "block size not known yet".into();
     }
@@ -223,21 +223,21 @@ fn duration(ms: u64) -> String {
     }
 }
 
-/// Wraps a text to lines of at most `room` columns. Longer words are split.
-fn wrapped(text: &str, room: usize) -> Vec<String> {
-    let room = room.max(8);
+/// Wraps a text to lines of at most `max_width` columns. Longer words are split.
+fn wrapped(text: &str, max_width: usize) -> Vec<String> {
+    let max_width = max_width.max(8);
     let mut lines = vec![String::new()];
     for word in text.split_whitespace() {
         let mut rest = word;
         while let Some(line) = lines.last_mut() {
             let blank = usize::from(!line.is_empty());
-            if line.width() + blank + rest.width() <= room {
+            if line.width() + blank + rest.width() <= max_width {
                 line.push_str(if blank == 1 { " " } else { "" });
                 line.push_str(rest);
                 break;
             }
             if line.is_empty() {
-                let (part, left) = rest.split_at(fitting(rest, room));
+                let (part, left) = rest.split_at(fitting_len(rest, max_width));
                 line.push_str(part);
                 rest = left;
             }
@@ -248,11 +248,11 @@ fn wrapped(text: &str, room: usize) -> Vec<String> {
 }
 
 /// Returns the length in bytes of the longest start of the text that fits, at least one character.
-fn fitting(text: &str, room: usize) -> usize {
+fn fitting_len(text: &str, max_width: usize) -> usize {
     let mut end = 0;
     for (at, c) in text.char_indices() {
         let after = at + c.len_utf8();
-        if end > 0 && text.get(..after).is_some_and(|part| part.width() > room) {
+        if end > 0 && text.get(..after).is_some_and(|part| part.width() > max_width) {
             break;
         }
         end = after;

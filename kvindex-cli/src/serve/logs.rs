@@ -45,12 +45,12 @@ impl Logs {
     }
 
     /// Replaces the log filter.
-    pub(super) fn filter_by(&self, filter: &str) -> anyhow::Result<()> {
+    pub(super) fn set_filter(&self, filter: &str) -> anyhow::Result<()> {
         self.filter.reload(parse(filter)?).context("cannot change the log filter")
     }
 
     /// Sends the remaining spans to the collector.
-    pub(super) fn end(&self) {
+    pub(super) fn shutdown(&self) {
         if let Some(traces) = &self.traces
             && let Err(error) = traces.shutdown()
         {

@@ -5,7 +5,7 @@ mod reload;
 
 use anyhow::Context;
 use clap::Args;
-use kvindex_server::config::{Config, Flags, Loaded};
+use kvindex_server::config::{Config, Flags, LoadedConfig};
 use kvindex_server::{App, Listeners};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -44,7 +44,7 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn serve(args: &ServeArgs, loaded: Loaded) -> anyhow::Result<()> {
+async fn serve(args: &ServeArgs, loaded: LoadedConfig) -> anyhow::Result<()> {
     let logs = Logs::start(&loaded.config)?;
     for variable in &loaded.unknown_variables {
         tracing::warn!(variable, "unknown environment variable ignored; check its spelling");
@@ -74,8 +74,8 @@ async fn serve(args: &ServeArgs, loaded: Loaded) -> anyhow::Result<()> {
             () = reload.run(hang_up) => {}
         }
     };
-    let ended = running.until(shutdown).await;
-    logs.end();
+    let ended = running.run_until(shutdown).await;
+    logs.shutdown();
     Ok(ended?)
 }
 

@@ -2,7 +2,7 @@
 //! and the node keeps its configuration.
 
 use kvindex_server::FileWatcher;
-use kvindex_server::config::{Changes, Config, Flags, LiveConfig};
+use kvindex_server::config::{Config, ConfigChanges, Flags, LiveConfig};
 use kvindex_server::node::Metrics;
 use std::path::PathBuf;
 use tokio::signal::unix::Signal;
@@ -29,7 +29,7 @@ impl Reload<'_> {
             tokio::select! {
                 Some(()) = hang_up.recv() => seen = read().or(seen),
                 // A partly written file may be valid, and would unregister the missing workers.
-                now = watcher.settled() => {
+                now = watcher.changed_and_stable() => {
                     // The file is being replaced, or was loaded already on SIGHUP.
                     if now.is_none() || now == seen {
                         continue;
@@ -37,23 +37,23 @@ impl Reload<'_> {
                     seen = now;
                 }
             }
-            self.take();
+            self.reload();
         }
     }
 
-    fn take(&self) {
+    fn reload(&self) {
         let loaded = Config::load(self.file.as_deref(), self.flags).map_err(anyhow::Error::new);
-        let taken = loaded.and_then(|loaded| {
+        let result = loaded.and_then(|loaded| {
             // Checked first, so that no later step fails.
             logs::parse(&loaded.config.log.filter)?;
-            let changes = self.live.take(&loaded.config, &loaded.settings);
-            self.logs.filter_by(&loaded.config.log.filter)?;
+            let changes = self.live.apply(&loaded.config, &loaded.settings);
+            self.logs.set_filter(&loaded.config.log.filter)?;
             Ok(changes)
         });
-        match taken {
+        match result {
             Ok(changes) => {
                 self.metrics.config_loaded(true);
-                self.metrics.config_waiting(changes.waiting.len());
+                self.metrics.config_waiting(changes.needs_restart.len());
                 log_changes(&changes);
             }
             Err(error) => {
@@ -67,21 +67,25 @@ impl Reload<'_> {
     }
 }
 
-fn log_changes(changes: &Changes) {
+fn log_changes(changes: &ConfigChanges) {
     if changes.is_empty() {
         tracing::info!("configuration reloaded; nothing changed");
     }
-    for setting in &changes.taken {
+    for setting in &changes.applied {
         tracing::info!(key = setting.key, value = setting.value, "setting changed");
     }
-    for setting in &changes.waiting {
+    for setting in &changes.needs_restart {
         tracing::warn!(
             key = setting.key,
             value = setting.value,
             "setting changed; restart the node to apply it"
         );
     }
-    if changes.workers_new + changes.workers_gone > 0 {
-        tracing::info!(new = changes.workers_new, gone = changes.workers_gone, "static workers changed");
+    if changes.workers_changed + changes.workers_removed > 0 {
+        tracing::info!(
+            new = changes.workers_changed,
+            gone = changes.workers_removed,
+            "static workers changed"
+        );
     }
 }

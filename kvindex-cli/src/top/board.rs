@@ -4,12 +4,12 @@ use kvindex_client::v1::{self, TrustState};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-use super::look::Sample;
-use crate::tables::trust_word;
+use super::sampler::Sample;
+use crate::tables::trust_name;
 
 /// Everything on the screen.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub(super) struct Board {
+pub(super) struct Dashboard {
     pub(super) node: NodeLine,
     pub(super) workers: Vec<WorkerRow>,
     pub(super) shards: Vec<ShardRow>,
@@ -91,7 +91,7 @@ pub(super) struct HotRow {
     pub(super) held_by: u64,
 }
 
-impl Board {
+impl Dashboard {
     pub(super) fn new(server: &str, now: &Sample, before: Option<&Sample>) -> Self {
         let seconds = before.map_or(0.0, |before| now.at.saturating_duration_since(before.at).as_secs_f64());
         // Two samples of the same moment give no rates.
@@ -112,7 +112,7 @@ fn node_line(server: &str, now: &Sample, before: Option<(&Sample, f64)>, rows: &
         server: server.to_owned(),
         workers: now.workers.len(),
         streams: rows.iter().filter(|row| row.dp_rank.is_some()).count(),
-        live: rows.iter().filter(|row| row.trust == TrustState::Live.word()).count(),
+        live: rows.iter().filter(|row| row.trust == TrustState::Live.name()).count(),
         blocks: rows.iter().map(|row| row.blocks).sum(),
         batches_per_s: before
             .map(|_| rows.iter().filter_map(|row| row.batches_per_s).fold(0.0, |sum, rate| sum + rate)),
@@ -136,11 +136,11 @@ fn node_line(server: &str, now: &Sample, before: Option<(&Sample, f64)>, rows: &
     };
     let spent = page.cpu_seconds.zip(earlier.cpu_seconds).map(|(now, then)| now - then);
     line.cpu_percent = spent.filter(|spent| *spent >= 0.0).map(|spent| spent / seconds * 100.0);
-    if let Some(answered) = page.since(earlier) {
-        let calls = answered.calls / seconds;
+    if let Some(stats) = page.since(earlier) {
+        let calls = stats.calls / seconds;
         line.queries_per_s = Some(line.queries_per_s.map_or(calls, |counted| counted.max(calls)));
-        line.p50_ms = answered.p50.map(|seconds| seconds * 1000.0);
-        line.p99_ms = answered.p99.map(|seconds| seconds * 1000.0);
+        line.p50_ms = stats.p50.map(|seconds| seconds * 1000.0);
+        line.p99_ms = stats.p99.map(|seconds| seconds * 1000.0);
     }
     line
 }
@@ -161,11 +161,11 @@ fn hot_rows(now: &Sample) -> Vec<HotRow> {
 }
 
 /// Generation and next sequence number, by worker ID and rank.
-type Applied<'a> = BTreeMap<(&'a str, u32), (u64, u64)>;
+type StreamPositions<'a> = BTreeMap<(&'a str, u32), (u64, u64)>;
 
-fn applied(look: &Sample) -> Applied<'_> {
+fn applied(sample: &Sample) -> StreamPositions<'_> {
     let streams =
-        look.workers.iter().flat_map(|worker| worker.streams.iter().map(move |stream| (worker, stream)));
+        sample.workers.iter().flat_map(|worker| worker.streams.iter().map(move |stream| (worker, stream)));
     streams
         .filter_map(|(worker, stream)| {
             let trust = stream.trust.as_ref()?;
@@ -177,7 +177,7 @@ fn applied(look: &Sample) -> Applied<'_> {
 }
 
 fn worker_rows(now: &Sample, before: Option<(&Sample, f64)>) -> Vec<WorkerRow> {
-    let earlier = before.map(|(look, seconds)| (applied(look), seconds));
+    let earlier = before.map(|(sample, seconds)| (applied(sample), seconds));
     let mut rows = Vec::new();
     for worker in &now.workers {
         let row = WorkerRow {
@@ -185,7 +185,7 @@ fn worker_rows(now: &Sample, before: Option<(&Sample, f64)>) -> Vec<WorkerRow> {
             model: worker.model.clone(),
             tenant: worker.tenant.clone(),
             engine: worker.engine.clone(),
-            trust: trust_word(None),
+            trust: trust_name(None),
             ..WorkerRow::default()
         };
         if worker.streams.is_empty() {
@@ -201,7 +201,7 @@ fn worker_rows(now: &Sample, before: Option<(&Sample, f64)>) -> Vec<WorkerRow> {
             rows.push(WorkerRow {
                 dp_rank: Some(stream.dp_rank),
                 events_from: stream.endpoint.clone().unwrap_or_else(|| "pushed".into()),
-                trust: trust_word(Some(&trust)),
+                trust: trust_name(Some(&trust)),
                 reason: trust.reason,
                 lag_ms: trust.lag_ms,
                 generation: trust.generation,

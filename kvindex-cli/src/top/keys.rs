@@ -20,18 +20,18 @@ pub(super) const HELP: [(&str, &str); 9] = [
 /// Whether to quit after a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyOutcome {
-    Stay,
+    Continue,
     Quit,
 }
 
 /// Applies a key to the view.
-pub(super) fn take(key: KeyEvent, view: &mut View) -> KeyOutcome {
+pub(super) fn handle_key(key: KeyEvent, view: &mut View) -> KeyOutcome {
     if key.modifiers.contains(KeyModifiers::CONTROL) {
-        return if key.code == KeyCode::Char('c') { KeyOutcome::Quit } else { KeyOutcome::Stay };
+        return if key.code == KeyCode::Char('c') { KeyOutcome::Quit } else { KeyOutcome::Continue };
     }
     if view.typing {
-        typed(key.code, view);
-        return KeyOutcome::Stay;
+        edit_filter(key.code, view);
+        return KeyOutcome::Continue;
     }
     match key.code {
         // Closes only the help.
@@ -54,11 +54,11 @@ pub(super) fn take(key: KeyEvent, view: &mut View) -> KeyOutcome {
         KeyCode::Char('G') | KeyCode::End => view.cursor.select_last(),
         _ => {}
     }
-    KeyOutcome::Stay
+    KeyOutcome::Continue
 }
 
 /// Applies a key while a filter is entered.
-fn typed(code: KeyCode, view: &mut View) {
+fn edit_filter(code: KeyCode, view: &mut View) {
     match code {
         KeyCode::Enter => view.typing = false,
         KeyCode::Esc => {
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     fn press(view: &mut View, keys: &str) -> KeyOutcome {
-        let mut wish = KeyOutcome::Stay;
+        let mut wish = KeyOutcome::Continue;
         for c in keys.chars() {
             let code = match c {
                 '\n' => KeyCode::Enter,
@@ -88,7 +88,7 @@ mod tests {
                 '\u{8}' => KeyCode::Backspace,
                 c => KeyCode::Char(c),
             };
-            wish = take(KeyEvent::new(code, KeyModifiers::NONE), view);
+            wish = handle_key(KeyEvent::new(code, KeyModifiers::NONE), view);
         }
         wish
     }
@@ -96,21 +96,21 @@ mod tests {
     #[test]
     fn keys_change_what_is_shown() {
         let mut view = View::new(Column::Worker, String::new());
-        assert_eq!(press(&mut view, "sSp123"), KeyOutcome::Stay);
+        assert_eq!(press(&mut view, "sSp123"), KeyOutcome::Continue);
         assert_eq!((view.sort, view.reversed, view.paused), (Column::Model, true, true));
         assert_eq!((view.shows_workers, view.shows_shards, view.shows_hot), (false, false, false));
-        assert_eq!(press(&mut view, "p123?q"), KeyOutcome::Stay, "q closes the help first");
+        assert_eq!(press(&mut view, "p123?q"), KeyOutcome::Continue, "q closes the help first");
         assert_eq!(press(&mut view, "q"), KeyOutcome::Quit);
     }
 
     #[test]
     fn a_filter_takes_every_letter_until_enter() {
         let mut view = View::new(Column::Worker, String::new());
-        assert_eq!(press(&mut view, "/qps\u{8}\n"), KeyOutcome::Stay);
+        assert_eq!(press(&mut view, "/qps\u{8}\n"), KeyOutcome::Continue);
         assert_eq!((view.filter.as_str(), view.typing, view.paused), ("qp", false, false));
         press(&mut view, "/x\u{1b}");
         assert_eq!((view.filter.as_str(), view.typing), ("", false));
-        let mut control = |c| take(KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL), &mut view);
-        assert_eq!((control('s'), control('c')), (KeyOutcome::Stay, KeyOutcome::Quit));
+        let mut control = |c| handle_key(KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL), &mut view);
+        assert_eq!((control('s'), control('c')), (KeyOutcome::Continue, KeyOutcome::Quit));
     }
 }

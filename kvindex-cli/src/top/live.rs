@@ -10,17 +10,17 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::board::Board;
+use super::board::Dashboard;
 use super::draw;
 use super::keys::{self, KeyOutcome};
-use super::look::{Sample, Sampler};
+use super::sampler::{Sample, Sampler};
 use super::view::View;
 
 /// Interval at which the thread that reads keys checks whether its receiver is gone.
-const KEY_WAIT: Duration = Duration::from_millis(200);
+const KEY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Capacity of the channel for keys.
-const KEYS_AHEAD: usize = 64;
+const KEY_QUEUE_LEN: usize = 64;
 
 /// Exit codes after SIGTERM and SIGINT, as in a shell.
 const TERMINATED: u8 = 128 + 15;
@@ -49,54 +49,55 @@ impl Drop for Screen {
 /// The latest data, and the view of it.
 struct State {
     view: View,
-    board: Board,
+    board: Dashboard,
     last: Sample,
     /// Since when the node has not responded, and the error.
-    gone: Option<(Instant, String)>,
+    outage: Option<(Instant, String)>,
 }
 
 impl State {
-    fn take(&mut self, server: &str, looked: Result<Sample, CallError>) {
-        match looked {
-            Ok(look) => {
-                self.board = Board::new(server, &look, Some(&self.last));
-                (self.last, self.gone) = (look, None);
+    fn update(&mut self, server: &str, result: Result<Sample, CallError>) {
+        match result {
+            Ok(sample) => {
+                self.board = Dashboard::new(server, &sample, Some(&self.last));
+                (self.last, self.outage) = (sample, None);
             }
             Err(error) => {
-                let since = self.gone.take().map_or_else(Instant::now, |(since, _)| since);
-                self.gone = Some((since, error.to_string()));
+                let since = self.outage.take().map_or_else(Instant::now, |(since, _)| since);
+                self.outage = Some((since, error.to_string()));
             }
         }
     }
 
     fn draw(&mut self, screen: &mut Screen) -> anyhow::Result<()> {
-        let gone = self.gone.as_ref().map(|(since, why)| {
+        let outage = self.outage.as_ref().map(|(since, why)| {
             format!("no response from the node for {} s, retrying: {why}", since.elapsed().as_secs())
         });
-        let drawn = screen.0.draw(|frame| draw::screen(frame, &self.board, &mut self.view, gone.as_deref()));
+        let drawn =
+            screen.0.draw(|frame| draw::screen(frame, &self.board, &mut self.view, outage.as_deref()));
         drawn.context("cannot draw on this terminal").map(|_| ())
     }
 }
 
 /// Shows the screen until a key or a signal ends it. The first request is made before: if it fails, nothing is drawn.
-pub(super) async fn run(looker: Sampler, view: View, interval: Duration) -> anyhow::Result<ExitCode> {
-    let last = looker.look().await?;
-    let board = Board::new(looker.server(), &last, None);
-    let mut state = State { view, board, last, gone: None };
+pub(super) async fn run(sampler: Sampler, view: View, interval: Duration) -> anyhow::Result<ExitCode> {
+    let last = sampler.sample().await?;
+    let board = Dashboard::new(sampler.server(), &last, None);
+    let mut state = State { view, board, last, outage: None };
     let mut terminated = signal(SignalKind::terminate()).context("cannot wait for signals")?;
     // Ctrl-C arrives as a key. SIGINT comes only from other processes.
     let mut interrupted = signal(SignalKind::interrupt()).context("cannot wait for signals")?;
     let mut hung_up = signal(SignalKind::hangup()).context("cannot wait for signals")?;
     let mut screen = Screen::open()?;
-    let mut keys = listen();
-    let mut asked: Option<JoinHandle<Result<Sample, CallError>>> = None;
+    let mut keys = spawn_input_thread();
+    let mut in_flight: Option<JoinHandle<Result<Sample, CallError>>> = None;
     let mut due = Instant::now() + interval;
     loop {
         state.draw(&mut screen)?;
         tokio::select! {
             event = keys.recv() => match event {
                 Some(Event::Key(key)) if key.kind == KeyEventKind::Press => {
-                    if keys::take(key, &mut state.view) == KeyOutcome::Quit {
+                    if keys::handle_key(key, &mut state.view) == KeyOutcome::Quit {
                         return Ok(ExitCode::SUCCESS);
                     }
                 }
@@ -105,14 +106,14 @@ pub(super) async fn run(looker: Sampler, view: View, interval: Duration) -> anyh
                 // The terminal was closed.
                 None => return Ok(ExitCode::SUCCESS),
             },
-            looked = answer(&mut asked) => {
-                asked = None;
+            result = join_pending(&mut in_flight) => {
+                in_flight = None;
                 due = Instant::now() + interval;
-                state.take(looker.server(), looked.context("the task that queries the node failed")?);
+                state.update(sampler.server(), result.context("the task that queries the node failed")?);
             }
-            () = tokio::time::sleep_until(due.into()), if asked.is_none() && !state.view.paused => {
-                let looker = looker.clone();
-                asked = Some(tokio::spawn(async move { looker.try_look().await }));
+            () = tokio::time::sleep_until(due.into()), if in_flight.is_none() && !state.view.paused => {
+                let sampler = sampler.clone();
+                in_flight = Some(tokio::spawn(async move { sampler.try_sample().await }));
             }
             _ = terminated.recv() => return Ok(ExitCode::from(TERMINATED)),
             _ = interrupted.recv() => return Ok(ExitCode::from(INTERRUPTED)),
@@ -122,19 +123,19 @@ pub(super) async fn run(looker: Sampler, view: View, interval: Duration) -> anyh
 }
 
 /// Waits for the response to a pending request, or forever if there is none.
-async fn answer<T>(asked: &mut Option<JoinHandle<T>>) -> Result<T, tokio::task::JoinError> {
-    match asked {
-        Some(asked) => asked.await,
+async fn join_pending<T>(in_flight: &mut Option<JoinHandle<T>>) -> Result<T, tokio::task::JoinError> {
+    match in_flight {
+        Some(in_flight) => in_flight.await,
         None => std::future::pending().await,
     }
 }
 
 /// Starts a thread that reads keys and resizes, because reading blocks. It ends when the receiver is dropped.
-fn listen() -> mpsc::Receiver<Event> {
-    let (send, receive) = mpsc::channel(KEYS_AHEAD);
+fn spawn_input_thread() -> mpsc::Receiver<Event> {
+    let (send, receive) = mpsc::channel(KEY_QUEUE_LEN);
     std::thread::spawn(move || {
         while !send.is_closed() {
-            let seen = match event::poll(KEY_WAIT) {
+            let seen = match event::poll(KEY_POLL_INTERVAL) {
                 Ok(true) => event::read(),
                 Ok(false) => continue,
                 Err(error) => Err(error),

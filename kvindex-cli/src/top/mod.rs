@@ -6,8 +6,8 @@ mod draw;
 mod format;
 mod keys;
 mod live;
-mod look;
 mod page;
+mod sampler;
 mod view;
 
 use anyhow::Context;
@@ -18,10 +18,10 @@ use std::time::Duration;
 
 use crate::args::{Output, ServerArgs};
 use crate::connect::with_client;
-use crate::paint::Paint;
+use crate::paint::OutputStyle;
 use crate::{failure, output};
-use board::Board;
-use look::Sampler;
+use board::Dashboard;
+use sampler::Sampler;
 use view::View;
 
 /// Show live statistics of a node's workers, shards and queries.
@@ -64,17 +64,22 @@ pub(crate) fn run(args: &TopArgs, format: Output) -> anyhow::Result<ExitCode> {
     }
     let view = View::new(args.sort, args.filter.clone());
     with_client(&args.server, async |client| {
-        let looker = Sampler::new(client, args.metrics.as_deref(), &args.server)?;
+        let sampler = Sampler::new(client, args.metrics.as_deref(), &args.server)?;
         if live {
-            return live::run(looker, view, args.interval).await;
+            return live::run(sampler, view, args.interval).await;
         }
-        lines(looker, &view, args, format).await
+        print_samples(sampler, &view, args, format).await
     })
 }
 
 /// Prints a screen as text or JSON at each interval, or only once with `--once`.
-async fn lines(looker: Sampler, view: &View, args: &TopArgs, format: Output) -> anyhow::Result<ExitCode> {
-    let mut before = looker.look().await?;
+async fn print_samples(
+    sampler: Sampler,
+    view: &View,
+    args: &TopArgs,
+    format: Output,
+) -> anyhow::Result<ExitCode> {
+    let mut before = sampler.sample().await?;
     loop {
         tokio::select! {
             () = tokio::time::sleep(args.interval) => {}
@@ -83,15 +88,15 @@ async fn lines(looker: Sampler, view: &View, args: &TopArgs, format: Output) -> 
                 return Ok(ExitCode::SUCCESS);
             }
         }
-        let look = looker.look().await?;
-        let board = Board::new(looker.server(), &look, Some(&before));
+        let sample = sampler.sample().await?;
+        let board = Dashboard::new(sampler.server(), &sample, Some(&before));
         match format {
             Output::Json => output::json_line(&board)?,
-            Output::Table => output::line(&draw::as_text(&board, view, Paint::of_stdout().width)?)?,
+            Output::Table => output::line(&draw::as_text(&board, view, OutputStyle::of_stdout().width)?)?,
         }
         if args.once {
             return Ok(ExitCode::SUCCESS);
         }
-        before = look;
+        before = sample;
     }
 }

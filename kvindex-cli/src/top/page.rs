@@ -7,18 +7,18 @@ const METHODS: [&str; 2] = ["match", "match_batch"];
 
 /// Values of a metrics page.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Page {
+pub(super) struct MetricsPage {
     pub(super) version: Option<String>,
     pub(super) bytes: Option<f64>,
     pub(super) max_bytes: Option<f64>,
     pub(super) cpu_seconds: Option<f64>,
     /// Calls since the node started, by histogram bucket. The key is the bucket's upper bound in seconds, as on the
     /// page.
-    pub(super) calls_within: BTreeMap<String, f64>,
+    pub(super) call_buckets: BTreeMap<String, f64>,
 }
 
-impl Page {
-    pub(super) fn read(text: &str) -> Self {
+impl MetricsPage {
+    pub(super) fn parse(text: &str) -> Self {
         let mut page = Self::default();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let Some((name, rest)) = line.split_once(['{', ' ']) else { continue };
@@ -36,7 +36,7 @@ impl Page {
                     if label(rest, "method").is_some_and(|method| METHODS.contains(&method)) =>
                 {
                     if let (Some(bound), Some(calls)) = (label(rest, "le"), value()) {
-                        *page.calls_within.entry(bound.to_owned()).or_default() += calls;
+                        *page.call_buckets.entry(bound.to_owned()).or_default() += calls;
                     }
                 }
                 _ => {}
@@ -46,30 +46,30 @@ impl Page {
     }
 
     /// Returns the queries between two pages and their latency, or `None` if the node restarted between them.
-    pub(super) fn since(&self, before: &Self) -> Option<Answered> {
+    pub(super) fn since(&self, before: &Self) -> Option<QueryStats> {
         let mut buckets = Vec::new();
-        for (bound, calls) in &self.calls_within {
+        for (bound, calls) in &self.call_buckets {
             let bound = if bound == "+Inf" { f64::INFINITY } else { bound.parse().ok()? };
-            let earlier = before.calls_within.get(&self.key_of(bound)?).copied().unwrap_or(0.0);
+            let earlier = before.call_buckets.get(&self.key_of(bound)?).copied().unwrap_or(0.0);
             // A lower count means that the node restarted.
             buckets.push((bound, (*calls >= earlier).then_some(calls - earlier)?));
         }
         buckets.sort_by(|one, other| one.0.total_cmp(&other.0));
         let calls = buckets.last().map_or(0.0, |(_, calls)| *calls);
-        Some(Answered { calls, p50: quantile(&buckets, 0.5), p99: quantile(&buckets, 0.99) })
+        Some(QueryStats { calls, p50: quantile(&buckets, 0.5), p99: quantile(&buckets, 0.99) })
     }
 
     fn key_of(&self, bound: f64) -> Option<String> {
         let is = |key: &&String| {
             if bound.is_infinite() { key.as_str() == "+Inf" } else { key.parse() == Ok(bound) }
         };
-        self.calls_within.keys().find(is).cloned()
+        self.call_buckets.keys().find(is).cloned()
     }
 }
 
 /// Queries between two samples. Quantiles are in seconds; `None` without queries, or above the last bucket's bound.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Answered {
+pub(super) struct QueryStats {
     pub(super) calls: f64,
     pub(super) p50: Option<f64>,
     pub(super) p99: Option<f64>,
@@ -100,7 +100,7 @@ fn label<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
 mod tests {
     use super::*;
 
-    fn page(within_1_ms: u32, within_10_ms: u32, all: u32) -> Page {
+    fn page(within_1_ms: u32, within_10_ms: u32, all: u32) -> MetricsPage {
         let series = |bound: &str, calls: u32| {
             format!(
                 "kvindex_api_call_seconds_bucket{{le=\"{bound}\",method=\"match\",transport=\"grpc\"}} {calls}\n\
@@ -108,7 +108,7 @@ mod tests {
             )
         };
         let buckets = [series("0.001", within_1_ms), series("0.01", within_10_ms), series("+Inf", all)];
-        Page::read(&format!(
+        MetricsPage::parse(&format!(
             "# HELP kvindex_index_bytes x\nkvindex_index_bytes 1048576\nkvindex_index_max_bytes 0\n\
              kvindex_build_info{{version=\"1.2.3\"}} 1\n{}# EOF\n",
             buckets.concat()
@@ -122,7 +122,7 @@ mod tests {
             (page.version.as_deref(), page.bytes, page.max_bytes),
             (Some("1.2.3"), Some(1_048_576.0), None)
         );
-        assert_eq!(page.calls_within.values().copied().collect::<Vec<_>>(), [3.0, 1.0, 2.0]);
+        assert_eq!(page.call_buckets.values().copied().collect::<Vec<_>>(), [3.0, 1.0, 2.0]);
     }
 
     #[test]

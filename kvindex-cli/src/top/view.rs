@@ -4,7 +4,7 @@ use clap::ValueEnum;
 use ratatui::widgets::TableState;
 use std::cmp::Ordering;
 
-use super::board::{Board, WorkerRow};
+use super::board::{Dashboard, WorkerRow};
 
 /// Column to sort the workers by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -31,7 +31,7 @@ impl Column {
         all.get(at + 1).or(all.first()).copied().unwrap_or(self)
     }
 
-    pub(super) fn word(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Self::Worker => "worker",
             Self::Model => "model",
@@ -47,7 +47,7 @@ impl Column {
         match self {
             Self::Worker => Ordering::Equal,
             Self::Model => one.model.cmp(&other.model),
-            Self::Trust => doubt(other).cmp(&doubt(one)),
+            Self::Trust => trust_rank(other).cmp(&trust_rank(one)),
             Self::Lag => other.lag_ms.cmp(&one.lag_ms),
             Self::Blocks => other.blocks.cmp(&one.blocks),
             Self::Batches => rate(other).total_cmp(&rate(one)),
@@ -57,7 +57,7 @@ impl Column {
 }
 
 /// Returns a rank by trust state; 0 is fully trusted.
-fn doubt(row: &WorkerRow) -> u8 {
+fn trust_rank(row: &WorkerRow) -> u8 {
     match row.trust {
         "live" if row.reason.is_empty() => 0,
         "live" => 1,
@@ -101,7 +101,7 @@ impl View {
     }
 
     /// Returns the rows to show, in order.
-    pub(super) fn rows<'a>(&self, board: &'a Board) -> Vec<&'a WorkerRow> {
+    pub(super) fn rows<'a>(&self, board: &'a Dashboard) -> Vec<&'a WorkerRow> {
         let filter = self.filter.to_lowercase();
         let has = |text: &str| text.to_lowercase().contains(&filter);
         let wanted =
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn rows_are_sorted_by_column_then_by_name() {
         let workers = vec![row("c", "live", 5, 9), row("a", "live", 0, 7), row("b", "suspect", 0, 9)];
-        let board = Board { workers, ..Board::default() };
+        let board = Dashboard { workers, ..Dashboard::default() };
         let mut view = View::new(Column::Worker, String::new());
         let mut names = |sort, reversed, filter: &str| {
             (view.sort, view.reversed, view.filter) = (sort, reversed, filter.into());

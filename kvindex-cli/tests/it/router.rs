@@ -1,12 +1,12 @@
 //! The router as a process, and its shutdown on SIGTERM.
 
 use kvindex_gateway::engine::EngineOptions;
-use kvindex_gateway::stage::{Part, Reply, Stage, post};
+use kvindex_gateway::testbed::{EngineSpec, Reply, Testbed, post};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-const ONE_AND_TWO: [Part; 2] = [("one", None, None), ("two", None, None)];
+const ONE_AND_TWO: [EngineSpec; 2] = [("one", None, None), ("two", None, None)];
 
 /// Time limit for anything on a busy machine.
 const SOON: Duration = Duration::from_secs(60);
@@ -18,7 +18,7 @@ struct Program {
 }
 
 impl Program {
-    fn start(stage: &Stage, drain: &str) -> Self {
+    fn start(stage: &Testbed, drain: &str) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvindex"));
         command.args([
             "router",
@@ -37,14 +37,14 @@ impl Program {
         Self { child, url }
     }
 
-    async fn post(&self, stage: &Stage, tokens: u64) -> anyhow::Result<Reply> {
+    async fn post(&self, stage: &Testbed, tokens: u64) -> anyhow::Result<Reply> {
         let mut chat = stage.chat("Hans", true);
         chat["max_tokens"] = tokens.into();
         post(&format!("{}/v1/chat/completions", self.url), &[], &chat).await
     }
 
     /// Waits until the router knows the engines.
-    async fn is_up(&self, stage: &Stage) {
+    async fn is_up(&self, stage: &Testbed) {
         let began = Instant::now();
         while !self.post(stage, 1).await.is_ok_and(|reply| reply.status == 200) {
             assert!(began.elapsed() < SOON, "the router does not serve");
@@ -53,7 +53,7 @@ impl Program {
     }
 
     /// Sends SIGTERM during a response. Returns the response and the exit status.
-    async fn terminate_during(mut self, stage: &Stage, tokens: u64) -> (anyhow::Result<Reply>, ExitStatus) {
+    async fn terminate_during(mut self, stage: &Testbed, tokens: u64) -> (anyhow::Result<Reply>, ExitStatus) {
         let end = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             assert!(
@@ -83,9 +83,9 @@ impl Drop for Program {
     }
 }
 
-async fn stage() -> Stage {
+async fn stage() -> Testbed {
     let options = EngineOptions { step: Duration::from_millis(100), ..EngineOptions::default() };
-    Stage::start(&ONE_AND_TWO[..1], options).await.unwrap()
+    Testbed::start(&ONE_AND_TWO[..1], options).await.unwrap()
 }
 
 /// Regression test: SIGTERM, which Kubernetes sends to stop a pod, cut every response.

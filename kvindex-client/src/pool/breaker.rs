@@ -4,25 +4,25 @@
 use std::time::{Duration, Instant};
 
 /// Consecutive failures that open the breaker. With fewer, one lost connection with several calls on it would open it.
-const IN_A_ROW: u32 = 5;
+const MAX_CONSECUTIVE_FAILURES: u32 = 5;
 
 /// Minimum number of calls within [`WINDOW`] before the failure rate counts.
-const ENOUGH: u32 = 20;
+const MIN_CALLS: u32 = 20;
 
 /// Period over which the failure rate is measured.
 const WINDOW: Duration = Duration::from_secs(10);
 
 /// Initial pause of an open breaker. Doubled after each failed trial.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
+const INITIAL_PAUSE: Duration = Duration::from_millis(500);
 
 /// Maximum pause of an open breaker: a recovered endpoint is used again within this time.
-const LONGEST_PAUSE: Duration = Duration::from_secs(8);
+const MAX_PAUSE: Duration = Duration::from_secs(8);
 
 /// Time after which another trial may start: the first one may have been cancelled without a result.
-const TRIAL: Duration = Duration::from_secs(1);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum BreakerState {
     Closed,
     Open { until: Instant },
     Trial { until: Instant },
@@ -31,8 +31,8 @@ enum State {
 /// The breaker's state and counters.
 #[derive(Debug)]
 pub(crate) struct Breaker {
-    state: State,
-    in_a_row: u32,
+    state: BreakerState,
+    consecutive_failures: u32,
     calls: u32,
     failures: u32,
     since: Instant,
@@ -41,18 +41,25 @@ pub(crate) struct Breaker {
 
 impl Breaker {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { state: State::Closed, in_a_row: 0, calls: 0, failures: 0, since: now, pause: FIRST_PAUSE }
+        Self {
+            state: BreakerState::Closed,
+            consecutive_failures: 0,
+            calls: 0,
+            failures: 0,
+            since: now,
+            pause: INITIAL_PAUSE,
+        }
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.state == State::Closed
+        self.state == BreakerState::Closed
     }
 
     /// Returns the remaining pause, or `None` if a call may be made.
-    pub(crate) fn pauses(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn remaining_pause(&self, now: Instant) -> Option<Duration> {
         match self.state {
-            State::Closed => None,
-            State::Open { until } | State::Trial { until } => {
+            BreakerState::Closed => None,
+            BreakerState::Open { until } | BreakerState::Trial { until } => {
                 until.checked_duration_since(now).filter(|left| !left.is_zero())
             }
         }
@@ -60,58 +67,62 @@ impl Breaker {
 
     /// Returns true if the next call would be the trial.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        !self.is_closed() && self.pauses(now).is_none()
+        !self.is_closed() && self.remaining_pause(now).is_none()
     }
 
     /// Records the start of a call. The first call after a pause is the trial; no other call is made until it ends.
     pub(crate) fn begin(&mut self, now: Instant) {
         if self.is_due(now) {
-            self.state = State::Trial { until: now + TRIAL };
+            self.state = BreakerState::Trial { until: now + TRIAL_TIMEOUT };
         }
     }
 
     /// Records an answered call. Returns true if that closed the breaker.
-    pub(crate) fn answered(&mut self, now: Instant) -> bool {
+    pub(crate) fn record_success(&mut self, now: Instant) -> bool {
         let closes = !self.is_closed();
         if closes {
             *self = Self::new(now);
         }
-        self.in_a_row = 0;
+        self.consecutive_failures = 0;
         self.count(now, false);
         closes
     }
 
     /// Records a failed call. Returns true if that opened the breaker.
-    pub(crate) fn failed(&mut self, now: Instant) -> bool {
-        self.in_a_row = self.in_a_row.saturating_add(1);
+    pub(crate) fn record_failure(&mut self, now: Instant) -> bool {
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
         self.count(now, true);
         match self.state {
-            State::Closed if self.in_a_row >= IN_A_ROW || self.mostly_fails() => self.open(now),
-            State::Trial { .. } => {
-                self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+            BreakerState::Closed
+                if self.consecutive_failures >= MAX_CONSECUTIVE_FAILURES || self.mostly_fails() =>
+            {
+                self.open(now)
+            }
+            BreakerState::Trial { .. } => {
+                self.pause = (self.pause * 2).min(MAX_PAUSE);
                 self.open(now);
             }
             // A call that began before the breaker opened.
-            State::Closed | State::Open { .. } => return false,
+            BreakerState::Closed | BreakerState::Open { .. } => return false,
         }
         true
     }
 
     /// Allows a trial immediately, because the endpoint answers probes again.
-    pub(crate) fn revived(&mut self, now: Instant) {
-        if let State::Open { .. } = self.state {
-            self.state = State::Open { until: now };
-            self.pause = FIRST_PAUSE;
+    pub(crate) fn allow_trial(&mut self, now: Instant) {
+        if let BreakerState::Open { .. } = self.state {
+            self.state = BreakerState::Open { until: now };
+            self.pause = INITIAL_PAUSE;
         }
     }
 
     fn open(&mut self, now: Instant) {
         // Jitter, so that not all clients retry at once.
-        self.state = State::Open { until: now + self.pause.mul_f64(0.8 + 0.4 * fastrand::f64()) };
+        self.state = BreakerState::Open { until: now + self.pause.mul_f64(0.8 + 0.4 * fastrand::f64()) };
     }
 
     fn mostly_fails(&self) -> bool {
-        self.calls >= ENOUGH && self.failures * 2 >= self.calls
+        self.calls >= MIN_CALLS && self.failures * 2 >= self.calls
     }
 
     fn count(&mut self, now: Instant, failed: bool) {
@@ -129,8 +140,8 @@ mod tests {
 
     fn opened(now: Instant) -> Breaker {
         let mut breaker = Breaker::new(now);
-        for failure in 1..=IN_A_ROW {
-            assert_eq!(breaker.failed(now), failure == IN_A_ROW);
+        for failure in 1..=MAX_CONSECUTIVE_FAILURES {
+            assert_eq!(breaker.record_failure(now), failure == MAX_CONSECUTIVE_FAILURES);
         }
         breaker
     }
@@ -139,13 +150,13 @@ mod tests {
     fn opens_after_consecutive_failures_and_allows_one_trial() {
         let now = Instant::now();
         let mut breaker = opened(now);
-        assert!(breaker.pauses(now).is_some() && !breaker.is_due(now));
-        let later = now + FIRST_PAUSE.mul_f64(1.3);
+        assert!(breaker.remaining_pause(now).is_some() && !breaker.is_due(now));
+        let later = now + INITIAL_PAUSE.mul_f64(1.3);
         assert!(breaker.is_due(later));
         breaker.begin(later);
-        assert!(breaker.pauses(later).is_some(), "only one trial call is allowed");
-        assert!(breaker.answered(later));
-        assert!(breaker.is_closed() && breaker.pauses(later).is_none());
+        assert!(breaker.remaining_pause(later).is_some(), "only one trial call is allowed");
+        assert!(breaker.record_success(later));
+        assert!(breaker.is_closed() && breaker.remaining_pause(later).is_none());
     }
 
     #[test]
@@ -154,15 +165,15 @@ mod tests {
         let mut breaker = opened(now);
         let mut pauses = Vec::new();
         for _ in 0..8 {
-            now += LONGEST_PAUSE * 2;
+            now += MAX_PAUSE * 2;
             breaker.begin(now);
-            assert!(breaker.failed(now));
-            pauses.extend(breaker.pauses(now));
+            assert!(breaker.record_failure(now));
+            pauses.extend(breaker.remaining_pause(now));
         }
         assert!(pauses.first().is_some_and(|pause| *pause < Duration::from_millis(1_300)), "{pauses:?}");
-        assert!(pauses.iter().all(|pause| *pause <= LONGEST_PAUSE.mul_f64(1.2)), "{pauses:?}");
-        assert!(pauses.last().is_some_and(|pause| *pause >= LONGEST_PAUSE.mul_f64(0.8)), "{pauses:?}");
-        breaker.revived(now);
+        assert!(pauses.iter().all(|pause| *pause <= MAX_PAUSE.mul_f64(1.2)), "{pauses:?}");
+        assert!(pauses.last().is_some_and(|pause| *pause >= MAX_PAUSE.mul_f64(0.8)), "{pauses:?}");
+        breaker.allow_trial(now);
         assert!(breaker.is_due(now));
     }
 
@@ -171,33 +182,33 @@ mod tests {
         let now = Instant::now();
         let mut breaker = Breaker::new(now);
         let opened_at = (1..=40).find(|_| {
-            breaker.answered(now);
-            breaker.failed(now)
+            breaker.record_success(now);
+            breaker.record_failure(now)
         });
-        assert_eq!(opened_at, Some(ENOUGH / 2));
+        assert_eq!(opened_at, Some(MIN_CALLS / 2));
         let mut breaker = Breaker::new(now);
         for call in 0..200 {
             let at = now + Duration::from_millis(call);
             assert!(
-                !if call % 3 == 0 { breaker.failed(at) } else { breaker.answered(at) },
+                !if call % 3 == 0 { breaker.record_failure(at) } else { breaker.record_success(at) },
                 "only a third of the calls failed"
             );
         }
         let mut breaker = Breaker::new(now);
         for call in 0..100 {
             let at = now + (WINDOW / 4) * call;
-            breaker.answered(at);
-            assert!(!breaker.failed(at), "old calls do not count");
+            breaker.record_success(at);
+            assert!(!breaker.record_failure(at), "old calls do not count");
         }
     }
 
     #[test]
     fn unfinished_trial_is_repeated_after_a_timeout() {
-        let now = Instant::now() + LONGEST_PAUSE;
+        let now = Instant::now() + MAX_PAUSE;
         let mut breaker = opened(now);
-        let at = now + LONGEST_PAUSE;
+        let at = now + MAX_PAUSE;
         breaker.begin(at);
         assert!(!breaker.is_due(at));
-        assert!(breaker.is_due(at + TRIAL));
+        assert!(breaker.is_due(at + TRIAL_TIMEOUT));
     }
 }

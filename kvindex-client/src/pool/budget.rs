@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Cost of an extra call. An ordinary call adds a fraction of it.
-const CALL: u64 = 1_000;
+const CALL_COST: u64 = 1_000;
 
 /// Maximum number of extra calls that can be saved up, and the initial balance, so that a client with few calls can
 /// retry too.
@@ -24,8 +24,8 @@ impl Budget {
     /// Creates a budget of `percent` extra calls per hundred ordinary calls.
     pub(crate) fn percent(percent: u64) -> Self {
         Self {
-            share: CALL / 100 * percent,
-            left: AtomicU64::new(RESERVE * CALL),
+            share: CALL_COST / 100 * percent,
+            left: AtomicU64::new(RESERVE * CALL_COST),
             spent: AtomicU64::new(0),
             refused: AtomicU64::new(0),
         }
@@ -33,18 +33,18 @@ impl Budget {
 
     /// Records an ordinary call.
     pub(crate) fn earn(&self) {
-        let more = |left: u64| Some((left + self.share).min(RESERVE * CALL));
+        let more = |left: u64| Some((left + self.share).min(RESERVE * CALL_COST));
         // Cannot fail: the closure always returns `Some`.
         let _ = self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 
     /// Takes the cost of an extra call. Returns false if the budget does not allow one.
     pub(crate) fn spend(&self) -> bool {
-        let less = |left: u64| left.checked_sub(CALL);
-        let may = self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok();
-        let count = if may { &self.spent } else { &self.refused };
+        let less = |left: u64| left.checked_sub(CALL_COST);
+        let allowed = self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok();
+        let count = if allowed { &self.spent } else { &self.refused };
         count.fetch_add(1, Ordering::Relaxed);
-        may
+        allowed
     }
 
     /// Returns the number of extra calls made.

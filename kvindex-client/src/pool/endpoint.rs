@@ -9,7 +9,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
 use super::breaker::Breaker;
-use super::latency::PeakMean;
+use super::latency::PeakEwma;
 use crate::error::Verdict;
 use crate::stats::{EndpointState, EndpointStats, Outcome};
 use crate::token::{Bearer, CallHeaders};
@@ -18,25 +18,25 @@ use crate::token::{Bearer, CallHeaders};
 pub(crate) type CallChannel = InterceptedService<Channel, CallHeaders>;
 
 /// Unanswered probes in a row that exclude an endpoint. A single one may be lost on a busy machine.
-const SILENT_PROBES: u32 = 2;
+const MAX_FAILED_PROBES: u32 = 2;
 
 /// Successful probes in a row that close the breaker when no trial call was made: a client with only admin calls may
 /// never make one.
-const GOOD_PROBES: u32 = 4;
+const PROBES_TO_RECOVER: u32 = 4;
 
 /// How long an endpoint with stale answers is excluded.
-const BEHIND: Duration = Duration::from_secs(1);
+const STALE_EXCLUSION: Duration = Duration::from_secs(1);
 
 /// How usable an endpoint is. Earlier variants are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Rank {
+pub(crate) enum Health {
     Good,
     /// Its answers were older than the configured maximum age.
     Behind,
     /// It reports that it is not ready, or does not answer probes.
     NotReady,
     /// Its breaker is waiting for a trial call.
-    Due,
+    HalfOpen,
     /// Its breaker is open; no calls are sent.
     Open,
 }
@@ -51,16 +51,16 @@ pub(crate) struct Endpoint {
     pub(crate) channel: Channel,
     bearer: Bearer,
     outstanding: AtomicU32,
-    state: Mutex<State>,
+    state: Mutex<EndpointInner>,
 }
 
 #[derive(Debug)]
-struct State {
+struct EndpointInner {
     breaker: Breaker,
-    mean: PeakMean,
+    mean: PeakEwma,
     /// Why the endpoint is not ready, according to its last probe.
     not_ready: Option<String>,
-    silent_probes: u32,
+    failed_probes: u32,
     /// Successful probes in a row while the breaker waits for a trial.
     good_probes: u32,
     behind_until: Option<Instant>,
@@ -72,11 +72,11 @@ impl Endpoint {
     pub(crate) fn new(server: &str, address: Option<SocketAddr>, channel: Channel, bearer: Bearer) -> Self {
         let server = server.to_owned();
         let counts = EndpointStats { server: server.clone(), address, ..EndpointStats::default() };
-        let state = State {
+        let state = EndpointInner {
             breaker: Breaker::new(Instant::now()),
-            mean: PeakMean::default(),
+            mean: PeakEwma::default(),
             not_ready: None,
-            silent_probes: 0,
+            failed_probes: 0,
             good_probes: 0,
             behind_until: None,
             last_failure: String::new(),
@@ -90,8 +90,8 @@ impl Endpoint {
         InterceptedService::new(self.channel.clone(), CallHeaders { bearer: self.bearer.clone(), timeout })
     }
 
-    pub(crate) fn rank(&self, now: Instant) -> Rank {
-        self.state().rank(now)
+    pub(crate) fn health(&self, now: Instant) -> Health {
+        self.state().health(now)
     }
 
     /// Returns the expected time until a new call is answered: calls in flight times expected latency.
@@ -101,8 +101,8 @@ impl Endpoint {
     }
 
     /// Returns why the endpoint is excluded, or `None` if it is in use.
-    pub(crate) fn left_out(&self, now: Instant) -> Option<String> {
-        self.state().left_out(now)
+    pub(crate) fn exclusion_reason(&self, now: Instant) -> Option<String> {
+        self.state().exclusion_reason(now)
     }
 
     /// Starts a call. If [`Attempt::end`] is not called, the call counts as cancelled.
@@ -114,18 +114,18 @@ impl Endpoint {
     }
 
     /// Records the outcome of a call. Only routing calls count towards the latency.
-    pub(crate) fn note(&self, verdict: &Verdict, took: Duration, routing: bool) {
+    pub(crate) fn record_call(&self, verdict: &Verdict, took: Duration, routing: bool) {
         let now = Instant::now();
         let mut state = self.state();
         state.counts.count(verdict.outcome, took);
         match verdict.outcome {
-            Outcome::Overtaken if routing => state.mean.observe_at_least(took, now),
-            Outcome::Overtaken | Outcome::Opened => {}
+            Outcome::Cancelled if routing => state.mean.observe_at_least(took, now),
+            Outcome::Cancelled | Outcome::Opened => {}
             // The answer arrived before the failures that opened the breaker.
             Outcome::ReadLate if !state.breaker.is_closed() => {}
             Outcome::TimedOut | Outcome::Unavailable => {
                 state.last_failure.clone_from(&verdict.text);
-                if state.breaker.failed(now) {
+                if state.breaker.record_failure(now) {
                     tracing::info!(
                         server = self.server,
                         failure = verdict.text,
@@ -141,10 +141,10 @@ impl Endpoint {
             | Outcome::Stale
             | Outcome::Refused
             | Outcome::Overloaded => {
-                if state.breaker.answered(now) {
+                if state.breaker.record_success(now) {
                     tracing::info!(server = self.server, "node in use again");
                     // State from before the failure is outdated.
-                    state.mean.forget();
+                    state.mean.reset();
                 }
                 // An overloaded node refuses calls quickly. It must not look like the fastest one.
                 let penalty =
@@ -155,37 +155,38 @@ impl Endpoint {
             }
         }
         if verdict.outcome == Outcome::Stale {
-            state.behind_until = Some(now + BEHIND);
+            state.behind_until = Some(now + STALE_EXCLUSION);
         }
     }
 
     /// Records the answer to a probe: ready, or the reason why not.
-    pub(crate) fn probed(&self, said: Result<(), String>) {
+    pub(crate) fn record_probe(&self, readiness: Result<(), String>) {
         let now = Instant::now();
         let mut state = self.state();
-        let was_out = state.not_ready.is_some();
-        if state.silent_probes > 0 || was_out {
-            state.breaker.revived(now);
+        let was_not_ready = state.not_ready.is_some();
+        if state.failed_probes > 0 || was_not_ready {
+            state.breaker.allow_trial(now);
         }
-        state.silent_probes = 0;
-        state.good_probes = if said.is_ok() && state.breaker.is_due(now) { state.good_probes + 1 } else { 0 };
-        if state.good_probes >= GOOD_PROBES && state.breaker.answered(now) {
+        state.failed_probes = 0;
+        state.good_probes =
+            if readiness.is_ok() && state.breaker.is_due(now) { state.good_probes + 1 } else { 0 };
+        if state.good_probes >= PROBES_TO_RECOVER && state.breaker.record_success(now) {
             tracing::info!(server = self.server, "node in use again: it answers probes");
-            state.mean.forget();
+            state.mean.reset();
         }
-        state.not_ready = said.err();
-        if state.not_ready.is_some() != was_out {
+        state.not_ready = readiness.err();
+        if state.not_ready.is_some() != was_not_ready {
             let why = state.not_ready.as_deref().unwrap_or("ready");
             tracing::info!(server = self.server, why, "node readiness changed");
         }
     }
 
     /// Records an unanswered probe.
-    pub(crate) fn silent(&self, reason: String) {
+    pub(crate) fn record_probe_failure(&self, reason: String) {
         let mut state = self.state();
-        state.silent_probes = state.silent_probes.saturating_add(1);
+        state.failed_probes = state.failed_probes.saturating_add(1);
         state.good_probes = 0;
-        if state.silent_probes >= SILENT_PROBES {
+        if state.failed_probes >= MAX_FAILED_PROBES {
             if state.not_ready.is_none() {
                 tracing::info!(
                     server = self.server,
@@ -209,42 +210,44 @@ impl Endpoint {
         let mut stats = state.counts.clone();
         stats.outstanding = self.outstanding.load(Ordering::Relaxed);
         stats.latency = state.mean.mean();
-        stats.left_out = state.left_out(now);
-        stats.state = match state.rank(now) {
-            Rank::Good => EndpointState::Asked,
-            Rank::Behind => EndpointState::Behind,
-            Rank::NotReady => EndpointState::NotReady,
-            Rank::Due | Rank::Open => EndpointState::Broken,
+        stats.exclusion_reason = state.exclusion_reason(now);
+        stats.state = match state.health(now) {
+            Health::Good => EndpointState::Active,
+            Health::Behind => EndpointState::Behind,
+            Health::NotReady => EndpointState::NotReady,
+            Health::HalfOpen | Health::Open => EndpointState::Broken,
         };
         stats
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, EndpointInner> {
         // No code panics while holding the lock, so the state is valid.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
-    fn rank(&self, now: Instant) -> Rank {
+impl EndpointInner {
+    fn health(&self, now: Instant) -> Health {
         match (&self.not_ready, self.behind_until) {
-            _ if self.breaker.pauses(now).is_some() => Rank::Open,
-            (Some(_), _) => Rank::NotReady,
+            _ if self.breaker.remaining_pause(now).is_some() => Health::Open,
+            (Some(_), _) => Health::NotReady,
             // State from before the failure is outdated.
-            _ if !self.breaker.is_closed() => Rank::Due,
-            (None, Some(until)) if now < until => Rank::Behind,
-            (None, _) => Rank::Good,
+            _ if !self.breaker.is_closed() => Health::HalfOpen,
+            (None, Some(until)) if now < until => Health::Behind,
+            (None, _) => Health::Good,
         }
     }
 
-    fn left_out(&self, now: Instant) -> Option<String> {
-        let reason = match self.rank(now) {
-            Rank::Good => return None,
-            Rank::Behind => "its answers were older than max_age".into(),
-            Rank::NotReady => self.not_ready.clone().unwrap_or_default(),
-            Rank::Due => format!("calls to it fail ({}); the next call tries it again", self.last_failure),
-            Rank::Open => {
-                let left = self.breaker.pauses(now).unwrap_or_default().as_millis();
+    fn exclusion_reason(&self, now: Instant) -> Option<String> {
+        let reason = match self.health(now) {
+            Health::Good => return None,
+            Health::Behind => "its answers were older than max_age".into(),
+            Health::NotReady => self.not_ready.clone().unwrap_or_default(),
+            Health::HalfOpen => {
+                format!("calls to it fail ({}); the next call tries it again", self.last_failure)
+            }
+            Health::Open => {
+                let left = self.breaker.remaining_pause(now).unwrap_or_default().as_millis();
                 format!("calls to it fail ({}); next attempt in {left} ms", self.last_failure)
             }
         };
@@ -266,7 +269,7 @@ impl Attempt {
     pub(crate) fn end(mut self, verdict: &Verdict) -> Duration {
         let took = self.began.elapsed();
         self.ended = true;
-        self.endpoint.note(verdict, took, self.routing);
+        self.endpoint.record_call(verdict, took, self.routing);
         took
     }
 }
@@ -275,7 +278,7 @@ impl Drop for Attempt {
     fn drop(&mut self) {
         self.endpoint.outstanding.fetch_sub(1, Ordering::Relaxed);
         if !self.ended {
-            self.endpoint.note(&Verdict::overtaken(), self.began.elapsed(), self.routing);
+            self.endpoint.record_call(&Verdict::cancelled(), self.began.elapsed(), self.routing);
         }
     }
 }

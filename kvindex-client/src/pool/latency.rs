@@ -6,22 +6,22 @@ use std::time::{Duration, Instant};
 const DECAY: Duration = Duration::from_secs(10);
 
 /// Assumed latency of an endpoint that has not answered yet.
-const UNKNOWN: Duration = Duration::from_millis(1);
+const INITIAL_LATENCY: Duration = Duration::from_millis(1);
 
 /// Number of answers used for the percentile.
-const KEPT: usize = 256;
+const MAX_SAMPLES: usize = 256;
 
 /// Minimum number of answers for a 95th percentile.
-const ENOUGH: usize = 32;
+const MIN_SAMPLES: usize = 32;
 
 /// A moving mean that rises immediately and falls slowly, so that the first slow answer counts ("peak EWMA" in Finagle
 /// and Linkerd).
 #[derive(Debug, Default)]
-pub(crate) struct PeakMean {
+pub(crate) struct PeakEwma {
     last: Option<(f64, Instant)>,
 }
 
-impl PeakMean {
+impl PeakEwma {
     pub(crate) fn observe(&mut self, took: Duration, now: Instant) {
         let took = took.as_secs_f64();
         let mean = match self.last {
@@ -49,13 +49,13 @@ impl PeakMean {
     /// Returns the expected latency in seconds. It decays with time, so that a slow endpoint is eventually tried again.
     pub(crate) fn expected(&self, now: Instant) -> f64 {
         match self.last {
-            None => UNKNOWN.as_secs_f64(),
+            None => INITIAL_LATENCY.as_secs_f64(),
             // Decays to zero, below the latency of any other endpoint.
             Some((mean, at)) => mean * decay(at, now),
         }
     }
 
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.last = None;
     }
 }
@@ -66,22 +66,22 @@ fn decay(at: Instant, now: Instant) -> f64 {
 
 /// The most recent response times, and their 95th percentile.
 #[derive(Debug, Default)]
-pub(crate) struct Recent {
-    took: Vec<Duration>,
+pub(crate) struct LatencyWindow {
+    samples: Vec<Duration>,
     next: usize,
     p95: Option<Duration>,
 }
 
-impl Recent {
+impl LatencyWindow {
     pub(crate) fn observe(&mut self, took: Duration) {
-        match self.took.get_mut(self.next) {
+        match self.samples.get_mut(self.next) {
             Some(oldest) => *oldest = took,
-            None => self.took.push(took),
+            None => self.samples.push(took),
         }
-        self.next = (self.next + 1) % KEPT;
+        self.next = (self.next + 1) % MAX_SAMPLES;
         // Not for every answer: selecting among 256 values costs more than the rest of the bookkeeping.
-        if self.next.is_multiple_of(ENOUGH / 2) && self.took.len() >= ENOUGH {
-            let mut sorted = self.took.clone();
+        if self.next.is_multiple_of(MIN_SAMPLES / 2) && self.samples.len() >= MIN_SAMPLES {
+            let mut sorted = self.samples.clone();
             let at = sorted.len() * 95 / 100;
             self.p95 = Some(*sorted.select_nth_unstable(at).1);
         }
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn mean_rises_immediately_and_decays_slowly() {
         let now = Instant::now();
-        let mut mean = PeakMean::default();
+        let mut mean = PeakEwma::default();
         assert!((mean.expected(now) - 0.001).abs() < 1e-9);
         mean.observe(2 * MS, now);
         mean.observe(50 * MS, now);
@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn p95_covers_recent_answers() {
-        let mut recent = Recent::default();
-        for _ in 0..ENOUGH - 1 {
+        let mut recent = LatencyWindow::default();
+        for _ in 0..MIN_SAMPLES - 1 {
             recent.observe(900 * MS);
         }
         assert_eq!(recent.p95(), None);

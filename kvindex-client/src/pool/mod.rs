@@ -7,7 +7,7 @@ mod latency;
 mod probe;
 mod resolve;
 
-pub(crate) use endpoint::{Attempt, CallChannel, Endpoint, Rank};
+pub(crate) use endpoint::{Attempt, CallChannel, Endpoint, Health};
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,7 +17,7 @@ use arc_swap::ArcSwap;
 use tokio::task::JoinSet;
 
 use budget::Budget;
-use latency::Recent;
+use latency::LatencyWindow;
 
 use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
@@ -31,7 +31,7 @@ const RETRY_PERCENT: u64 = 10;
 const HEDGE_PERCENT: u64 = 5;
 
 /// Minimum delay of a hedged call. Below it, latency differences are noise.
-const SHORTEST_HEDGE: Duration = Duration::from_millis(1);
+const MIN_HEDGE_DELAY: Duration = Duration::from_millis(1);
 
 /// The endpoints and the state shared by all calls.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(crate) struct Pool {
     pub(crate) hedges: Budget,
     pub(crate) counts: Counts,
     pub(crate) speculations: Speculations,
-    recent: Mutex<Recent>,
+    recent: Mutex<LatencyWindow>,
 }
 
 /// Counters over all endpoints.
@@ -54,12 +54,12 @@ pub(crate) struct Counts {
 
 /// A pool and its background tasks, which end when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Running {
+pub(crate) struct PoolHandle {
     pub(crate) pool: Arc<Pool>,
-    _upkeep: JoinSet<()>,
+    _tasks: JoinSet<()>,
 }
 
-impl Running {
+impl PoolHandle {
     pub(crate) fn start(config: &ClientConfig) -> Result<Self, ConnectError> {
         if config.servers().is_empty() {
             return Err(ConnectError::NoServer);
@@ -77,15 +77,15 @@ impl Running {
             speculations: Speculations::new(config.speculative_ttl),
             recent: Mutex::default(),
         });
-        let mut upkeep = JoinSet::new();
-        upkeep.spawn(probe::run(Arc::clone(&pool), config.probe_interval));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(probe::run(Arc::clone(&pool), config.probe_interval));
         if config.every_address {
-            upkeep.spawn(resolve::run(Arc::clone(&pool), config.clone(), bearer.clone()));
+            tasks.spawn(resolve::run(Arc::clone(&pool), config.clone(), bearer.clone()));
         }
         if let Some(path) = config.token_path() {
-            upkeep.spawn(bearer.follow(path.to_owned()));
+            tasks.spawn(bearer.watch_file(path.to_owned()));
         }
-        Ok(Self { pool, _upkeep: upkeep })
+        Ok(Self { pool, _tasks: tasks })
     }
 }
 
@@ -102,25 +102,29 @@ impl Pool {
     /// call is retried at another one.
     pub(crate) fn first(&self) -> Option<Arc<Endpoint>> {
         let now = Instant::now();
-        let due =
-            self.endpoints.load().iter().find(|endpoint| endpoint.rank(now) == Rank::Due).map(Arc::clone);
-        due.or_else(|| self.pick(Rank::NotReady, &[]))
+        let due = self
+            .endpoints
+            .load()
+            .iter()
+            .find(|endpoint| endpoint.health(now) == Health::HalfOpen)
+            .map(Arc::clone);
+        due.or_else(|| self.pick(Health::NotReady, &[]))
     }
 
     /// Returns an endpoint of the best available health, no worse than `worst` and not in `tried`.
     ///
     /// Draws two endpoints and returns the one with the lower cost. If all clients chose the overall best one, they
     /// would overload it together.
-    pub(crate) fn pick(&self, worst: Rank, tried: &[Arc<Endpoint>]) -> Option<Arc<Endpoint>> {
+    pub(crate) fn pick(&self, worst: Health, tried: &[Arc<Endpoint>]) -> Option<Arc<Endpoint>> {
         let now = Instant::now();
         let endpoints = self.endpoints.load();
         let untried = endpoints.iter().filter(|endpoint| !tried.iter().any(|one| Arc::ptr_eq(one, endpoint)));
-        let mut ranked: Vec<(Rank, &Arc<Endpoint>)> = untried
-            .map(|endpoint| (endpoint.rank(now), endpoint))
-            .filter(|(rank, _)| *rank <= worst)
+        let mut ranked: Vec<(Health, &Arc<Endpoint>)> = untried
+            .map(|endpoint| (endpoint.health(now), endpoint))
+            .filter(|(health, _)| *health <= worst)
             .collect();
-        let best = ranked.iter().map(|(rank, _)| *rank).min()?;
-        ranked.retain(|(rank, _)| *rank == best);
+        let best = ranked.iter().map(|(health, _)| *health).min()?;
+        ranked.retain(|(health, _)| *health == best);
         let one = fastrand::usize(..ranked.len());
         // A different index, if there is more than one.
         let other = (one + 1 + fastrand::usize(..ranked.len().max(2) - 1)) % ranked.len();
@@ -129,31 +133,31 @@ impl Pool {
     }
 
     /// Returns true if `endpoint` is not usable and another one is healthier.
-    pub(crate) fn is_better_elsewhere(&self, endpoint: &Arc<Endpoint>) -> bool {
+    pub(crate) fn should_fail_over(&self, endpoint: &Arc<Endpoint>) -> bool {
         let now = Instant::now();
-        let here = endpoint.rank(now);
-        here >= Rank::NotReady && self.endpoints.load().iter().any(|other| other.rank(now) < here)
+        let here = endpoint.health(now);
+        here >= Health::NotReady && self.endpoints.load().iter().any(|other| other.health(now) < here)
     }
 
     /// Returns the error for a call without a usable endpoint, with the reason for each endpoint.
     pub(crate) fn no_usable_endpoint(&self) -> CallError {
         let now = Instant::now();
         let why = |endpoint: &Arc<Endpoint>| {
-            format!("{}: {}", endpoint.server, endpoint.left_out(now).unwrap_or_default())
+            format!("{}: {}", endpoint.server, endpoint.exclusion_reason(now).unwrap_or_default())
         };
         let reasons: Vec<String> = self.endpoints.load().iter().map(why).collect();
         CallError::Unreachable { reason: format!("no usable node: {}", reasons.join("; ")) }
     }
 
     /// Records the response time of a routing call.
-    pub(crate) fn answered_in(&self, took: Duration) {
+    pub(crate) fn record_latency(&self, took: Duration) {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner).observe(took);
     }
 
     /// Returns the 95th percentile of recent response times, or `unknown` if there are too few.
-    pub(crate) fn usual(&self, unknown: Duration) -> Duration {
+    pub(crate) fn hedge_delay(&self, unknown: Duration) -> Duration {
         let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
-        recent.p95().unwrap_or(unknown).max(SHORTEST_HEDGE)
+        recent.p95().unwrap_or(unknown).max(MIN_HEDGE_DELAY)
     }
 
     pub(crate) fn stats(&self) -> ClientStats {
@@ -173,7 +177,7 @@ impl Pool {
 }
 
 /// Returns true if `endpoint` is this address of this server.
-fn same(endpoint: &Endpoint, server: &str, address: std::net::SocketAddr) -> bool {
+fn is_same_endpoint(endpoint: &Endpoint, server: &str, address: std::net::SocketAddr) -> bool {
     endpoint.server == server && endpoint.address == Some(address)
 }
 

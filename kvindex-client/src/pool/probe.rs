@@ -15,7 +15,7 @@ use crate::error;
 const READY: &str = "/readyz";
 
 /// Timeout of a probe.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Probes until aborted. A single node is only probed while calls to it fail: there is no other node to choose, and
 /// one-off commands should not send extra requests.
@@ -25,25 +25,28 @@ pub(super) async fn run(pool: Arc<Pool>, interval: Duration) {
         let several = endpoints.len() > 1;
         let mut probes: JoinSet<()> = JoinSet::new();
         for endpoint in endpoints.iter().filter(|endpoint| several || endpoint.is_failing()) {
-            probes.spawn(look_at(Arc::clone(endpoint)));
+            probes.spawn(probe(Arc::clone(endpoint)));
         }
         while probes.join_next().await.is_some() {}
         tokio::time::sleep(interval).await;
     }
 }
 
-async fn look_at(endpoint: Arc<Endpoint>) {
-    match tokio::time::timeout(PATIENCE, ask(&endpoint)).await {
-        Ok(Ok(said)) => endpoint.probed(said),
-        Ok(Err(reason)) => endpoint.silent(reason),
+async fn probe(endpoint: Arc<Endpoint>) {
+    match tokio::time::timeout(PROBE_TIMEOUT, request_readiness(&endpoint)).await {
+        Ok(Ok(readiness)) => endpoint.record_probe(readiness),
+        Ok(Err(reason)) => endpoint.record_probe_failure(reason),
         Err(_) => {
-            endpoint.silent(format!("no answer to the readiness probe within {} ms", PATIENCE.as_millis()));
+            endpoint.record_probe_failure(format!(
+                "no answer to the readiness probe within {} ms",
+                PROBE_TIMEOUT.as_millis()
+            ));
         }
     }
 }
 
 /// Returns whether the node reports that it is ready.
-async fn ask(endpoint: &Endpoint) -> Result<Result<(), String>, String> {
+async fn request_readiness(endpoint: &Endpoint) -> Result<Result<(), String>, String> {
     let mut channel = endpoint.channel.clone();
     let request = http::Request::get(READY).body(Body::empty()).map_err(|error| error.to_string())?;
     let broken = |error: tonic::transport::Error| error::root_cause(&error);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tonic::transport::Uri;
 
-use super::{Endpoint, Pool, same};
+use super::{Endpoint, Pool, is_same_endpoint};
 use crate::config::ClientConfig;
 use crate::token::Bearer;
 
@@ -15,21 +15,21 @@ use crate::token::Bearer;
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Interval while a name has no address or an endpoint is excluded: it may have moved.
-const SOON: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Resolves until aborted.
 pub(super) async fn run(pool: Arc<Pool>, config: ClientConfig, bearer: Bearer) {
     loop {
         let mut all = Vec::new();
-        let mut is_whole = true;
+        let mut all_resolved = true;
         for server in config.servers() {
             let found = lookup(server).await;
-            is_whole &= !found.is_empty();
+            all_resolved &= !found.is_empty();
             all.extend(endpoints(&pool, &config, &bearer, server, &found));
         }
-        let is_well = is_whole && !all.iter().any(|endpoint: &Arc<Endpoint>| endpoint.is_failing());
+        let is_healthy = all_resolved && !all.iter().any(|endpoint: &Arc<Endpoint>| endpoint.is_failing());
         pool.replace(all);
-        tokio::time::sleep(if is_well { INTERVAL } else { SOON }).await;
+        tokio::time::sleep(if is_healthy { INTERVAL } else { RETRY_INTERVAL }).await;
     }
 }
 
@@ -46,7 +46,7 @@ fn endpoints(
         return known.iter().filter(|endpoint| endpoint.server == server).map(Arc::clone).collect();
     }
     let endpoint = |address: &SocketAddr| {
-        if let Some(one) = known.iter().find(|endpoint| same(endpoint, server, *address)) {
+        if let Some(one) = known.iter().find(|endpoint| is_same_endpoint(endpoint, server, *address)) {
             return Some(Arc::clone(one));
         }
         // Cannot fail: the configuration was already validated when the client was created.
@@ -58,7 +58,7 @@ fn endpoints(
 }
 
 async fn lookup(server: &str) -> Vec<SocketAddr> {
-    let Some((host, port)) = parts(server) else { return Vec::new() };
+    let Some((host, port)) = host_and_port(server) else { return Vec::new() };
     match tokio::net::lookup_host((host, port)).await {
         Ok(addresses) => {
             let mut addresses: Vec<SocketAddr> = addresses.collect();
@@ -73,7 +73,7 @@ async fn lookup(server: &str) -> Vec<SocketAddr> {
     }
 }
 
-fn parts(server: &str) -> Option<(String, u16)> {
+fn host_and_port(server: &str) -> Option<(String, u16)> {
     let uri: Uri = server.parse().ok()?;
     let standard = if uri.scheme_str() == Some("https") { 443 } else { 80 };
     let host = uri.host()?.trim_start_matches('[').trim_end_matches(']').to_owned();

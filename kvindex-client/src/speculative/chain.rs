@@ -8,10 +8,10 @@ use kvindex_proto::v1;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Bytes of a token id.
-const TOKEN: usize = 4;
+const TOKEN_BYTES: usize = 4;
 
 /// Bytes of a block's hash.
-const HASH: usize = 8;
+const HASH_BYTES: usize = 8;
 
 /// A prompt's content, before it is divided into blocks.
 #[derive(Debug)]
@@ -43,9 +43,9 @@ impl Blocks {
     pub(super) fn chain(&self, block_size: u32) -> Vec<u64> {
         let tokens = usize::try_from(block_size).unwrap_or(usize::MAX);
         let (bytes, block) = match self {
-            Self::Tokens(bytes) => (bytes.as_slice(), tokens.saturating_mul(TOKEN)),
-            Self::Packed(bytes) => (&**bytes, tokens.saturating_mul(TOKEN)),
-            Self::Hashes(bytes, of) if *of == block_size => (bytes.as_slice(), HASH),
+            Self::Tokens(bytes) => (bytes.as_slice(), tokens.saturating_mul(TOKEN_BYTES)),
+            Self::Packed(bytes) => (&**bytes, tokens.saturating_mul(TOKEN_BYTES)),
+            Self::Hashes(bytes, of) if *of == block_size => (bytes.as_slice(), HASH_BYTES),
             Self::Hashes(..) => return Vec::new(),
         };
         if block_size == 0 {
@@ -60,7 +60,7 @@ impl Blocks {
 }
 
 /// Returns the number of leading blocks that two prompts have in common. O(log n).
-pub(super) fn common(one: &[u64], other: &[u64]) -> usize {
+pub(super) fn common_prefix_len(one: &[u64], other: &[u64]) -> usize {
     // Each hash covers the whole prefix, so equal hashes cannot follow different ones.
     let (mut same, mut differ) = (0, one.len().min(other.len()) + 1);
     while differ - same > 1 {
@@ -71,7 +71,7 @@ pub(super) fn common(one: &[u64], other: &[u64]) -> usize {
 }
 
 /// Returns a hash of everything but the blocks that must be equal for two prompts to share them.
-pub(super) fn space(prompt: &v1::Prompt) -> u64 {
+pub(super) fn namespace_hash(prompt: &v1::Prompt) -> u64 {
     let mut hasher = DefaultHasher::new();
     let tenant = if prompt.tenant.is_empty() { "default" } else { &prompt.tenant };
     (&prompt.model, tenant, &prompt.lora_name, &prompt.cache_salt).hash(&mut hasher);

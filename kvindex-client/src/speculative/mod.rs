@@ -24,7 +24,7 @@ const MAX_PROMPTS: usize = 1_024;
 const MAX_BLOCKS: usize = 262_144;
 
 /// Assumed tokens per block while the engine's block size is unknown: vLLM's default.
-const USUAL_BLOCK: u32 = 16;
+const DEFAULT_BLOCK_SIZE: u32 = 16;
 
 /// The tier that prefill writes to.
 const DEVICE: &str = "device";
@@ -37,11 +37,11 @@ pub struct Routed(u64);
 #[derive(Debug)]
 pub(crate) struct Speculations {
     ttl: Duration,
-    kept: Mutex<Kept>,
+    prompts: Mutex<RoutedPrompts>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct RoutedPrompts {
     /// Oldest first.
     entries: VecDeque<Entry>,
     blocks: usize,
@@ -51,7 +51,7 @@ struct Kept {
 #[derive(Debug)]
 struct Entry {
     id: u64,
-    space: u64,
+    namespace: u64,
     block_size: u32,
     /// A hash of each prefix, block by block.
     chain: Vec<u64>,
@@ -66,12 +66,12 @@ struct Entry {
 }
 
 /// For each worker and rank: matched blocks, and tokens per block.
-type Deeper = HashMap<(String, u32), (u64, u32)>;
+type SpeculativeMatches = HashMap<(String, u32), (u64, u32)>;
 
 /// State of a query that [`Speculations::complete`] needs.
 #[derive(Debug)]
-pub(crate) struct Speculated {
-    space: u64,
+pub(crate) struct PreparedQuery {
+    namespace: u64,
     blocks: Blocks,
     /// Block sizes of the routed prompts that the query may match.
     block_sizes: Vec<u32>,
@@ -81,22 +81,22 @@ pub(crate) struct Speculated {
 
 impl Speculations {
     pub(crate) fn new(ttl: Duration) -> Self {
-        Self { ttl, kept: Mutex::default() }
+        Self { ttl, prompts: Mutex::default() }
     }
 
     pub(crate) fn len(&self) -> usize {
-        let mut kept = self.kept();
-        kept.expire(Instant::now());
-        kept.entries.len()
+        let mut prompts = self.prompts();
+        prompts.expire(Instant::now());
+        prompts.entries.len()
     }
 
     fn insert(&self, prompt: &v1::Prompt, worker: &v1::WorkerMatch) -> Routed {
-        let said = [worker.block_size, prompt.block_size].into_iter().find(|tokens| *tokens > 0);
-        let block_size = said.unwrap_or(USUAL_BLOCK);
+        let known_size = [worker.block_size, prompt.block_size].into_iter().find(|tokens| *tokens > 0);
+        let block_size = known_size.unwrap_or(DEFAULT_BLOCK_SIZE);
         // Hash before taking the lock: prompts may be long, and every call needs the lock.
         let mut entry = Entry {
             id: 0,
-            space: chain::space(prompt),
+            namespace: chain::namespace_hash(prompt),
             block_size,
             chain: Blocks::of(prompt).chain(block_size),
             worker_id: worker.worker_id.clone(),
@@ -105,46 +105,46 @@ impl Speculations {
             until: Instant::now(),
             confirmed: 0,
         };
-        let mut kept = self.kept();
-        let id = kept.next_id;
-        kept.next_id += 1;
+        let mut prompts = self.prompts();
+        let id = prompts.next_id;
+        prompts.next_id += 1;
         // Shorter than a block, or too long to store.
         if entry.chain.is_empty() || entry.chain.len() > MAX_BLOCKS {
             return Routed(id);
         }
         // Set the expiry under the lock, so that entries are sorted by it.
         let now = Instant::now();
-        kept.expire(now);
-        kept.blocks += entry.chain.len();
+        prompts.expire(now);
+        prompts.blocks += entry.chain.len();
         (entry.id, entry.until) = (id, now + self.ttl);
-        kept.entries.push_back(entry);
-        while kept.entries.len() > MAX_PROMPTS || kept.blocks > MAX_BLOCKS {
-            kept.drop_oldest();
+        prompts.entries.push_back(entry);
+        while prompts.entries.len() > MAX_PROMPTS || prompts.blocks > MAX_BLOCKS {
+            prompts.drop_oldest();
         }
         Routed(id)
     }
 
     fn remove(&self, routed: Routed) {
-        self.kept().retain(|entry| entry.id != routed.0);
+        self.prompts().retain(|entry| entry.id != routed.0);
     }
 
     /// Checks whether routed prompts may change the answer to this query. If so, removes the query's limits, because
     /// the best workers are only known after the routed prompts are added.
-    pub(crate) fn prepare(&self, request: &mut v1::MatchRequest) -> Option<Speculated> {
+    pub(crate) fn prepare(&self, request: &mut v1::MatchRequest) -> Option<PreparedQuery> {
         let prompt = request.prompt.as_ref()?;
         if request.tier.as_ref().is_some_and(|tier| tier != DEVICE) {
             return None;
         }
-        if self.kept().entries.is_empty() {
+        if self.prompts().entries.is_empty() {
             return None;
         }
-        let space = chain::space(prompt);
-        let block_sizes = self.kept().block_sizes(space);
+        let namespace = chain::namespace_hash(prompt);
+        let block_sizes = self.prompts().block_sizes(namespace);
         if block_sizes.is_empty() {
             return None;
         }
-        let speculated = Speculated {
-            space,
+        let speculated = PreparedQuery {
+            namespace,
             blocks: Blocks::of(prompt),
             block_sizes,
             top_k: request.top_k.take(),
@@ -154,51 +154,51 @@ impl Speculations {
     }
 
     /// Adds the routed prompts to a node's answer, and removes those that the engine has reported.
-    pub(crate) fn complete(&self, speculated: Option<Speculated>, answer: &mut v1::MatchResponse) {
+    pub(crate) fn complete(&self, speculated: Option<PreparedQuery>, answer: &mut v1::MatchResponse) {
         let Some(speculated) = speculated else { return };
         // Hash before taking the lock: prompts may be long, and every call needs the lock.
         let chain = |block_size: &u32| (*block_size, speculated.blocks.chain(*block_size));
         let chains: HashMap<u32, Vec<u64>> = speculated.block_sizes.iter().map(chain).collect();
-        let said: HashMap<(&str, u32), &v1::WorkerMatch> =
+        let reported: HashMap<(&str, u32), &v1::WorkerMatch> =
             answer.workers.iter().map(|worker| ((&*worker.worker_id, worker.dp_rank), worker)).collect();
-        let mut deeper: Deeper = HashMap::new();
-        self.kept().retain(|entry| {
-            if entry.space != speculated.space {
+        let mut longer_matches: SpeculativeMatches = HashMap::new();
+        self.prompts().retain(|entry| {
+            if entry.namespace != speculated.namespace {
                 return true;
             }
-            let worker = said.get(&(entry.worker_id.as_str(), entry.dp_rank)).copied();
+            let worker = reported.get(&(entry.worker_id.as_str(), entry.dp_rank)).copied();
             // A prompt routed after the query was prepared may have another block size. It counts from the next query
             // on.
             let (Some(worker), Some(chain)) = (worker, chains.get(&entry.block_size)) else { return true };
             if !entry.may_be_held_by(worker) {
                 return false;
             }
-            let common = chain::common(chain, &entry.chain);
+            let common = chain::common_prefix_len(chain, &entry.chain);
             if worker.matched_blocks >= common as u64 {
                 entry.confirmed = entry.confirmed.max(common);
                 return entry.confirmed < entry.chain.len();
             }
             if common > entry.confirmed {
                 let stream = (entry.worker_id.clone(), entry.dp_rank);
-                let deepest = deeper.entry(stream).or_insert((0, entry.block_size));
+                let deepest = longer_matches.entry(stream).or_insert((0, entry.block_size));
                 deepest.0 = deepest.0.max(common as u64);
             }
             true
         });
-        speculated.apply(&deeper, answer);
+        speculated.apply(&longer_matches, answer);
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn prompts(&self) -> MutexGuard<'_, RoutedPrompts> {
         // No code panics while holding the lock.
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.prompts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Speculated {
-    fn apply(&self, deeper: &Deeper, answer: &mut v1::MatchResponse) {
+impl PreparedQuery {
+    fn apply(&self, longer_matches: &SpeculativeMatches, answer: &mut v1::MatchResponse) {
         for worker in &mut answer.workers {
             let stream = (worker.worker_id.clone(), worker.dp_rank);
-            let Some((blocks, block_size)) = deeper.get(&stream) else { continue };
+            let Some((blocks, block_size)) = longer_matches.get(&stream) else { continue };
             worker.matched_blocks = *blocks;
             worker.block_size = *block_size;
             worker.matched_tokens = blocks * u64::from(worker.block_size);
@@ -206,7 +206,7 @@ impl Speculated {
             worker.ambiguous = true;
             worker.doubts.push(SPECULATIVE.to_owned());
         }
-        if !deeper.is_empty() {
+        if !longer_matches.is_empty() {
             // The sort order of the nodes.
             answer.workers.sort_by(|one, other| {
                 let by_tokens = other.matched_tokens.cmp(&one.matched_tokens);
@@ -216,8 +216,8 @@ impl Speculated {
             });
         }
         answer.workers.retain(|worker| worker.matched_blocks >= u64::from(self.min_matched_blocks));
-        if let Some(most) = self.top_k.filter(|most| *most > 0) {
-            answer.workers.truncate(usize::try_from(most).unwrap_or(usize::MAX));
+        if let Some(top_k) = self.top_k.filter(|top_k| *top_k > 0) {
+            answer.workers.truncate(usize::try_from(top_k).unwrap_or(usize::MAX));
         }
     }
 }
@@ -226,18 +226,22 @@ impl Entry {
     /// Returns false if the engine has restarted or has another block size than assumed. Updates the generation, which
     /// is unknown before the first event.
     fn may_be_held_by(&mut self, worker: &v1::WorkerMatch) -> bool {
-        let lives_on = self.generation == 0 || self.generation == generation(worker);
+        let is_same_generation = self.generation == 0 || self.generation == generation(worker);
         self.generation = generation(worker);
-        lives_on && (worker.block_size == 0 || worker.block_size == self.block_size)
+        is_same_generation && (worker.block_size == 0 || worker.block_size == self.block_size)
     }
 }
 
-impl Kept {
+impl RoutedPrompts {
     /// Returns the block sizes of the prompts in a namespace.
-    fn block_sizes(&mut self, space: u64) -> Vec<u32> {
+    fn block_sizes(&mut self, namespace: u64) -> Vec<u32> {
         self.expire(Instant::now());
-        let mut sizes: Vec<u32> =
-            self.entries.iter().filter(|entry| entry.space == space).map(|entry| entry.block_size).collect();
+        let mut sizes: Vec<u32> = self
+            .entries
+            .iter()
+            .filter(|entry| entry.namespace == namespace)
+            .map(|entry| entry.block_size)
+            .collect();
         sizes.sort_unstable();
         sizes.dedup();
         sizes
@@ -257,13 +261,13 @@ impl Kept {
     }
 
     fn retain(&mut self, mut keep: impl FnMut(&mut Entry) -> bool) {
-        let mut gone = 0;
+        let mut removed = 0;
         self.entries.retain_mut(|entry| {
             let keeps = keep(entry);
-            gone += if keeps { 0 } else { entry.chain.len() };
+            removed += if keeps { 0 } else { entry.chain.len() };
             keeps
         });
-        self.blocks -= gone;
+        self.blocks -= removed;
     }
 }
 

@@ -138,7 +138,7 @@ fn stored_prompts_and_blocks_are_bounded() {
     for _ in 0..5 {
         speculations.insert(long.message(), &worker("b", 0, 1));
     }
-    assert_eq!((speculations.len(), speculations.kept().blocks), (2, 200_000));
+    assert_eq!((speculations.len(), speculations.prompts().blocks), (2, 200_000));
     speculations.insert(tokens(0).message(), &worker("b", 0, 1));
     assert_eq!(speculations.len(), 2, "the prompt has no full block");
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use kvindex_client::{Answer, Client, ClientConfig, EndpointState, Hedge, UnknownReason};
 use kvindex_server::config::Config;
-use kvindex_server::{App, Running};
+use kvindex_server::{App, RunningApp};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -16,7 +16,7 @@ use crate::node::PATIENT;
 use crate::several::{SOON, ask_until, config, nodes, prompt};
 
 /// Returns the node's counter of finished match calls.
-async fn matches_at(node: &Running) -> u64 {
+async fn matches_at(node: &RunningApp) -> u64 {
     let mut http = TcpStream::connect(node.local_addr()).await.unwrap();
     http.write_all(b"GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut text = String::new();
@@ -25,7 +25,7 @@ async fn matches_at(node: &Running) -> u64 {
     counted.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
 }
 
-async fn matches_at_all(nodes: &[Running]) -> u64 {
+async fn matches_at_all(nodes: &[RunningApp]) -> u64 {
     join_all(nodes.iter().map(matches_at)).await.into_iter().sum()
 }
 
@@ -60,7 +60,7 @@ async fn open_breaker_fails_fast_and_closes_after_recovery() {
         assert!(Instant::now() < deadline, "{:#?}", client.stats());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(client.stats().endpoints[0].state, EndpointState::Asked);
+    assert_eq!(client.stats().endpoints[0].state, EndpointState::Active);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -106,7 +106,7 @@ fn write(folder: &TempDir, file: &str, text: &str) -> PathBuf {
 }
 
 /// Starts a node with one access token, `abc`.
-async fn guarded(folder: &TempDir, more: &str) -> Running {
+async fn guarded(folder: &TempDir, more: &str) -> RunningApp {
     let entry = format!(
         "[[tokens]]\nname = \"router\"\nsha256 = \"{ABC}\"\nrights = [\"read\"]\ntenants = [\"*\"]\n{more}"
     );
@@ -140,7 +140,7 @@ async fn retries_are_bounded_when_all_nodes_refuse() {
     assert_eq!(arrived, CALLS + stats.retries, "{stats:#?}");
     assert!((20..=60).contains(&stats.retries) && stats.retries_refused > 0, "{stats:#?}");
     assert!(stats.unknown > CALLS / 2, "{stats:#?}");
-    let refused_only = stats.endpoints.iter().all(|endpoint| endpoint.state == EndpointState::Asked);
+    let refused_only = stats.endpoints.iter().all(|endpoint| endpoint.state == EndpointState::Active);
     assert!(refused_only, "an overloaded node is not broken: {stats:#?}");
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use kvindex_client::{Client, ClientConfig, EndpointState, Hedge};
 use kvindex_server::config::{ClusterConfig, Config};
-use kvindex_server::{App, Running};
+use kvindex_server::{App, RunningApp};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
@@ -22,7 +22,7 @@ async fn peers() -> Vec<SocketAddr> {
 }
 
 /// Starts one node of three.
-async fn start(data: &TempDir, peers: &[SocketAddr], number: usize) -> Running {
+async fn start(data: &TempDir, peers: &[SocketAddr], number: usize) -> RunningApp {
     let mut config = Config::defaults();
     config.drain = Duration::from_millis(500);
     config.cluster = Some(ClusterConfig {
@@ -36,7 +36,7 @@ async fn start(data: &TempDir, peers: &[SocketAddr], number: usize) -> Running {
     App::start(config, listener).await.unwrap()
 }
 
-fn config(nodes: &[&Running]) -> ClientConfig {
+fn config(nodes: &[&RunningApp]) -> ClientConfig {
     ClientConfig::of(nodes.iter().map(|node| format!("http://{}", node.local_addr())))
         .routing_timeout(PATIENT)
         .probe_interval(Duration::from_millis(50))
@@ -62,7 +62,7 @@ async fn node_that_is_not_ready_is_excluded() {
     }
     let stats = client.stats();
     assert_eq!((stats.endpoints[0].answered, stats.endpoints[1].answered), (0, 100), "{stats:#?}");
-    assert_eq!(stats.endpoints[0].left_out.as_deref(), Some("reports that it is not ready"));
+    assert_eq!(stats.endpoints[0].exclusion_reason.as_deref(), Some("reports that it is not ready"));
     // A node that is not ready is still used if there is no other.
     let alone = Client::connect(config(&[&waits])).unwrap();
     alone.match_tokens(&prompt()).await;

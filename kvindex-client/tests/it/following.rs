@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use axum::Router;
 use axum::routing::post;
 use kvindex_client::{Client, ClientConfig, Followed, Follower, ResyncReason, SPECULATIVE, v1};
-use kvindex_server::Running;
+use kvindex_server::RunningApp;
 use tokio::net::TcpListener;
 
 use crate::link::{Link, Way};
@@ -27,7 +27,7 @@ async fn resync(follower: &mut Follower) -> (String, ResyncReason) {
 }
 
 /// Registers another worker directly at a node.
-async fn register_at(node: &Running, worker_id: &str) {
+async fn register_at(node: &RunningApp, worker_id: &str) {
     client_of(&node.local_addr().to_string()).register(worker(worker_id)).await.unwrap();
 }
 
@@ -49,7 +49,7 @@ async fn watch_continues_at_another_node_and_reports_a_resync() {
     let client = Client::connect(config(&links)).unwrap();
     let mut follower = client.follow(v1::WatchRequest::default());
     let (server, reason) = resync(&mut follower).await;
-    assert_eq!(reason, ResyncReason::Began);
+    assert_eq!(reason, ResyncReason::Started);
     let first = watched(&links, &server);
     register_at(&nodes[first], "early").await;
     wait_for_change(&mut follower, "early").await;
@@ -65,7 +65,7 @@ async fn watch_continues_at_another_node_and_reports_a_resync() {
         links[at].set(Way::Open);
         // Wait until both nodes are in use again.
         let deadline = Instant::now() + SOON;
-        while client.stats().endpoints.iter().any(|endpoint| endpoint.left_out.is_some()) {
+        while client.stats().endpoints.iter().any(|endpoint| endpoint.exclusion_reason.is_some()) {
             assert!(Instant::now() < deadline, "{:#?}", client.stats());
             client.match_tokens(&prompt()).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -81,7 +81,7 @@ async fn a_watch_waits_for_its_only_node() {
     let mut follower = client.follow(v1::WatchRequest::default());
     assert!(tokio::time::timeout(Duration::from_millis(300), follower.next()).await.is_err());
     links[0].set(Way::Open);
-    assert_eq!(resync(&mut follower).await.1, ResyncReason::Began);
+    assert_eq!(resync(&mut follower).await.1, ResyncReason::Started);
     register_at(&nodes[0], "b").await;
     wait_for_change(&mut follower, "b").await;
 }

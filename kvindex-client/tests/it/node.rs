@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use kvindex_client::{Client, ClientConfig, v1};
 use kvindex_server::config::Config;
-use kvindex_server::{App, Running};
+use kvindex_server::{App, RunningApp};
 
 pub(crate) const BLOCK: u32 = 16;
 
 /// Long enough that slow machines do not fail tests that are not about time.
 pub(crate) const PATIENT: Duration = Duration::from_secs(10);
 
-pub(crate) async fn start() -> (Running, Client) {
+pub(crate) async fn start() -> (RunningApp, Client) {
     let mut config = Config::defaults();
     config.drain = Duration::from_millis(500);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use kvindex_client::{Answer, Client, ClientConfig, ClientStats, EndpointState, Hedge, PromptTokens};
-use kvindex_server::Running;
+use kvindex_server::RunningApp;
 
 use crate::link::{Link, Way};
 use crate::node::{self, PATIENT, store, tokens};
@@ -12,7 +12,7 @@ use crate::node::{self, PATIENT, store, tokens};
 pub(crate) const SOON: Duration = Duration::from_secs(30);
 
 /// Starts independent real nodes with the same content, each behind a [`Link`].
-pub(crate) async fn nodes(count: usize) -> (Vec<Running>, Vec<Link>) {
+pub(crate) async fn nodes(count: usize) -> (Vec<RunningApp>, Vec<Link>) {
     let (mut nodes, mut links) = (Vec::new(), Vec::new());
     for _ in 0..count {
         let (running, direct) = node::start().await;
@@ -63,7 +63,7 @@ async fn calls_are_balanced_and_succeed_after_a_node_is_killed() {
     for _ in 0..200 {
         ask(&client).await;
     }
-    let excluded = |stats: &ClientStats| state(stats, &links[1]) != EndpointState::Asked;
+    let excluded = |stats: &ClientStats| state(stats, &links[1]) != EndpointState::Active;
     ask_until(&client, "the killed node is excluded", excluded).await;
     let stats = client.stats();
     let failed = stats.endpoints[1].unavailable;
@@ -73,7 +73,7 @@ async fn calls_are_balanced_and_succeed_after_a_node_is_killed() {
     links[1].set(Way::Open);
     let answers = |stats: &ClientStats| stats.endpoints[1].answered > before + 5;
     ask_until(&client, "the node is used again", answers).await;
-    assert_eq!(state(&client.stats(), &links[1]), EndpointState::Asked);
+    assert_eq!(state(&client.stats(), &links[1]), EndpointState::Active);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -93,7 +93,7 @@ async fn calls_to_a_stalled_node_are_answered_by_another() {
     assert_eq!((stats.unknown, stats.endpoints[0].timed_out), (0, 0), "{stats:#?}");
     assert!(began.elapsed() < SOON, "no call waits for its deadline");
     links[0].set(Way::Open);
-    let back = |stats: &ClientStats| state(stats, &links[0]) == EndpointState::Asked;
+    let back = |stats: &ClientStats| state(stats, &links[0]) == EndpointState::Active;
     ask_until(&client, "the node is used again", back).await;
 }
 
@@ -110,7 +110,7 @@ async fn slow_node_gets_few_calls() {
     let after = client.stats();
     let asked = |at: usize| after.endpoints[at].answered - before.endpoints[at].answered;
     assert!(asked(0) < 50 && asked(0) + asked(1) == 200, "{} and {}", asked(0), asked(1));
-    assert_eq!(state(&after, &links[0]), EndpointState::Asked, "a slow node is not broken");
+    assert_eq!(state(&after, &links[0]), EndpointState::Active, "a slow node is not broken");
 }
 
 #[tokio::test(flavor = "multi_thread")]

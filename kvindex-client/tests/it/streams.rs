@@ -176,7 +176,7 @@ async fn late_reads_do_not_count_against_the_node() {
     let after = client.stats().endpoints.remove(0);
     assert_eq!(
         (after.timed_out, after.state),
-        (before.timed_out, EndpointState::Asked),
+        (before.timed_out, EndpointState::Active),
         "reading late is not a timeout"
     );
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use kvindex_client::{Answer, Client, ClientConfig, ConnectError, PromptTokens, UnknownReason, v1};
 use kvindex_server::config::{Config, PublicTlsConfig};
-use kvindex_server::net::{ClientAuth, Files, Named};
-use kvindex_server::{App, Running};
+use kvindex_server::net::{ClientAuth, TlsFile, TlsFiles};
+use kvindex_server::{App, RunningApp};
 
 use crate::node::{PATIENT, store, tokens};
 
@@ -14,20 +14,20 @@ use crate::node::{PATIENT, store, tokens};
 mod certificates;
 use certificates::{Authority, Files as Folder, Signed};
 
-async fn node(folder: Option<&Folder>, clients: bool) -> Running {
+async fn node(folder: Option<&Folder>, clients: bool) -> RunningApp {
     let mut config = Config::defaults();
     config.drain = Duration::from_millis(500);
     config.tls.public = folder.map(|folder| {
-        let named = |key, file| Named::new(key, folder.path(file));
+        let named = |key, file| TlsFile::new(key, folder.path(file));
         let ca = clients.then(|| named("tls.client_ca", "ca.pem"));
-        let files = Files { cert: named("tls.cert", "cert.pem"), key: named("tls.key", "key.pem"), ca };
+        let files = TlsFiles { cert: named("tls.cert", "cert.pem"), key: named("tls.key", "key.pem"), ca };
         PublicTlsConfig { files, client_auth: ClientAuth::Require }
     });
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     App::start(config, listener).await.unwrap()
 }
 
-fn config(scheme: &str, node: &Running) -> ClientConfig {
+fn config(scheme: &str, node: &RunningApp) -> ClientConfig {
     let server = format!("{scheme}://{}", node.local_addr());
     ClientConfig::new(server).routing_timeout(PATIENT).admin_timeout(PATIENT)
 }

@@ -9,7 +9,7 @@ use crate::worker::HashScheme;
 
 /// Why an owner no longer holds a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum RemovalCause {
     /// The engine removed the last copy.
     Removed,
     /// The engine cleared its cache.
@@ -25,8 +25,14 @@ pub(crate) enum Cause {
 }
 
 /// All causes, in the order of their numbers.
-const CAUSES: [Cause; 6] =
-    [Cause::Removed, Cause::Cleared, Cause::Restarted, Cause::Purged, Cause::Evicted, Cause::Unregistered];
+const CAUSES: [RemovalCause; 6] = [
+    RemovalCause::Removed,
+    RemovalCause::Cleared,
+    RemovalCause::Restarted,
+    RemovalCause::Purged,
+    RemovalCause::Evicted,
+    RemovalCause::Unregistered,
+];
 const CAUSE_BITS: u32 = 4;
 
 /// Maximum number of distinct tiers. Engines choose tier names freely, so their number must be bounded.
@@ -34,7 +40,7 @@ const MAX_NAMED_TIERS: usize = 64;
 
 /// A block that an owner no longer holds.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Departure {
+pub(crate) struct Removal {
     pub(crate) block: SequenceHash,
     pub(crate) at_ms: u64,
     pub(crate) batch: BatchSeq,
@@ -44,18 +50,18 @@ pub(crate) struct Departure {
     tier_and_cause: u32,
 }
 
-impl Departure {
+impl Removal {
     pub(crate) fn new(
         (block, batch, at_ms): (SequenceHash, BatchSeq, u64),
         stream: u32,
-        cause: Cause,
+        cause: RemovalCause,
     ) -> Self {
         Self { block, at_ms, batch, stream, tier_and_cause: cause as u32 }
     }
 
-    pub(crate) fn cause(&self) -> Cause {
+    pub(crate) fn cause(&self) -> RemovalCause {
         let number = self.tier_and_cause & ((1 << CAUSE_BITS) - 1);
-        CAUSES.get(number as usize).copied().unwrap_or(Cause::Removed)
+        CAUSES.get(number as usize).copied().unwrap_or(RemovalCause::Removed)
     }
 
     fn tier(&self) -> usize {
@@ -71,19 +77,19 @@ pub(crate) enum Incident {
 }
 
 /// Maximum number of entries in `Journal::freed_schemes`.
-const MAX_FORMER: usize = 8;
+const MAX_FREED_SCHEMES: usize = 8;
 
 #[derive(Debug)]
 pub(crate) struct Journal {
-    departures: VecDeque<Departure>,
+    removals: VecDeque<Removal>,
     /// Block sizes and hash schemes of freed namespaces, newest last. Needed to look up their blocks in the journal.
-    former: VecDeque<(u32, HashScheme)>,
+    freed_schemes: VecDeque<(u32, HashScheme)>,
     max: usize,
     /// Tiers by number, each with its number of removals. Kept here because the owner may be gone when a removal is
     /// explained.
     tiers: Vec<(Tier, usize)>,
     /// Removals up to this time may be missing, in milliseconds since the Unix epoch.
-    pub(crate) forgotten_until_ms: Option<u64>,
+    pub(crate) discarded_until_ms: Option<u64>,
 }
 
 impl Journal {
@@ -91,53 +97,53 @@ impl Journal {
         // A count of 1 reserves the numbers of the standard tiers, however many other names engines use.
         let tiers = [Tier::Device, Tier::Host, Tier::Disk, Tier::External].map(|tier| (tier, 1));
         Self {
-            departures: VecDeque::new(),
-            former: VecDeque::new(),
+            removals: VecDeque::new(),
+            freed_schemes: VecDeque::new(),
             tiers: tiers.into(),
             max: limits.journal_removals,
-            forgotten_until_ms: None,
+            discarded_until_ms: None,
         }
     }
 
     /// Adds the removal of a block from `tier`. Discards the oldest removal if the journal is full.
-    pub(crate) fn note(&mut self, mut departure: Departure, tier: &Tier) {
-        if self.max == 0 || departure.cause() == Cause::Unregistered {
+    pub(crate) fn record(&mut self, mut removal: Removal, tier: &Tier) {
+        if self.max == 0 || removal.cause() == RemovalCause::Unregistered {
             return;
         }
-        if self.departures.len() == self.max
-            && let Some(oldest) = self.departures.pop_front()
+        if self.removals.len() == self.max
+            && let Some(oldest) = self.removals.pop_front()
         {
-            self.forgotten_until_ms = Some(oldest.at_ms);
-            if let Some((_, departures)) = self.tiers.get_mut(oldest.tier()) {
-                *departures -= 1;
+            self.discarded_until_ms = Some(oldest.at_ms);
+            if let Some((_, removals)) = self.tiers.get_mut(oldest.tier()) {
+                *removals -= 1;
             }
         }
-        departure.tier_and_cause |= (self.count_tier(tier) as u32) << CAUSE_BITS;
-        self.departures.push_back(departure);
+        removal.tier_and_cause |= (self.count_tier(tier) as u32) << CAUSE_BITS;
+        self.removals.push_back(removal);
     }
 
     /// Records how blocks of a freed namespace were hashed.
-    pub(crate) fn note_former(&mut self, block_size: u32, scheme: HashScheme) {
-        let former = (block_size, scheme);
-        if self.former.back() == Some(&former) {
+    pub(crate) fn record_freed_scheme(&mut self, block_size: u32, scheme: HashScheme) {
+        let freed = (block_size, scheme);
+        if self.freed_schemes.back() == Some(&freed) {
             return;
         }
-        self.former.retain(|other| *other != former);
-        if self.former.len() == MAX_FORMER {
-            self.former.pop_front();
+        self.freed_schemes.retain(|other| *other != freed);
+        if self.freed_schemes.len() == MAX_FREED_SCHEMES {
+            self.freed_schemes.pop_front();
         }
-        self.former.push_back(former);
+        self.freed_schemes.push_back(freed);
     }
 
     /// Returns block sizes and hash schemes of freed namespaces, oldest first.
-    pub(crate) fn former(&self) -> impl Iterator<Item = (u32, HashScheme)> {
-        self.former.iter().copied()
+    pub(crate) fn freed_schemes(&self) -> impl Iterator<Item = (u32, HashScheme)> {
+        self.freed_schemes.iter().copied()
     }
 
     /// Counts a removal from a tier. Returns the tier's number, or [`MAX_NAMED_TIERS`] if all numbers are in use.
     fn count_tier(&mut self, tier: &Tier) -> usize {
         let known = self.tiers.iter().position(|(known, _)| known == tier);
-        let unused = || self.tiers.iter().position(|(_, departures)| *departures == 0);
+        let unused = || self.tiers.iter().position(|(_, removals)| *removals == 0);
         let number = known.or_else(unused).unwrap_or(self.tiers.len());
         if number == MAX_NAMED_TIERS {
             return number;
@@ -153,17 +159,17 @@ impl Journal {
     }
 
     /// Returns the tier that the block was on, or `None` if all tier numbers were in use.
-    pub(crate) fn tier(&self, departure: &Departure) -> Option<&Tier> {
-        self.tiers.get(departure.tier()).map(|(tier, _)| tier)
+    pub(crate) fn tier(&self, removal: &Removal) -> Option<&Tier> {
+        self.tiers.get(removal.tier()).map(|(tier, _)| tier)
     }
 
     /// Returns the removals, newest first.
-    pub(crate) fn newest_first(&self) -> impl Iterator<Item = &Departure> {
-        self.departures.iter().rev()
+    pub(crate) fn newest_first(&self) -> impl Iterator<Item = &Removal> {
+        self.removals.iter().rev()
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.departures.capacity() * size_of::<Departure>()
+        self.removals.capacity() * size_of::<Removal>()
     }
 }
 
@@ -171,8 +177,8 @@ impl Journal {
 mod tests {
     use super::*;
 
-    fn departure(at_ms: u64) -> Departure {
-        Departure::new((SequenceHash(at_ms), BatchSeq(0), at_ms), 0, Cause::Removed)
+    fn departure(at_ms: u64) -> Removal {
+        Removal::new((SequenceHash(at_ms), BatchSeq(0), at_ms), 0, RemovalCause::Removed)
     }
 
     fn medium(number: u64) -> Tier {
@@ -185,22 +191,22 @@ mod tests {
         let mut journal =
             Journal::new(&IndexLimits { journal_removals: max as usize, ..IndexLimits::default() });
         for at in 0..max {
-            journal.note(departure(at), &medium(at / 4));
+            journal.record(departure(at), &medium(at / 4));
         }
         // Numbers of tiers without remaining removals are reused.
         for at in max..5 * max {
-            journal.note(departure(at), &medium(at / 4));
+            journal.record(departure(at), &medium(at / 4));
             assert!(journal.newest_first().all(|d| journal.tier(d) == Some(&medium(d.at_ms / 4))));
         }
         for at in 5 * max..6 * max {
-            journal.note(departure(at), &medium(at));
+            journal.record(departure(at), &medium(at));
         }
         let named = journal.newest_first().filter_map(|d| Some((journal.tier(d)?, d.at_ms)));
         let named: Vec<(&Tier, u64)> = named.collect();
         assert_eq!(named.len(), MAX_NAMED_TIERS - 4, "all but the ordinary tiers' numbers");
         assert!(named.iter().all(|(tier, at)| **tier == medium(*at)), "every named tier is right");
-        journal.note(departure(0), &Tier::Host);
+        journal.record(departure(0), &Tier::Host);
         assert_eq!(journal.newest_first().next().and_then(|d| journal.tier(d)), Some(&Tier::Host));
-        assert_eq!(size_of::<Departure>(), 32);
+        assert_eq!(size_of::<Removal>(), 32);
     }
 }

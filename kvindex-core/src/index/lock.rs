@@ -17,16 +17,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Maximum number of lock words. Each one adds about ten nanoseconds to a write.
 const MAX_WORDS: usize = 8;
 /// Number of times the writer tries to lock a word before it blocks. A blocked writer makes new readers wait.
-const WRITER_PATIENCE: usize = 2000;
+const WRITER_SPINS: usize = 2000;
 /// Number of times a reader tries to lock its word before it sleeps. Writes are short, so this is mostly enough.
-const READER_PATIENCE: usize = 200;
+const READER_SPINS: usize = 200;
 
 /// A lock word in 128 bytes of its own, because processors fetch cache lines in pairs.
 #[repr(align(128))]
-struct Word(RawRwLock);
+struct LockWord(RawRwLock);
 
 struct Shared<T> {
-    words: Box<[Word]>,
+    words: Box<[LockWord]>,
     value: UnsafeCell<T>,
 }
 
@@ -39,40 +39,40 @@ unsafe impl<T: Send + Sync> Sync for Shared<T> {}
 unsafe impl<T: Send> Send for Shared<T> {}
 
 /// The only write handle. Reads the value without locking.
-pub(crate) struct Writer<T>(Arc<Shared<T>>);
+pub(crate) struct WriteHandle<T>(Arc<Shared<T>>);
 
 /// Read access for other threads.
-pub(crate) struct Reader<T>(Arc<Shared<T>>);
+pub(crate) struct ReadHandle<T>(Arc<Shared<T>>);
 
 /// Read guard; blocks the writer while it is alive.
-pub(crate) struct Look<'a, T> {
+pub(crate) struct ReadGuard<'a, T> {
     word: &'a RawRwLock,
     value: &'a T,
 }
 
-impl<T> Writer<T> {
+impl<T> WriteHandle<T> {
     pub(crate) fn new(value: T) -> Self {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        let words = (0..processors.clamp(1, MAX_WORDS)).map(|_| Word(RawRwLock::INIT)).collect();
+        let words = (0..processors.clamp(1, MAX_WORDS)).map(|_| LockWord(RawRwLock::INIT)).collect();
         Self(Arc::new(Shared { words, value: UnsafeCell::new(value) }))
     }
 
-    pub(crate) fn reader(&self) -> Reader<T> {
-        Reader(Arc::clone(&self.0))
+    pub(crate) fn reader(&self) -> ReadHandle<T> {
+        ReadHandle(Arc::clone(&self.0))
     }
 
     /// Changes the value. Readers wait until `change` returns.
     pub(crate) fn edit<R>(&mut self, change: impl FnOnce(&mut T) -> R) -> R {
-        let held = AllWords::take(&self.0.words);
+        let guard = WriteGuard::lock(&self.0.words);
         // SAFETY: all words are held exclusively, so no reader refers to the value; there is one writer, whose own
         // references have ended, because this borrows it mutably.
         let result = change(unsafe { &mut *self.0.value.get() });
-        drop(held);
+        drop(guard);
         result
     }
 }
 
-impl<T> Deref for Writer<T> {
+impl<T> Deref for WriteHandle<T> {
     type Target = T;
     fn deref(&self) -> &T {
         // SAFETY: only `edit` changes the value. It borrows the only writer mutably, so it cannot run while this
@@ -82,54 +82,54 @@ impl<T> Deref for Writer<T> {
 }
 
 /// Exclusive locks on all words. Dropping it unlocks them, also during a panic.
-struct AllWords<'a> {
-    words: &'a [Word],
-    taken: usize,
+struct WriteGuard<'a> {
+    words: &'a [LockWord],
+    locked: usize,
 }
 
-impl<'a> AllWords<'a> {
-    fn take(words: &'a [Word]) -> Self {
-        let mut held = Self { words, taken: 0 };
-        for Word(word) in words {
-            let mut tries = (0..WRITER_PATIENCE).map(|_| {
+impl<'a> WriteGuard<'a> {
+    fn lock(words: &'a [LockWord]) -> Self {
+        let mut guard = Self { words, locked: 0 };
+        for LockWord(word) in words {
+            let mut tries = (0..WRITER_SPINS).map(|_| {
                 std::hint::spin_loop();
                 word.try_lock_exclusive()
             });
-            if !word.try_lock_exclusive() && !tries.any(|taken| taken) {
+            if !word.try_lock_exclusive() && !tries.any(|locked| locked) {
                 word.lock_exclusive();
             }
-            held.taken += 1;
+            guard.locked += 1;
         }
-        held
+        guard
     }
 }
 
-impl Drop for AllWords<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        for Word(word) in self.words.iter().take(self.taken) {
+        for LockWord(word) in self.words.iter().take(self.locked) {
             // SAFETY: `lock` locked this word, and only this line unlocks it.
             unsafe { word.unlock_exclusive() };
         }
     }
 }
 
-impl<T> Reader<T> {
-    pub(crate) fn look(&self) -> Look<'_, T> {
-        let Word(word) = &self.0.words[own_number() % self.0.words.len()];
-        let mut tries = (0..READER_PATIENCE).map(|_| {
+impl<T> ReadHandle<T> {
+    pub(crate) fn read(&self) -> ReadGuard<'_, T> {
+        let LockWord(word) = &self.0.words[thread_number() % self.0.words.len()];
+        let mut tries = (0..READER_SPINS).map(|_| {
             std::hint::spin_loop();
             word.try_lock_shared()
         });
-        if !word.try_lock_shared() && !tries.any(|taken| taken) {
+        if !word.try_lock_shared() && !tries.any(|locked| locked) {
             word.lock_shared();
         }
         // SAFETY: the guard holds the word until it is dropped, and the value changes only while all words are locked.
-        Look { word, value: unsafe { &*self.0.value.get() } }
+        ReadGuard { word, value: unsafe { &*self.0.value.get() } }
     }
 }
 
 /// Returns the calling thread's number. Numbers are consecutive, so threads are spread over all words.
-fn own_number() -> usize {
+fn thread_number() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
         static OWN: usize = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -137,39 +137,39 @@ fn own_number() -> usize {
     OWN.with(|own| *own)
 }
 
-impl<T> Deref for Look<'_, T> {
+impl<T> Deref for ReadGuard<'_, T> {
     type Target = T;
     fn deref(&self) -> &T {
         self.value
     }
 }
 
-impl<T> Drop for Look<'_, T> {
+impl<T> Drop for ReadGuard<'_, T> {
     fn drop(&mut self) {
         // SAFETY: `read` locked this word, and only this line unlocks it.
         unsafe { self.word.unlock_shared() };
     }
 }
 
-impl<T> Clone for Reader<T> {
+impl<T> Clone for ReadHandle<T> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<T: Default> Default for Writer<T> {
+impl<T: Default> Default for WriteHandle<T> {
     fn default() -> Self {
         Self::new(T::default())
     }
 }
 
-impl<T: std::fmt::Debug> std::fmt::Debug for Writer<T> {
+impl<T: std::fmt::Debug> std::fmt::Debug for WriteHandle<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Writer").field(&**self).finish()
     }
 }
 
-impl<T> std::fmt::Debug for Reader<T> {
+impl<T> std::fmt::Debug for ReadHandle<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Reader").finish_non_exhaustive()
     }
@@ -185,7 +185,7 @@ mod tests {
     /// Each edit keeps two distant numbers equal, and appends to a list that is reallocated as it grows.
     #[test]
     fn readers_see_only_complete_edits() {
-        let mut writer = Writer::new((0u64, vec![0u64], 0u64));
+        let mut writer = WriteHandle::new((0u64, vec![0u64], 0u64));
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for _ in 0..3 {
@@ -193,7 +193,7 @@ mod tests {
                 scope.spawn(move || {
                     let mut last = 0;
                     while !done.load(Ordering::Relaxed) {
-                        let look = reader.look();
+                        let look = reader.read();
                         assert!(look.0 == look.2 && look.1.last() == Some(&look.0) && look.0 >= last);
                         last = look.0;
                     }
@@ -217,19 +217,19 @@ mod tests {
 
     #[test]
     fn panic_during_an_edit_releases_the_lock() {
-        let mut writer = Writer::new(1);
+        let mut writer = WriteHandle::new(1);
         let broken = catch_unwind(AssertUnwindSafe(|| writer.edit(|_| panic!("during an edit"))));
         assert!(broken.is_err());
-        assert_eq!(*writer.reader().look(), 1);
+        assert_eq!(*writer.reader().read(), 1);
         writer.edit(|value| *value = 2);
-        assert_eq!(*writer.reader().look(), 2);
+        assert_eq!(*writer.reader().read(), 2);
     }
 
     #[test]
     fn reader_works_after_the_writer_is_dropped() {
-        let writer = Writer::new(String::from("kept"));
+        let writer = WriteHandle::new(String::from("kept"));
         let reader = writer.reader().clone();
         drop(writer);
-        assert_eq!(reader.look().as_str(), "kept");
+        assert_eq!(reader.read().as_str(), "kept");
     }
 }

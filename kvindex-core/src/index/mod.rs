@@ -39,8 +39,8 @@ mod workers;
 
 pub use apply::steps::Progress;
 pub(crate) use engine_hashes::shared::HashDomain;
-pub(crate) use journal::{Cause, Departure, Incident};
-pub(crate) use lock::Reader;
+pub(crate) use journal::{Incident, Removal, RemovalCause};
+pub(crate) use lock::ReadHandle;
 pub use memory::fairness::EvictionBudget;
 pub use memory::{TenantUsage, Usage};
 pub use outcome::{ChangeEvent, Outcome};
@@ -52,7 +52,7 @@ pub(crate) use tree::owner_set::{OwnerSet, OwnerSlot, bits};
 pub(crate) use tree::{NamespaceId, Position};
 pub(crate) use view::View;
 pub use visits::visits;
-pub(crate) use workers::groups::{Need, Shape};
+pub(crate) use workers::groups::{GroupShape, Need};
 pub(crate) use workers::owner_state::OwnerBlocks;
 pub use workers::{Coverage, StreamStamp};
 pub(crate) use workers::{Owner, Stream};
@@ -62,11 +62,11 @@ use crate::hash::SequenceHash;
 use crate::ids::{BatchSeq, Generation, Registration, StreamId, WorkerId};
 use crate::limits::IndexLimits;
 use crate::worker::WorkerSpec;
-use apply::Applying;
+use apply::BatchApplier;
 use apply::steps::Task;
 use engine_hashes::shared::SharedHashes;
 use journal::Journal;
-use lock::Writer;
+use lock::WriteHandle;
 use memory::ages::Ages;
 use workers::Registry;
 
@@ -84,7 +84,7 @@ use workers::Registry;
 pub struct Index {
     limits: IndexLimits,
     registry: Registry,
-    view: Writer<View>,
+    view: WriteHandle<View>,
     shared_hashes: SharedHashes,
     journal: Journal,
     ages: Ages,
@@ -92,11 +92,11 @@ pub struct Index {
     /// Whether the current command reports its changes to a callback.
     has_listeners: bool,
     /// Buffer for sequence hashes, empty between uses.
-    chain: Vec<SequenceHash>,
+    chain_buffer: Vec<SequenceHash>,
     /// Follow-up work of the current change, to be done before the next change. The last item is done first.
     tasks: Vec<Task>,
     /// Units of work done in the current step.
-    spent: usize,
+    work_done: usize,
     /// Deliberate bug: batches that were applied before are applied again. The simulation must detect it.
     #[cfg(feature = "mutations")]
     pub applies_again: bool,
@@ -115,15 +115,15 @@ impl Index {
         Self {
             limits,
             registry: Registry::default(),
-            view: Writer::default(),
+            view: WriteHandle::default(),
             shared_hashes: SharedHashes::default(),
             journal: Journal::new(&limits),
             ages: Ages::default(),
             entries: 0,
             has_listeners: false,
-            chain: Vec::new(),
+            chain_buffer: Vec::new(),
             tasks: Vec::new(),
-            spent: 0,
+            work_done: 0,
             #[cfg(feature = "mutations")]
             applies_again: false,
         }
@@ -194,7 +194,8 @@ impl Index {
         outcome: &mut Outcome,
     ) {
         for stream in self.registry.streams_of(worker) {
-            self.applying(stream, BatchSeq(0), 0, on_change, outcome).drop_blocks(None, Cause::Unregistered);
+            self.applier(stream, BatchSeq(0), 0, on_change, outcome)
+                .drop_blocks(None, RemovalCause::Unregistered);
         }
         if self.registry.remove_worker(worker) {
             on_change(ChangeEvent::Unregistered { worker });
@@ -225,28 +226,29 @@ impl Index {
             return None;
         }
         if generation > current.generation {
-            self.applying(stream, BatchSeq(0), at_ms, on_change, outcome).drop_blocks(None, Cause::Restarted);
+            self.applier(stream, BatchSeq(0), at_ms, on_change, outcome)
+                .drop_blocks(None, RemovalCause::Restarted);
             let incidents = self.limits.journal_incidents_per_stream;
             let state = self.registry.stream_mut(stream)?;
-            state.renew(generation);
+            state.start_generation(generation);
             self.update_plain_owners(stream);
             let state = self.registry.stream_mut(stream)?;
-            state.note(Incident::Generation { generation, at_ms }, incidents);
+            state.record_incident(Incident::Generation { generation, at_ms }, incidents);
             outcome.generations += 1;
             on_change(ChangeEvent::Generation { stream: id, generation });
         }
         Some(stream)
     }
 
-    fn gap(
+    fn apply_gap(
         &mut self,
         id: &StreamId,
-        life: (Registration, Generation),
+        generation: (Registration, Generation),
         gap: LostBatches,
         on_change: &mut dyn FnMut(ChangeEvent<'_>),
         outcome: &mut Outcome,
     ) {
-        let Some(stream) = self.enter_generation(id, life, gap.at_ms, on_change, outcome) else {
+        let Some(stream) = self.enter_generation(id, generation, gap.at_ms, on_change, outcome) else {
             return;
         };
         let Some(state) = self.registry.stream_mut(stream) else { return };
@@ -255,33 +257,34 @@ impl Index {
             return;
         }
         (state.stamp.applied, state.stamp.payload_digest) = (Some(gap.last), None);
-        state.missed = true;
+        state.missed_events = true;
         let (first, last, at_ms) = (gap.first, gap.last, gap.at_ms);
-        state.note(Incident::Gap { first, last, at_ms }, self.limits.journal_incidents_per_stream);
+        state.record_incident(Incident::Gap { first, last, at_ms }, self.limits.journal_incidents_per_stream);
         state.stamp.coverage = match (gap.policy, state.stamp.coverage) {
             (GapPolicy::Purge, _) => Coverage::Incomplete,
             (GapPolicy::KeepAsSuspect, _) => Coverage::Suspect,
         };
         on_change(ChangeEvent::Gap { stream: id, first: gap.first, last: gap.last });
         if gap.policy == GapPolicy::Purge {
-            self.applying(stream, gap.last, gap.at_ms, on_change, outcome).drop_blocks(None, Cause::Purged);
+            self.applier(stream, gap.last, gap.at_ms, on_change, outcome)
+                .drop_blocks(None, RemovalCause::Purged);
         }
     }
 
     /// Returns a handle with which other threads can read while this index changes.
-    pub(crate) fn share_view(&self) -> Reader<View> {
+    pub(crate) fn share_view(&self) -> ReadHandle<View> {
         self.view.reader()
     }
 
-    fn applying<'a>(
+    fn applier<'a>(
         &'a mut self,
         stream: u32,
         batch: BatchSeq,
         at_ms: u64,
         on_change: &'a mut dyn FnMut(ChangeEvent<'_>),
         outcome: &'a mut Outcome,
-    ) -> Applying<'a> {
-        Applying { index: self, stream, batch, at_ms, on_change, outcome }
+    ) -> BatchApplier<'a> {
+        BatchApplier { index: self, stream, batch, at_ms, on_change, outcome }
     }
 }
 

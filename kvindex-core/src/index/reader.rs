@@ -157,7 +157,9 @@ impl<'a> IndexReader<'a> {
 
     /// Returns all held blocks by engine hash, with or without a known position: (stream, tier, group, engine hash,
     /// copies), ordered by stream and owner. O(index); for dumps and tests.
-    pub fn names(&self) -> impl Iterator<Item = (&'a StreamId, &'a Tier, Group, EngineBlockHash, u32)> {
+    pub fn engine_hashes(
+        &self,
+    ) -> impl Iterator<Item = (&'a StreamId, &'a Tier, Group, EngineBlockHash, u32)> {
         let registry = self.registry();
         self.sorted_owners().into_iter().flat_map(move |(stream, owner, mut blocks)| {
             blocks.sort_unstable();
@@ -230,7 +232,7 @@ impl Index {
         }
         for (slot, owner) in self.registry.owners() {
             let shares = |block| {
-                owner.blocks.own_position(block).is_none()
+                owner.blocks.private_position(block).is_none()
                     && self.held_blocks().position(slot, block).is_some()
             };
             owner.blocks.check(shares)?;
@@ -262,14 +264,14 @@ impl Index {
             held += owner
                 .blocks
                 .iter_contents()
-                .filter(|(b, _)| owner.blocks.own_position(*b).is_some())
+                .filter(|(b, _)| owner.blocks.private_position(*b).is_some())
                 .map(|(_, c)| c.positions.len())
                 .sum::<usize>();
         }
         if entries != self.entries {
             return Err(format!("{entries} entries, counted {}", self.entries));
         }
-        let in_runs: usize = self.view.tree.runs().map(|(_, run)| run.holders.held()).sum();
+        let in_runs: usize = self.view.tree.runs().map(|(_, run)| run.holders.entry_count()).sum();
         (held == in_runs)
             .then_some(())
             .ok_or_else(|| format!("owners hold {held} blocks, runs count {in_runs}"))

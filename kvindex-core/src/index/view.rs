@@ -47,7 +47,7 @@ impl Slots {
 
     /// Returns true if any of these owners is neither plain nor closed. `words` is a part of a bit set that starts with
     /// word number `first`.
-    pub(crate) fn any_other(&self, first: usize, words: &[u64]) -> bool {
+    pub(crate) fn any_non_plain(&self, first: usize, words: &[u64]) -> bool {
         let known = |i: usize| self.plain.get(i).unwrap_or(&0) | self.closed.get(i).unwrap_or(&0);
         (first..).zip(words).any(|(i, word)| word & !known(i) != 0)
     }

@@ -1,6 +1,6 @@
 //! Checks whether an engine hashes as a profile predicts, by recomputing the hashes of a stored event.
 
-use super::vllm::{Key, wire};
+use super::vllm::{Key, mirror_hash};
 use super::{Digest, HashProfile, KeyForm, MirrorPrompt, SglangFormat, SglangProfile, VllmProfile};
 use crate::engine::GroupKind;
 use crate::event::BlockStored;
@@ -28,7 +28,7 @@ pub struct Difference {
     pub announced: EngineBlockHash,
     /// Whether the event shows everything that the hash covers. If not (salts before vLLM 0.17, SGLang's extra keys), a
     /// single difference does not prove that the profile is wrong.
-    pub proof: bool,
+    pub conclusive: bool,
 }
 
 impl HashProfile {
@@ -69,15 +69,16 @@ impl VllmProfile {
         for (i, (tokens, announced)) in blocks {
             let keys = self.keys_of(event, i)?;
             ambiguous |= self.algorithm.pickles() && has_repeated_item(&keys);
-            let lookahead = event.lookahead.get(i).map(|tokens| wide(tokens)).unwrap_or_default();
+            let lookahead = event.lookahead.get(i).map(|tokens| widen(tokens)).unwrap_or_default();
             let before = parent;
-            parent = self.block(&before, &wide(tokens), &keys, &lookahead, &mut bytes);
-            if wire(parent).wire != announced {
+            parent = self.block(&before, &widen(tokens), &keys, &lookahead, &mut bytes);
+            if mirror_hash(parent).wire != announced {
                 match self.in_smaller_units(before, tokens, announced, keyed) {
                     Some(digest) => parent = digest,
                     None => {
-                        let proof = event.carries_extra_keys && !ambiguous && (release_known || !keyed);
-                        difference = Some(Difference { expected: wire(parent).wire, announced, proof });
+                        let conclusive = event.carries_extra_keys && !ambiguous && (release_known || !keyed);
+                        difference =
+                            Some(Difference { expected: mirror_hash(parent).wire, announced, conclusive });
                         break;
                     }
                 }
@@ -97,14 +98,14 @@ impl VllmProfile {
         announced: EngineBlockHash,
         keyed: bool,
     ) -> Option<Digest> {
-        let (tokens, mut bytes) = (wide(tokens), Vec::new());
+        let (tokens, mut bytes) = (widen(tokens), Vec::new());
         let units = (1..tokens.len()).rev().filter(|unit| !keyed && tokens.len() % unit == 0);
         units
             .map(|unit| {
                 let mut chunks = tokens.chunks_exact(unit);
                 chunks.by_ref().fold(parent, |parent, chunk| self.block(&parent, chunk, &[], &[], &mut bytes))
             })
-            .find(|digest| wire(*digest).wire == announced)
+            .find(|digest| mirror_hash(*digest).wire == announced)
     }
 
     /// Returns the extra keys in the hash of block `i`; `None` if the event does not show them.
@@ -140,7 +141,7 @@ impl SglangProfile {
             return None; // its extra key is hashed, but not announced
         }
         let limit = limit.min(event.block_hashes.len());
-        let tokens = wide(event.token_ids.get(..limit * event.block_size as usize)?);
+        let tokens = widen(event.token_ids.get(..limit * event.block_size as usize)?);
         let prompt = MirrorPrompt {
             tokens: &tokens,
             cache_salt: event.cache_salt.as_deref(),
@@ -154,15 +155,15 @@ impl SglangProfile {
             // In the dynamo format, the hash may cover an extra key that is not announced. The difference is still a
             // proof if the hash matches the default format.
             let plain = hashes(&Self { format: SglangFormat::Default, ..*self });
-            let proof = self.format == SglangFormat::Default
+            let conclusive = self.format == SglangFormat::Default
                 || plain.get(equal).is_some_and(|hash| hash.wire == announced);
-            Difference { expected, announced, proof }
+            Difference { expected, announced, conclusive }
         });
         Some(Comparison { equal, difference, keyed: event.cache_salt.is_some() })
     }
 }
 
-fn wide(tokens: &[u32]) -> Vec<u64> {
+fn widen(tokens: &[u32]) -> Vec<u64> {
     tokens.iter().copied().map(u64::from).collect()
 }
 

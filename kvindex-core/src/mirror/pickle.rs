@@ -15,13 +15,13 @@ const FRAME_HEADER: usize = 9;
 pub(super) fn write(value: &Value<'_>, out: &mut Vec<u8>) {
     out.clear();
     out.extend_from_slice(b"\x80\x05");
-    let mut writer = Writer { out, frame: None, memo: Vec::new(), memoized: 0 };
+    let mut writer = Pickler { out, frame: None, memo: Vec::new(), memoized: 0 };
     writer.save(value);
     writer.put(b".");
     writer.close_frame();
 }
 
-struct Writer<'w, 'v> {
+struct Pickler<'w, 'v> {
     out: &'w mut Vec<u8>,
     /// Position of the open frame's header in `out`.
     frame: Option<usize>,
@@ -30,7 +30,7 @@ struct Writer<'w, 'v> {
     memoized: u32,
 }
 
-impl<'v> Writer<'_, 'v> {
+impl<'v> Pickler<'_, 'v> {
     fn put(&mut self, bytes: &[u8]) {
         if self.frame.is_none() {
             self.frame = Some(self.out.len());

@@ -59,7 +59,7 @@ impl HashProfile {
                 message: "is only for vLLM; SGLang's hashes have no seed".into(),
             });
         }
-        at_least("SGLang's chained hashes", release, SGLANG_FIRST)?;
+        require_release("SGLang's chained hashes", release, SGLANG_FIRST)?;
         Ok(Self::Sglang(SglangProfile { format, eagle: false }))
     }
 }
@@ -70,9 +70,9 @@ fn vllm_profile(
     none_hash: Option<&str>,
     release: Option<Release>,
 ) -> Result<HashProfile, MirrorError> {
-    at_least("vLLM's digests", release, VLLM_FIRST)?;
+    require_release("vLLM's digests", release, VLLM_FIRST)?;
     if algorithm.is_xxhash() {
-        at_least(algorithm.name(), release, VLLM_XXHASH)?;
+        require_release(algorithm.name(), release, VLLM_XXHASH)?;
     }
     let none_hash = match (hash_seed, none_hash) {
         (Some(_), Some(_)) => {
@@ -92,7 +92,7 @@ fn vllm_profile(
     }))
 }
 
-fn at_least(what: &str, release: Option<Release>, first: Release) -> Result<(), MirrorError> {
+fn require_release(what: &str, release: Option<Release>, first: Release) -> Result<(), MirrorError> {
     let Some(release) = release.filter(|release| *release < first) else {
         return Ok(());
     };
@@ -127,11 +127,11 @@ fn default_seed(algorithm: VllmAlgorithm, release: Option<Release>) -> Result<&'
         true => Some(format!("{} has", algorithm.name())),
         false => release.filter(|release| *release < VLLM_FIXED_SEED).map(|_| "vLLM before 0.29 has".into()),
     };
-    let Some(who) = random else {
+    let Some(subject) = random else {
         return Ok(FIXED_SEED);
     };
     let message = format!(
-        "is missing: without PYTHONHASHSEED, {who} a random seed in each process, so its hashes are unpredictable; \
+        "is missing: without PYTHONHASHSEED, {subject} a random seed in each process, so its hashes are unpredictable; \
          start the engine with PYTHONHASHSEED and set the same value here, or set none_hash"
     );
     Err(MirrorError { field: "hash_seed", message })

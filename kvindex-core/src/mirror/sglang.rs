@@ -32,8 +32,8 @@ pub struct SglangProfile {
 impl SglangProfile {
     /// Returns the hashes of all full pages. With EAGLE, a page also needs the token after its last one.
     pub(super) fn block_hashes(&self, prompt: &MirrorPrompt<'_>, page_size: usize) -> Vec<MirrorHash> {
-        let salt = present(prompt.cache_salt);
-        let namespace = self.namespace(present(prompt.extra_key), salt, prompt.lora.is_some());
+        let salt = non_empty(prompt.cache_salt);
+        let namespace = self.namespace(non_empty(prompt.extra_key), salt, prompt.lora.is_some());
         let pages = prompt.tokens.len().saturating_sub(usize::from(self.eagle)) / page_size;
         let mut parent = salt.map(salt_seed);
         let mut hashes = Vec::with_capacity(pages);
@@ -46,7 +46,10 @@ impl SglangProfile {
                 }
             };
             parent = Some(digest);
-            hashes.push(MirrorHash { digest: digest.into(), wire: published(&digest, namespace.as_ref()) });
+            hashes.push(MirrorHash {
+                digest: digest.into(),
+                wire: published_hash(&digest, namespace.as_ref()),
+            });
         }
         hashes
     }
@@ -61,7 +64,7 @@ impl SglangProfile {
 }
 
 /// Returns `None` for an empty string, which SGLang treats as absent.
-fn present(text: Option<&str>) -> Option<&str> {
+fn non_empty(text: Option<&str>) -> Option<&str> {
     text.filter(|text| !text.is_empty())
 }
 
@@ -108,11 +111,11 @@ fn namespace_seed(extra_key: Option<&str>, salt: Option<&str>) -> Option<[u8; 32
 
 /// Returns the hash in events: the first 8 bytes of the page's digest, or of its hash in the namespace. SGLang sends
 /// them as a signed integer; [`EngineBlockHash`] has the same bits.
-fn published(digest: &[u8; 32], namespace: Option<&[u8; 32]>) -> EngineBlockHash {
+fn published_hash(digest: &[u8; 32], namespace: Option<&[u8; 32]>) -> EngineBlockHash {
     let first = digest.first_chunk::<8>().copied().unwrap_or_default(); // the digest has 32 bytes
     let Some(seed) = namespace else {
         return EngineBlockHash(u64::from_be_bytes(first));
     };
     let wrapped: [u8; 32] = Sha256::new().chain_update(seed).chain_update(first).finalize().into();
-    published(&wrapped, None)
+    published_hash(&wrapped, None)
 }

@@ -166,7 +166,7 @@ impl VllmProfile {
                 &prompt.tokens[end..covered],
                 &mut bytes,
             );
-            hashes.push(wire(parent));
+            hashes.push(mirror_hash(parent));
         }
         Ok(hashes)
     }
@@ -244,7 +244,7 @@ impl VllmProfile {
 }
 
 /// vLLM's integer hash is the last 8 bytes of the digest.
-pub(super) fn wire(digest: Digest) -> MirrorHash {
+pub(super) fn mirror_hash(digest: Digest) -> MirrorHash {
     let wire = EngineBlockHash::from_bytes(digest.as_bytes()).unwrap_or(EngineBlockHash(0)); // the digest has 16 or 32 bytes
     MirrorHash { digest, wire }
 }

@@ -68,7 +68,7 @@ impl Doubt {
 
     /// Returns a one-sentence description.
     #[must_use]
-    pub fn sentence(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::HiddenIdentity => {
                 "requests may use inputs that are not in events: an extra key, salt, image or adapter path"
@@ -136,8 +136,8 @@ impl Doubts {
     }
 
     /// Adds `doubt` if `applies` is true.
-    pub(crate) fn add(&mut self, doubt: Doubt, reason: bool) {
-        self.0 |= if reason { Self::bit(doubt) } else { 0 };
+    pub(crate) fn add(&mut self, doubt: Doubt, applies: bool) {
+        self.0 |= if applies { Self::bit(doubt) } else { 0 };
     }
 
     fn bit(doubt: Doubt) -> u8 {

@@ -5,14 +5,14 @@ use std::collections::HashMap;
 use std::fmt;
 
 use super::elsewhere::{OtherNamespace, longer_match_elsewhere};
-use super::groups::{Measure, Units, first_lacking};
+use super::groups::{PromptScale, UnitSource, first_lacking};
 use super::matches::{Scratch, Walk, WorkerMatch, find_hashed};
 use super::path::{OwnerWords, segments};
 use super::prepared::PreparedQuery;
 use super::prompt::{Prompt, Query, QueryError};
 use crate::hash::SequenceHash;
 use crate::ids::{BatchSeq, Generation, Group, Tier};
-use crate::index::{Cause, Departure, Incident, IndexReader, Need, Stream};
+use crate::index::{Incident, IndexReader, Need, Removal, RemovalCause, Stream};
 
 /// Result of [`explain`].
 #[derive(Debug, Clone, PartialEq)]
@@ -161,14 +161,14 @@ pub(super) fn explain_hashed(
     let explainer = Explainer { reader, prepared, scratch };
     let mut workers: Vec<WorkerExplanation> =
         found.workers.into_iter().map(|matched| explainer.outline(matched)).collect();
-    let departures = newest_departures(reader, prepared, &workers);
+    let removals = newest_removals(reader, prepared, &workers);
     let streams = workers.iter().map(|worker| {
         worker.broke_at?;
         Some((explainer.stream(&worker.matched)?, worker.matched.matched_tokens))
     });
     let elsewhere = longer_match_elsewhere(reader, prepared, others, &streams.collect::<Vec<_>>());
     for (worker, elsewhere) in workers.iter_mut().zip(elsewhere) {
-        worker.reason = explainer.reason(worker, &departures, elsewhere);
+        worker.reason = explainer.reason(worker, &removals, elsewhere);
     }
     Explanation { prompt_tokens: found.prompt_tokens, workers }
 }
@@ -212,7 +212,7 @@ impl Explainer<'_> {
         let (owners, mut start) = (OwnerWords::of(&stream.slots), 0);
         let parts = segments(self.reader, &walk.path).map(|(end, holders)| {
             let blocks = end.saturating_sub(std::mem::replace(&mut start, end).max(broke_at + 1));
-            if holders.is_some_and(|holders| owners.meet(holders)) { blocks } else { 0 }
+            if holders.is_some_and(|holders| owners.intersects(holders)) { blocks } else { 0 }
         });
         parts.sum()
     }
@@ -220,7 +220,7 @@ impl Explainer<'_> {
     fn reason(
         &self,
         worker: &WorkerExplanation,
-        departures: &HashMap<(u32, SequenceHash), Departure>,
+        removals: &HashMap<(u32, SequenceHash), Removal>,
         elsewhere: Option<String>,
     ) -> Reason {
         let Some(at) = worker.broke_at else {
@@ -236,11 +236,11 @@ impl Explainer<'_> {
             return Reason::GroupLacks { group, need };
         }
         let blocks = self.prepared.own_blocks(at);
-        let gone = blocks.filter_map(|hash| departures.get(&(stream.serial, hash))).max_by_key(|d| d.at_ms);
-        if let Some(departure) = gone {
-            return self.departed(stream, departure);
+        let newest = blocks.filter_map(|hash| removals.get(&(stream.serial, hash))).max_by_key(|d| d.at_ms);
+        if let Some(removal) = newest {
+            return self.removal_reason(stream, removal);
         }
-        elsewhere.map_or_else(|| self.not_seen(stream), |what| Reason::OtherNamespace { what })
+        elsewhere.map_or_else(|| self.fallback_reason(stream), |what| Reason::OtherNamespace { what })
     }
 
     /// Returns the group that ends the match of a hybrid model; `None` if it is a group that needs every block.
@@ -253,8 +253,8 @@ impl Explainer<'_> {
         let owners = super::matches::owners_of(self.reader, stream, |_| true);
         let steps = [(1, walk.path.as_slice())];
         let measure =
-            Measure { unit: walk.hashing.block_size, prompt_tokens: self.prepared.query.prompt_tokens() };
-        let units = Units::Walks(&steps);
+            PromptScale { unit: walk.hashing.block_size, prompt_tokens: self.prepared.query.prompt_tokens() };
+        let units = UnitSource::Walks(&steps);
         let lacking = first_lacking(self.reader, units, measure, &shapes, &owners, matched.matched_blocks)?;
         let need = match lacking.need {
             Need::All => return None,
@@ -267,26 +267,26 @@ impl Explainer<'_> {
         Some((lacking.group, need))
     }
 
-    fn departed(&self, stream: &Stream, gone: &Departure) -> Reason {
-        let (at_ms, batch) = (gone.at_ms, gone.batch);
-        match gone.cause() {
-            Cause::Removed => {
-                let tier = self.reader.journal().tier(gone).cloned();
+    fn removal_reason(&self, stream: &Stream, removal: &Removal) -> Reason {
+        let (at_ms, batch) = (removal.at_ms, removal.batch);
+        match removal.cause() {
+            RemovalCause::Removed => {
+                let tier = self.reader.journal().tier(removal).cloned();
                 let tier = tier.unwrap_or_else(|| Tier::Other("another tier".to_owned()));
                 Reason::Removed { tier, at_ms, batch }
             }
-            Cause::Evicted => Reason::Evicted { at_ms },
-            Cause::Cleared | Cause::Unregistered => Reason::Cleared { at_ms, batch },
-            Cause::Restarted => Reason::GenerationChanged { at_ms },
-            Cause::Purged => {
+            RemovalCause::Evicted => Reason::Evicted { at_ms },
+            RemovalCause::Cleared | RemovalCause::Unregistered => Reason::Cleared { at_ms, batch },
+            RemovalCause::Restarted => Reason::GenerationChanged { at_ms },
+            RemovalCause::Purged => {
                 last_gap(stream).unwrap_or(Reason::LostInGap { at_ms, first: batch, last: batch })
             }
         }
     }
 
     /// Returns the reason for a block that is not in the journal.
-    fn not_seen(&self, stream: &Stream) -> Reason {
-        last_gap(stream).unwrap_or_else(|| match self.reader.journal().forgotten_until_ms {
+    fn fallback_reason(&self, stream: &Stream) -> Reason {
+        last_gap(stream).unwrap_or_else(|| match self.reader.journal().discarded_until_ms {
             Some(since_ms) => Reason::BeforeJournal { since_ms },
             None => Reason::NeverStored,
         })
@@ -306,11 +306,11 @@ fn last_gap(stream: &Stream) -> Option<Reason> {
 }
 
 /// Returns the newest journal entry of each block at which a match ends. O(journal), for all streams together.
-fn newest_departures(
+fn newest_removals(
     reader: &IndexReader<'_>,
     prepared: &PreparedQuery<'_>,
     workers: &[WorkerExplanation],
-) -> HashMap<(u32, SequenceHash), Departure> {
+) -> HashMap<(u32, SequenceHash), Removal> {
     let mut breaks: Vec<SequenceHash> = Vec::new();
     for at in workers.iter().filter_map(|worker| worker.broke_at) {
         breaks.extend(prepared.own_blocks(at));
@@ -318,9 +318,9 @@ fn newest_departures(
     breaks.sort_unstable();
     breaks.dedup();
     let mut found = HashMap::new();
-    for departure in reader.journal().newest_first() {
-        if breaks.binary_search(&departure.block).is_ok() {
-            found.entry((departure.stream, departure.block)).or_insert(*departure);
+    for removal in reader.journal().newest_first() {
+        if breaks.binary_search(&removal.block).is_ok() {
+            found.entry((removal.stream, removal.block)).or_insert(*removal);
         }
     }
     found

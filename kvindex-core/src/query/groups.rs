@@ -13,12 +13,12 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use super::matches::TierMatch;
-use super::path::{Stretch, owners_of_blocks, segments};
+use super::path::{PathStretch, owners_of_blocks, segments};
 use super::spans::Spans;
 use crate::engine::gcd;
 use crate::hash::EngineBlockHash;
 use crate::ids::{Group, Tier};
-use crate::index::{IndexReader, Need, OwnerSet, OwnerSlot, Shape};
+use crate::index::{GroupShape, IndexReader, Need, OwnerSet, OwnerSlot};
 use crate::limits::MAX_OWNERS_PER_STREAM;
 
 /// Groups are bits of a word. A group without an owner serves nothing, so the limit on owners also limits the groups.
@@ -26,19 +26,19 @@ const _: () = assert!(MAX_OWNERS_PER_STREAM <= u64::BITS as usize);
 
 /// Source of the information which units are held.
 #[derive(Clone, Copy)]
-pub(crate) enum Units<'a> {
+pub(crate) enum UnitSource<'a> {
     /// Walks through namespaces, which may have different block sizes.
-    Walks(&'a [Steps<'a>]),
+    Walks(&'a [ScaledPath<'a>]),
     /// Engine hashes, and the path along those that several engines share.
-    Engine(&'a [EngineBlockHash], &'a [Stretch]),
+    Engine(&'a [EngineBlockHash], &'a [PathStretch]),
 }
 
 /// A walk, with the number of units per block.
-pub(crate) type Steps<'a> = (usize, &'a [Stretch]);
+pub(crate) type ScaledPath<'a> = (usize, &'a [PathStretch]);
 
 /// How a prompt is measured.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Measure {
+pub(crate) struct PromptScale {
     /// Tokens per unit.
     pub(crate) unit: u32,
     pub(crate) prompt_tokens: usize,
@@ -70,7 +70,7 @@ pub(crate) enum Chunk {
 
 impl Chunk {
     /// Returns true if a block may be held although its own engine hash is not listed. `block_size` is in tokens.
-    pub(crate) fn is_named_at_end(self, block_size: u32) -> bool {
+    pub(crate) fn is_listed_at_end(self, block_size: u32) -> bool {
         match self {
             Self::Block | Self::AllListed(_) => false,
             Self::LastListed(blocks) => blocks > 1,
@@ -94,7 +94,7 @@ pub(crate) struct Hit {
 
 impl Hit {
     /// Returns the hit of a stream with a single owner, whose group needs every block.
-    pub(crate) fn of_one(tier: &Tier, length: usize) -> Self {
+    pub(crate) fn single_owner(tier: &Tier, length: usize) -> Self {
         let tiers = vec![TierMatch { tier: tier.clone(), blocks: length, prefix_blocks: length }];
         Self { length, tiers, by_best_chunks: length, without_drafters: length }
     }
@@ -104,80 +104,85 @@ impl Hit {
 /// may belong to a speculative drafter.
 pub(crate) fn longest_hit(
     reader: &IndexReader<'_>,
-    units: Units<'_>,
-    measure: Measure,
-    (shapes, drafters): (&[Shape], u64),
+    units: UnitSource<'_>,
+    scale: PromptScale,
+    (shapes, drafters): (&[GroupShape], u64),
     owners: &[StreamOwner<'_>],
 ) -> Hit {
     if shapes.is_empty() || shapes.len() > u64::BITS as usize {
         return Hit::default();
     }
-    let members: Vec<Member<'_>> =
-        owners.iter().filter_map(|owner| Member::of(owner, shapes, measure.unit)).collect();
-    let needs = GroupNeeds::of(shapes, measure);
+    let members: Vec<GroupMember<'_>> =
+        owners.iter().filter_map(|owner| GroupMember::of(owner, shapes, scale.unit)).collect();
+    let needs = GroupNeeds::of(shapes, scale);
     let present = members.iter().fold(0, |groups, member| groups | member.group);
     if needs.always_needed() & !(present | drafters) != 0 {
         return Hit::default();
     }
-    units.held(reader, &needs, &members).serve(shapes, &needs, drafters)
+    units.held(reader, &needs, &members).to_hit(shapes, &needs, drafters)
 }
 
 /// Returns a group that cannot serve the first boundary after `matched`; preferably one that needs every block.
 pub(crate) fn first_lacking(
     reader: &IndexReader<'_>,
-    units: Units<'_>,
-    measure: Measure,
-    shapes: &[Shape],
+    units: UnitSource<'_>,
+    scale: PromptScale,
+    shapes: &[GroupShape],
     owners: &[StreamOwner<'_>],
     matched: usize,
-) -> Option<Shape> {
+) -> Option<GroupShape> {
     if shapes.len() > u64::BITS as usize {
         return None;
     }
-    let needs = GroupNeeds::of(shapes, measure);
+    let needs = GroupNeeds::of(shapes, scale);
     let next = (matched / needs.step).checked_add(1)?.checked_mul(needs.step);
     let next = next.filter(|next| *next <= needs.units)?;
-    let members: Vec<Member<'_>> =
-        owners.iter().filter_map(|owner| Member::of(owner, shapes, measure.unit)).collect();
+    let members: Vec<GroupMember<'_>> =
+        owners.iter().filter_map(|owner| GroupMember::of(owner, shapes, scale.unit)).collect();
     let held = units.held(reader, &needs, &members);
-    let lacking = needs.lacking(&held.together(true), next);
+    let lacking = needs.lacking(&held.across_tiers(true), next);
     let lacks = (0..).zip(shapes).filter(|(group, _)| lacking >> group & 1 == 1).map(|(_, shape)| *shape);
     lacks.min_by_key(|shape| (shape.need != Need::All, shape.group))
 }
 
-impl Units<'_> {
-    fn held<'m>(self, reader: &IndexReader<'_>, needs: &GroupNeeds, members: &'m [Member<'m>]) -> Held<'m> {
+impl UnitSource<'_> {
+    fn held<'m>(
+        self,
+        reader: &IndexReader<'_>,
+        needs: &GroupNeeds,
+        members: &'m [GroupMember<'m>],
+    ) -> HeldUnits<'m> {
         // A chunk is listed at its end, and another walk may contain a block that is missing in this one.
-        let named_behind = members.iter().any(|member| member.chunk.is_named_behind());
+        let listed_at_end = members.iter().any(|member| member.chunk.is_listed_at_end());
         match self {
             Self::Walks(walks) => {
                 let tiers = members.chunk_by(|one, next| one.tier == next.tier);
                 let tiers: Vec<GroupsOfOwners> = tiers.map(GroupsOfOwners::of).collect();
-                let to_the_end = named_behind || walks.len() > 1;
+                let to_the_end = listed_at_end || walks.len() > 1;
                 let held = walks.iter().map(|(size, path)| {
                     let parts = in_units(segments(reader, path), *size).map(|(end, owners)| {
                         let tiers = &tiers;
-                        (end, move |tier: usize, _: &[Member<'_>]| {
+                        (end, move |tier: usize, _: &[GroupMember<'_>]| {
                             owners.map_or(0, |owners| tiers[tier].of_set(owners))
                         })
                     });
-                    Held::of(parts, needs, members, to_the_end)
+                    HeldUnits::of(parts, needs, members, to_the_end)
                 });
-                held.reduce(Held::add).unwrap_or_else(|| Held::nothing(members))
+                held.reduce(HeldUnits::add).unwrap_or_else(|| HeldUnits::empty(members))
             }
             Self::Engine(hashes, path) => {
                 let held_blocks = reader.held_blocks();
-                let shares = |member: &Member<'_>| held_blocks.shares_all_hashes(member.slot);
+                let shares = |member: &GroupMember<'_>| held_blocks.shares_all_hashes(member.slot);
                 let tiers = members.chunk_by(|one, next| one.tier == next.tier).map(|members| {
-                    let (sharing, others): (Vec<&Member<'_>>, Vec<_>) =
+                    let (sharing, others): (Vec<&GroupMember<'_>>, Vec<_>) =
                         members.iter().partition(|m| shares(m));
                     (GroupsOfOwners::of(sharing), others)
                 });
-                let tiers: Vec<(GroupsOfOwners, Vec<&Member<'_>>)> = tiers.collect();
+                let tiers: Vec<(GroupsOfOwners, Vec<&GroupMember<'_>>)> = tiers.collect();
                 let owners = owners_of_blocks(reader, path).chain(std::iter::repeat(None));
                 let parts = (1..).zip(hashes).zip(owners).map(|((end, hash), owners)| {
                     let tiers = &tiers;
-                    (end, move |tier: usize, _: &[Member<'_>]| {
+                    (end, move |tier: usize, _: &[GroupMember<'_>]| {
                         let (sharing, others) = &tiers[tier];
                         let sharing = owners.map_or(0, |owners| sharing.of_set(owners));
                         let others =
@@ -185,7 +190,7 @@ impl Units<'_> {
                         others.fold(sharing, |groups, other| groups | other.group)
                     })
                 });
-                Held::of(parts, needs, members, named_behind)
+                HeldUnits::of(parts, needs, members, listed_at_end)
             }
         }
     }
@@ -218,7 +223,7 @@ struct FourOwners {
 }
 
 impl GroupsOfOwners {
-    fn of<'m>(members: impl IntoIterator<Item = &'m Member<'m>>) -> Self {
+    fn of<'m>(members: impl IntoIterator<Item = &'m GroupMember<'m>>) -> Self {
         let mut all: Vec<FourOwners> = Vec::new();
         for member in members {
             let (word, shift) = (member.slot.index() / 64, member.slot.0 % 64 / 4 * 4);
@@ -246,7 +251,7 @@ impl GroupsOfOwners {
 
 /// An owner with the needs of its group. Sizes are in units.
 #[derive(Debug, Clone, Copy)]
-struct Member<'a> {
+struct GroupMember<'a> {
     slot: OwnerSlot,
     tier: &'a Tier,
     /// Bit of its group.
@@ -268,14 +273,14 @@ enum UnitChunk {
 }
 
 impl UnitChunk {
-    fn is_named_behind(self) -> bool {
+    fn is_listed_at_end(self) -> bool {
         matches!(self, Self::LastListed(_) | Self::Unclear)
     }
 }
 
-impl<'a> Member<'a> {
+impl<'a> GroupMember<'a> {
     /// Returns `None` if the owner's group is not in `shapes`.
-    fn of(owner: &StreamOwner<'a>, shapes: &[Shape], unit: u32) -> Option<Self> {
+    fn of(owner: &StreamOwner<'a>, shapes: &[GroupShape], unit: u32) -> Option<Self> {
         let at = shapes.binary_search_by_key(&owner.group, |shape| shape.group).ok()?;
         let stride = shapes[at].stride(unit);
         let chunk = match owner.chunk {
@@ -293,7 +298,7 @@ impl<'a> Member<'a> {
     }
 }
 
-impl Shape {
+impl GroupShape {
     /// Returns the number of units per block.
     fn stride(&self, unit: u32) -> usize {
         self.block_size.checked_div(unit).unwrap_or(1).max(1) as usize
@@ -309,14 +314,14 @@ struct GroupNeeds {
     /// states, because vLLM then also ends matches at partial blocks.
     step: usize,
     /// Needs by block size. States count as blocks of one unit.
-    sizes: Vec<BlockSize>,
+    sizes: Vec<BlockSizeNeeds>,
     /// Number of units before a match's end that contain all blocks which the match needs.
     reach: usize,
 }
 
 /// Needs of the groups with the same block size.
 #[derive(Debug, Default)]
-struct BlockSize {
+struct BlockSizeNeeds {
     units: usize,
     /// (units, groups), longest first: `groups` need at least the last `units` units of a match.
     reach: Vec<(usize, u64)>,
@@ -331,14 +336,14 @@ fn lcm(a: usize, b: usize) -> usize {
 }
 
 impl GroupNeeds {
-    fn of(shapes: &[Shape], Measure { unit, prompt_tokens }: Measure) -> Self {
+    fn of(shapes: &[GroupShape], PromptScale { unit, prompt_tokens }: PromptScale) -> Self {
         let units = prompt_tokens / unit.max(1) as usize;
         let mut needs = Self { units, step: 1, sizes: Vec::new(), reach: 0 };
         for (group, shape) in shapes.iter().enumerate() {
             let units = if shape.need == Need::State { 1 } else { shape.stride(unit) };
             let at = needs.sizes.iter().position(|size| size.units == units).unwrap_or_else(|| {
                 needs.step = lcm(needs.step, units);
-                needs.sizes.push(BlockSize { units, ..BlockSize::default() });
+                needs.sizes.push(BlockSizeNeeds { units, ..BlockSizeNeeds::default() });
                 needs.sizes.len() - 1
             });
             let size = &mut needs.sizes[at];
@@ -347,8 +352,8 @@ impl GroupNeeds {
                 Need::Window(tokens) => tokens.div_ceil(unit.max(1)) as usize,
                 Need::State => 1,
                 Need::RequestWindow(tokens) => {
-                    let seen = prompt_tokens.saturating_sub(tokens as usize) / unit.max(1) as usize;
-                    size.request_windows.push((seen, 1 << group));
+                    let window_start = prompt_tokens.saturating_sub(tokens as usize) / unit.max(1) as usize;
+                    size.request_windows.push((window_start, 1 << group));
                     needs.reach = usize::MAX;
                     continue;
                 }
@@ -420,7 +425,8 @@ impl GroupNeeds {
             if *end > units.start {
                 let needing = size.reach.partition_point(|(reach, _)| *reach > length - *end);
                 let needing = needing.checked_sub(1).map_or(0, |last| size.reach[last].1);
-                let request_windows = size.request_windows.iter().filter(|(seen, _)| *end > *seen);
+                let request_windows =
+                    size.request_windows.iter().filter(|(window_start, _)| *end > *window_start);
                 missing |= request_windows.fold(needing, |all, (_, groups)| all | groups) & !holders;
                 *end = units.start / size.units * size.units;
             }
@@ -432,48 +438,53 @@ impl GroupNeeds {
     fn unneeded(&self, groups: u64) -> usize {
         let request_windows =
             self.sizes.iter().flat_map(|size| &size.request_windows).filter(|(_, group)| groups & group != 0);
-        let (found, seen) = request_windows
-            .fold((0, usize::MAX), |(found, least), (seen, group)| (found | group, least.min(*seen)));
-        if found == groups { seen } else { 0 }
+        let (found, window_start) = request_windows
+            .fold((0, usize::MAX), |(found, least), (window_start, group)| {
+                (found | group, least.min(*window_start))
+            });
+        if found == groups { window_start } else { 0 }
     }
 
     /// Returns true if a group that needs every block lacks one that ends in these units.
     fn breaks(&self, units: Range<usize>, held: u64) -> bool {
-        let lacks = |size: &BlockSize| size.whole & !held != 0;
+        let lacks = |size: &BlockSizeNeeds| size.whole & !held != 0;
         self.sizes.iter().any(|size| lacks(size) && units.end / size.units * size.units > units.start)
     }
 }
 
 /// The units of a prompt that a stream holds, as far as they can affect the result.
-struct Held<'a>(Vec<TierHeld<'a>>);
+struct HeldUnits<'a>(Vec<TierUnits<'a>>);
 
 /// The units held on one tier.
-struct TierHeld<'a> {
+struct TierUnits<'a> {
     tier: &'a Tier,
-    members: &'a [Member<'a>],
+    members: &'a [GroupMember<'a>],
     units: Spans,
 }
 
-impl<'a> Held<'a> {
-    fn nothing(members: &'a [Member<'a>]) -> Self {
+impl<'a> HeldUnits<'a> {
+    fn empty(members: &'a [GroupMember<'a>]) -> Self {
         let tiers = members.chunk_by(|one, next| one.tier == next.tier);
-        let tier =
-            |members: &'a [Member<'a>]| TierHeld { tier: members[0].tier, members, units: Spans::default() };
+        let tier = |members: &'a [GroupMember<'a>]| TierUnits {
+            tier: members[0].tier,
+            members,
+            units: Spans::default(),
+        };
         Self(tiers.map(tier).collect())
     }
 
     /// Reads the parts of a prompt until a group lacks a block that it needs at any match length, or to the end. Each
     /// part comes with its end and a function that returns the groups that hold it on a given tier.
-    fn of<H: Fn(usize, &[Member<'_>]) -> u64>(
+    fn of<H: Fn(usize, &[GroupMember<'_>]) -> u64>(
         parts: impl Iterator<Item = (usize, H)>,
         needs: &GroupNeeds,
-        members: &'a [Member<'a>],
+        members: &'a [GroupMember<'a>],
         to_the_end: bool,
     ) -> Self {
-        let mut held = Self::nothing(members);
+        let mut held = Self::empty(members);
         // A chunk is usable only if all of it is held, including blocks after the match.
         let chunk =
-            |member: &Member<'_>| if let UnitChunk::AllListed(units) = member.chunk { units } else { 0 };
+            |member: &GroupMember<'_>| if let UnitChunk::AllListed(units) = member.chunk { units } else { 0 };
         let chunk = members.iter().map(chunk).max().unwrap_or(0);
         let (mut start, mut last) = (0, usize::MAX);
         for (end, holds) in parts {
@@ -504,7 +515,7 @@ impl<'a> Held<'a> {
         self
     }
 
-    fn serve(&self, shapes: &[Shape], needs: &GroupNeeds, drafters: u64) -> Hit {
+    fn to_hit(&self, shapes: &[GroupShape], needs: &GroupNeeds, drafters: u64) -> Hit {
         let usable: Vec<Cow<'_, Spans>> = self.0.iter().map(|tier| tier.usable(false)).collect();
         let end = usable.iter().map(|here| here.end()).max().unwrap_or(0) / needs.step * needs.step;
         let (mut together, mut length) = (Spans::default(), 0);
@@ -517,13 +528,13 @@ impl<'a> Held<'a> {
             length
         });
         let prefixes: Vec<usize> = prefixes.collect();
-        let guesses = |tier: &TierHeld<'_>| tier.members.iter().any(|m| m.chunk.is_guessed());
+        let guesses = |tier: &TierUnits<'_>| tier.members.iter().any(|m| m.chunk.is_guessed());
         let by_best_chunks =
-            if self.0.iter().any(guesses) { needs.longest(&self.together(true)) } else { length };
+            if self.0.iter().any(guesses) { needs.longest(&self.across_tiers(true)) } else { length };
         let without_drafters = if drafters == 0 || length == end {
             length
         } else {
-            needs.longest(&self.together(false).merge(&Spans::default(), |held, _| held | drafters))
+            needs.longest(&self.across_tiers(false).merge(&Spans::default(), |held, _| held | drafters))
         };
         let mut hit = Hit { length, tiers: Vec::new(), by_best_chunks, without_drafters };
         if length > 0 {
@@ -542,9 +553,9 @@ impl<'a> Held<'a> {
     }
 
     /// Returns the units that all tiers serve together. `at_best` assumes the chunk size that serves most.
-    fn together(&self, at_best: bool) -> Spans {
+    fn across_tiers(&self, at_best: bool) -> Spans {
         let add =
-            |all: Spans, tier: &TierHeld<'_>| all.merge(&tier.usable(at_best), |one, other| one | other);
+            |all: Spans, tier: &TierUnits<'_>| all.merge(&tier.usable(at_best), |one, other| one | other);
         self.0.iter().fold(Spans::default(), add)
     }
 }
@@ -555,7 +566,7 @@ impl UnitChunk {
     }
 }
 
-impl TierHeld<'_> {
+impl TierUnits<'_> {
     /// Returns the units that the tier's groups can serve in whole chunks. `at_best` assumes the chunk size that serves
     /// most.
     fn usable(&self, at_best: bool) -> Cow<'_, Spans> {
@@ -572,9 +583,9 @@ impl TierHeld<'_> {
         let mut chunked: Vec<(usize, UnitChunk, u64)> = chunked.collect();
         chunked.sort_unstable();
         let mut usable = Cow::Borrowed(&self.units);
-        for alike in chunked.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)) {
-            let (stride, chunk, _) = alike[0];
-            let groups = alike.iter().fold(0, |groups, (_, _, group)| groups | group);
+        for same_chunking in chunked.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)) {
+            let (stride, chunk, _) = same_chunking[0];
+            let groups = same_chunking.iter().fold(0, |groups, (_, _, group)| groups | group);
             match chunk {
                 UnitChunk::AllListed(units) => {
                     let whole = self.units.blocks(stride).chunks(units);

@@ -16,8 +16,8 @@ const TIERS: [Tier; 3] = [Tier::Device, Tier::Host, Tier::Disk];
 /// Tokens per unit.
 const UNIT: u32 = 4;
 
-fn shape(group: usize, need: Need, stride: u32) -> Shape {
-    Shape { group: Group(group as u16), need, block_size: stride * UNIT, known: true, learned: true }
+fn shape(group: usize, need: Need, stride: u32) -> GroupShape {
+    GroupShape { group: Group(group as u16), need, block_size: stride * UNIT, known: true, learned: true }
 }
 
 fn bits(text: &str) -> Units {
@@ -25,33 +25,33 @@ fn bits(text: &str) -> Units {
 }
 
 /// Returns the hit, and the number of times that an owner's units were checked.
-fn hit(shapes: &[Shape], owned: &[Owned]) -> (Hit, usize) {
+fn hit(shapes: &[GroupShape], owned: &[Owned]) -> (Hit, usize) {
     let owners = owned.iter().enumerate().map(|(slot, (tier, group, _, chunk))| {
         let (slot, group) = (OwnerSlot(slot as u32), Group(*group as u16));
         StreamOwner { slot, tier: &TIERS[*tier], group, chunk: *chunk }
     });
     let owners: Vec<StreamOwner<'_>> = owners.collect();
-    let members = owners.iter().filter_map(|owner| Member::of(owner, shapes, UNIT));
-    let members: Vec<Member<'_>> = members.collect();
+    let members = owners.iter().filter_map(|owner| GroupMember::of(owner, shapes, UNIT));
+    let members: Vec<GroupMember<'_>> = members.collect();
     let units = owned.first().map_or(0, |(_, _, units, _)| units.len());
-    let measure = Measure { unit: UNIT, prompt_tokens: units * UNIT as usize };
+    let measure = PromptScale { unit: UNIT, prompt_tokens: units * UNIT as usize };
     let (needs, asked) = (GroupNeeds::of(shapes, measure), Cell::new(0));
     let holds = |unit: usize| {
         let asked = &asked;
-        move |_: usize, members: &[Member<'_>]| {
+        move |_: usize, members: &[GroupMember<'_>]| {
             asked.set(asked.get() + members.len());
             let held = members.iter().filter(|member| owned[member.slot.index()].2[unit]);
             held.fold(0, |groups, member| groups | member.group)
         }
     };
-    let to_the_end = members.iter().any(|member| member.chunk.is_named_behind());
-    let held = Held::of((0..units).map(|unit| (unit + 1, holds(unit))), &needs, &members, to_the_end);
-    (held.serve(shapes, &needs, 0), asked.get())
+    let to_the_end = members.iter().any(|member| member.chunk.is_listed_at_end());
+    let held = HeldUnits::of((0..units).map(|unit| (unit + 1, holds(unit))), &needs, &members, to_the_end);
+    (held.to_hit(shapes, &needs, 0), asked.get())
 }
 
 /// Literal implementation of vLLM's rule: whether a group can continue from a boundary after `units` units. The last
 /// block may be partial.
-fn serves(shape: &Shape, held: &Units, units: usize) -> bool {
+fn serves(shape: &GroupShape, held: &Units, units: usize) -> bool {
     let (size, end) = (shape.block_size as usize, units * UNIT as usize);
     let needed = match shape.need {
         Need::State => return held[units - 1],
@@ -64,7 +64,7 @@ fn serves(shape: &Shape, held: &Units, units: usize) -> bool {
 }
 
 /// Returns the units that an owner's engine hashes stand for.
-fn served(held: &Units, shape: &Shape, chunk: Chunk, at_best: bool) -> Units {
+fn served(held: &Units, shape: &GroupShape, chunk: Chunk, at_best: bool) -> Units {
     let stride = (shape.block_size / UNIT) as usize;
     let ends = |blocks: usize| (blocks * stride..=held.len()).step_by(blocks * stride);
     let named = match chunk {
@@ -98,7 +98,7 @@ fn served(held: &Units, shape: &Shape, chunk: Chunk, at_best: bool) -> Units {
 }
 
 /// Like [`hit`], computed unit by unit. Returns the length, and the blocks and the prefix of each tier.
-fn naive_hit(shapes: &[Shape], owned: &[Owned], at_best: bool) -> (usize, Vec<(usize, usize)>) {
+fn naive_hit(shapes: &[GroupShape], owned: &[Owned], at_best: bool) -> (usize, Vec<(usize, usize)>) {
     let units = owned.first().map_or(0, |(_, _, units, _)| units.len());
     let reported = shapes.iter().position(|shape| shape.need == Need::All).unwrap_or(0);
     let has_states = shapes.iter().any(|shape| shape.need == Need::State);
@@ -155,11 +155,11 @@ fn held(units: usize) -> impl Strategy<Value = Units> {
     vec(prop::bool::weighted(0.85), units)
 }
 
-fn stream() -> impl Strategy<Value = (Vec<Shape>, Vec<Owned>)> {
+fn stream() -> impl Strategy<Value = (Vec<GroupShape>, Vec<Owned>)> {
     let shapes = vec((need(), 1u32..4), 1..4);
     (shapes, 1usize..30)
         .prop_flat_map(|(shapes, units)| {
-            let shapes: Vec<Shape> =
+            let shapes: Vec<GroupShape> =
                 shapes.into_iter().enumerate().map(|(i, (need, stride))| shape(i, need, stride)).collect();
             let every = (0..TIERS.len()).flat_map(|tier| (0..shapes.len()).map(move |group| (tier, group)));
             let every: Vec<(usize, usize)> = every.collect();
@@ -186,7 +186,7 @@ proptest! {
     }
 }
 
-fn hit_of(shapes: &[Shape], held: &[&str]) -> usize {
+fn hit_of(shapes: &[GroupShape], held: &[&str]) -> usize {
     let owned = held.iter().enumerate().map(|(group, held)| (0, group, bits(held), Chunk::Block));
     hit(shapes, &owned.collect::<Vec<_>>()).0.length
 }
@@ -224,7 +224,7 @@ fn search_stops_at_a_missing_required_block() {
         (0, group, if group == 7 { bits(&"01".repeat(500)) } else { vec![true; 1000] }, Chunk::Block)
     };
     let owned: Vec<Owned> = (0..64).map(group).collect();
-    let mut shapes: Vec<Shape> =
+    let mut shapes: Vec<GroupShape> =
         (0..64).map(|group| shape(group, Need::Window((group as u32 + 1) * UNIT), 1)).collect();
     assert_eq!(hit(&shapes, &owned).1, 64 * 1000, "windows may match anywhere");
     shapes[7].need = Need::All;

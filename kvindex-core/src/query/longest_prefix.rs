@@ -45,7 +45,7 @@ impl PreparedQuery<'_> {
 impl HeldPrefix<'_> {
     /// Returns the lengths, in blocks, at which the index starts a new run, mostly because other chains branch off
     /// there. The last one is the length of the whole prefix.
-    pub fn partings(&self) -> impl Iterator<Item = usize> {
+    pub fn branch_points(&self) -> impl Iterator<Item = usize> {
         let whole = self.hashes.len();
         let ends = self.walk.path.iter().map(|stretch| stretch.end);
         ends.take_while(move |end| *end < whole).chain([whole])
@@ -53,7 +53,7 @@ impl HeldPrefix<'_> {
 
     /// Returns the number of streams that hold at least the first `blocks` blocks on a single tier.
     #[must_use]
-    pub fn held_by(&self, blocks: usize) -> usize {
+    pub fn holder_count(&self, blocks: usize) -> usize {
         self.depths.len() - self.depths.partition_point(|depth| (*depth as usize) < blocks)
     }
 }

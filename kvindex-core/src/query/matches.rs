@@ -3,16 +3,17 @@
 use std::sync::Arc;
 
 use super::doubt::{Doubt, Doubts};
-use super::groups::{Chunk, Hit, Measure, Steps, StreamOwner, Units, longest_hit};
-use super::path::{Depths, OwnerWords, Stretch, segments, walk, walk_engine_hashes};
-use super::prefix::Remaining;
+use super::groups::{Chunk, Hit, PromptScale, ScaledPath, StreamOwner, UnitSource, longest_hit};
+use super::path::{Depths, OwnerWords, PathStretch, segments, walk, walk_engine_hashes};
+use super::prefix::RemainingOwners;
 use super::prepared::{BlockHashing, PreparedQuery, namespaces_of};
 use super::prompt::{Prompt, Query, QueryError};
 use super::score::Score;
 use crate::engine::{ClearPolicy, HiddenIdentity, gcd};
 use crate::ids::{DpRank, Tier};
 use crate::index::{
-    HashDomain, IndexReader, NamespaceId, Need, Owner, OwnerBlocks, OwnerSlot, Shape, Stream, StreamStamp,
+    GroupShape, HashDomain, IndexReader, NamespaceId, Need, Owner, OwnerBlocks, OwnerSlot, Stream,
+    StreamStamp,
 };
 use crate::worker::{HashScheme, WorkerSpec};
 
@@ -22,8 +23,8 @@ pub struct Scratch {
     pub(super) walks: Vec<Walk>,
     spare: Vec<Walk>,
     /// Position of the last namespace lookup, where the next one starts.
-    pub(crate) family: usize,
-    pub(super) remaining: Remaining,
+    pub(crate) namespace_hint: usize,
+    pub(super) remaining: RemainingOwners,
     pub(crate) scores: Vec<Score>,
 }
 
@@ -33,7 +34,7 @@ pub(crate) struct Walk {
     namespace_id: NamespaceId,
     /// How the prompt's blocks are hashed in this namespace.
     pub(super) hashing: BlockHashing,
-    pub(crate) path: Vec<Stretch>,
+    pub(crate) path: Vec<PathStretch>,
     /// Whether the path continues after the first block that no engine holds.
     pub(super) over_holes: bool,
     pub(super) depths: Depths,
@@ -109,9 +110,9 @@ pub(super) fn find_hashed(
     let query = prepared.query;
     scratch.walk_all(reader, prepared);
     let mut workers = Vec::new();
-    let chosen = query.filter.chosen();
+    let filter = query.filter.prepare();
     let workers_of_model = reader.registry().workers_of(query.tenant, query.model);
-    for worker in workers_of_model.filter(|worker| chosen.passes(&worker.spec)) {
+    for worker in workers_of_model.filter(|worker| filter.accepts(&worker.spec)) {
         let spec = &worker.spec;
         for stream in worker.streams.values().filter_map(|stream| reader.registry().stream(*stream)) {
             if query.min_blocks > 0 && scratch.has_no_match(reader, query, stream) {
@@ -177,7 +178,7 @@ impl Scratch {
         reader: &IndexReader<'_>,
         namespace_id: NamespaceId,
         hashing: BlockHashing,
-        find: impl FnOnce(&mut Vec<Stretch>),
+        find: impl FnOnce(&mut Vec<PathStretch>),
     ) {
         let (mut path, mut depths) =
             self.spare.pop().map_or_else(Default::default, |walk| (walk.path, walk.depths));
@@ -236,7 +237,7 @@ impl Scratch {
                 let best = walks.max_by_key(|walk| walk.depths.of(*only) * walk.hashing.block_size as usize);
                 best.map_or_else(Default::default, |walk| {
                     found.block_size = walk.hashing.block_size;
-                    (Hit::of_one(&Tier::Device, walk.depths.of(*only)), Some(walk))
+                    (Hit::single_owner(&Tier::Device, walk.depths.of(*only)), Some(walk))
                 })
             }
             _ => {
@@ -260,14 +261,14 @@ impl Scratch {
     /// holds.
     fn may_match(&mut self, reader: &IndexReader<'_>, prepared: &PreparedQuery<'_>, stream: &Stream) -> bool {
         let unit = stream.groups.unit(&stream.spec.groups);
-        let every_unit = |shape: &Shape| shape.need == Need::All && shape.block_size == unit;
+        let every_unit = |shape: &GroupShape| shape.need == Need::All && shape.block_size == unit;
         let from_start = stream.groups.any(&stream.spec.groups, every_unit)
-            && all_owners_of(reader, stream).all(|owner| !owner.chunk.is_named_at_end(unit));
+            && all_owners_of(reader, stream).all(|owner| !owner.chunk.is_listed_at_end(unit));
         if !from_start && !stream.slots.is_empty() {
             self.walk_over_holes(reader, prepared);
         }
         let (owners, parts) = (OwnerWords::of(&stream.slots), if from_start { 1 } else { usize::MAX });
-        self.walks.iter().any(|walk| walk.meets(reader, &owners, parts))
+        self.walks.iter().any(|walk| walk.intersects(reader, &owners, parts))
     }
 
     /// Returns the longest hit, and the furthest walk in the namespaces that contain it. Sets `unit` to the number of
@@ -283,7 +284,7 @@ impl Scratch {
         let shapes = stream.groups.shapes(&stream.spec.groups);
         let prompt_tokens = query.prompt_tokens();
         let by_tokens = matches!(query.prompt, Prompt::Tokens { .. });
-        let may_be_drafters = |shape: &Shape| match shape.need {
+        let may_be_drafters = |shape: &GroupShape| match shape.need {
             Need::Window(_) => shape.learned && stream.profile.may_have_drafter_windows(),
             Need::RequestWindow(_) => !by_tokens,
             Need::All | Need::State => false,
@@ -291,23 +292,25 @@ impl Scratch {
         let drafters = (0..u64::BITS).zip(&shapes).filter(|(_, shape)| may_be_drafters(shape));
         let shapes = (shapes.as_slice(), drafters.fold(0, |all, (group, _)| all | 1 << group));
         if let Prompt::EngineHashes(hashes) = query.prompt {
-            let asked = query.block_size.unwrap_or(0);
-            let divides = |shape: &Shape| shape.need == Need::State || shape.block_size.is_multiple_of(asked);
-            if asked == 0 || *unit == 0 || !shapes.0.iter().all(divides) {
+            let query_size = query.block_size.unwrap_or(0);
+            let divides =
+                |shape: &GroupShape| shape.need == Need::State || shape.block_size.is_multiple_of(query_size);
+            if query_size == 0 || *unit == 0 || !shapes.0.iter().all(divides) {
                 return (Hit::default(), None);
             }
-            *unit = asked;
-            let measure = Measure { unit: asked, prompt_tokens };
+            *unit = query_size;
+            let scale = PromptScale { unit: query_size, prompt_tokens };
             let path = self.walks.first().map_or(&[][..], |walk| &walk.path);
             let shares = owners.iter().all(|owner| reader.held_blocks().shares_all_hashes(owner.slot));
             let along_path = [(1, path)];
-            let units = if shares { Units::Walks(&along_path) } else { Units::Engine(hashes, path) };
-            return (longest_hit(reader, units, measure, shapes, owners), None);
+            let units =
+                if shares { UnitSource::Walks(&along_path) } else { UnitSource::Engine(hashes, path) };
+            return (longest_hit(reader, units, scale, shapes, owners), None);
         }
         let slots: Vec<OwnerSlot> = owners.iter().map(|owner| owner.slot).collect();
         let held = OwnerWords::of(&slots);
         let several = self.walks.len() > 1;
-        let walks = self.walks.iter().filter(|walk| !several || walk.meets(reader, &held, usize::MAX));
+        let walks = self.walks.iter().filter(|walk| !several || walk.intersects(reader, &held, usize::MAX));
         let mut walks: Vec<&Walk> = walks.collect();
         walks.sort_by_key(|walk| walk.hashing.scheme);
         // No unit may be larger than a group's block: a window that covers two blocks needs both.
@@ -317,11 +320,11 @@ impl Scratch {
         // Blocks with the same hash scheme are combined, even if their sizes differ.
         for walks in walks.chunk_by(|one, next| one.hashing.scheme == next.hashing.scheme) {
             let size = walks.iter().fold(largest_unit, |size, walk| gcd(size, walk.hashing.block_size));
-            let steps =
+            let paths =
                 walks.iter().map(|walk| ((walk.hashing.block_size / size) as usize, walk.path.as_slice()));
-            let steps: Vec<Steps<'_>> = steps.collect();
-            let measure = Measure { unit: size, prompt_tokens };
-            let hit = longest_hit(reader, Units::Walks(&steps), measure, shapes, owners);
+            let paths: Vec<ScaledPath<'_>> = paths.collect();
+            let scale = PromptScale { unit: size, prompt_tokens };
+            let hit = longest_hit(reader, UnitSource::Walks(&paths), scale, shapes, owners);
             let tokens = hit.length * size as usize;
             if tokens > longest {
                 (longest, *unit) = (tokens, size);
@@ -364,20 +367,20 @@ fn doubts(
     let simple = stream.groups.is_simple(&spec.groups);
     let owners = || stream.slots.iter().filter_map(|slot| reader.registry().owner(*slot));
     let mut doubts = Doubts::default();
-    let asked = query.block_size.unwrap_or(0);
+    let query_size = query.block_size.unwrap_or(0);
     let other_size = match query.prompt {
         Prompt::Tokens { .. } => false,
-        Prompt::SequenceHashes(_) => !stream.groups.is_hashed_by(asked),
-        Prompt::EngineHashes(_) => ![0, asked].contains(&found.block_size),
+        Prompt::SequenceHashes(_) => !stream.groups.has_hash_unit(query_size),
+        Prompt::EngineHashes(_) => ![0, query_size].contains(&found.block_size),
     };
     doubts.add(Doubt::OtherBlockSize, other_size);
-    doubts.add(Doubt::RepeatedReports, stream.reports.suspected());
+    doubts.add(Doubt::RepeatedReports, stream.report_mode.suspected());
     // Whether slower tiers made the match longer, and whether they could have.
     let on_device = found.tiers.iter().find(|t| t.tier == Tier::Device).map_or(0, |t| t.prefix_blocks);
     let lengthened = found.matched_blocks > on_device;
     let beyond = query.filter.tier.is_none_or(|name| name != Tier::Device.name());
-    let open = if spec.cleared == ClearPolicy::AllTiers { beyond } else { lengthened };
-    doubts.add(Doubt::SilentClear, stream.silent_clear && open);
+    let affected = if spec.cleared == ClearPolicy::AllTiers { beyond } else { lengthened };
+    doubts.add(Doubt::SilentClear, stream.silent_clear && affected);
     if matches!(query.prompt, Prompt::EngineHashes(_)) {
         return doubts;
     }
@@ -420,8 +423,8 @@ impl Walk {
     }
 
     /// Returns true if one of `owners` holds blocks in the first `parts` segments of the path.
-    fn meets(&self, reader: &IndexReader<'_>, owners: &OwnerWords, parts: usize) -> bool {
-        segments(reader, &self.path).take(parts).any(|(_, set)| set.is_some_and(|set| owners.meet(set)))
+    fn intersects(&self, reader: &IndexReader<'_>, owners: &OwnerWords, parts: usize) -> bool {
+        segments(reader, &self.path).take(parts).any(|(_, set)| set.is_some_and(|set| owners.intersects(set)))
     }
 
     /// Returns the owners that hold the first block, each with the length of its prefix in blocks.

@@ -1,12 +1,12 @@
 //! Maps a prompt's hashes to stretches of runs, and these to the length of the prefix that each owner holds.
 
-use super::prefix::{Lengths, Remaining};
+use super::prefix::{LengthSink, RemainingOwners};
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::index::{HashDomain, IndexReader, NamespaceId, OwnerSet, OwnerSlot, Position, Segment, bits};
 
 /// Consecutive prompt blocks in one run.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Stretch {
+pub(crate) struct PathStretch {
     pub(crate) run: u32,
     /// Offset of the first block in the run. 0 unless the blocks were looked up by engine hashes.
     pub(crate) offset: u32,
@@ -16,7 +16,7 @@ pub(crate) struct Stretch {
     pub(crate) end: usize,
 }
 
-impl Stretch {
+impl PathStretch {
     /// Returns the segments of the stretch, each as its end in the prompt and its owners.
     fn segments<'a>(
         &self,
@@ -42,15 +42,15 @@ pub(crate) fn walk(
     namespace_id: NamespaceId,
     hashes: &[SequenceHash],
     over_holes: bool,
-    path: &mut Vec<Stretch>,
+    path: &mut Vec<PathStretch>,
 ) {
     let tree = reader.tree();
     let mut at = path.last().map_or(0, |last| last.end);
     while let Some(head) = hashes.get(at) {
         match tree.head(namespace_id, *head) {
             Some(run) => {
-                let n = tree.common(Position { run, offset: 0 }, &hashes[at..]);
-                path.push(Stretch { run, offset: 0, start: at, end: at + n });
+                let n = tree.match_len(Position { run, offset: 0 }, &hashes[at..]);
+                path.push(PathStretch { run, offset: 0, start: at, end: at + n });
                 at += n;
             }
             None if over_holes => at += 1,
@@ -65,15 +65,15 @@ pub(crate) fn walk_engine_hashes(
     reader: &IndexReader<'_>,
     domain: HashDomain,
     hashes: &[EngineBlockHash],
-    path: &mut Vec<Stretch>,
+    path: &mut Vec<PathStretch>,
 ) {
     let (shared, mut at) = (reader.held_blocks().shared_hashes, 0);
     while let Some(hash) = hashes.get(at) {
         let start = at;
         at += 1;
         if let Some(position) = shared.find(domain, *hash) {
-            at = start + shared.follow(domain, position, &hashes[start..]).max(1);
-            path.push(Stretch { run: position.run, offset: position.offset, start, end: at });
+            at = start + shared.match_len(domain, position, &hashes[start..]).max(1);
+            path.push(PathStretch { run: position.run, offset: position.offset, start, end: at });
         }
     }
 }
@@ -81,7 +81,7 @@ pub(crate) fn walk_engine_hashes(
 /// Returns the segments of a path, each as its end in the prompt and its owners; `None` for missing blocks.
 pub(super) fn segments<'a>(
     reader: &IndexReader<'a>,
-    path: &'a [Stretch],
+    path: &'a [PathStretch],
 ) -> impl Iterator<Item = (usize, Option<&'a OwnerSet>)> {
     let (reader, mut reached) = (*reader, 0);
     path.iter().flat_map(move |stretch| {
@@ -94,7 +94,7 @@ pub(super) fn segments<'a>(
 /// Returns the owners of each block of a path; `None` for missing blocks.
 pub(super) fn owners_of_blocks<'a>(
     reader: &IndexReader<'a>,
-    path: &'a [Stretch],
+    path: &'a [PathStretch],
 ) -> impl Iterator<Item = Option<&'a OwnerSet>> {
     let mut start = 0;
     segments(reader, path)
@@ -118,7 +118,7 @@ impl OwnerWords {
     }
 
     /// Returns true if one of these owners is in `owners`.
-    pub(super) fn meet(&self, owners: &OwnerSet) -> bool {
+    pub(super) fn intersects(&self, owners: &OwnerSet) -> bool {
         self.0.iter().any(|(word, bits)| owners.word(*word) & bits != 0)
     }
 }
@@ -127,7 +127,7 @@ impl OwnerWords {
 #[derive(Debug, Default)]
 pub(crate) struct Depths {
     table: DepthTable,
-    remaining: Remaining,
+    remaining: RemainingOwners,
 }
 
 #[derive(Debug, Default)]
@@ -138,7 +138,7 @@ struct DepthTable {
     holders: Vec<OwnerSlot>,
 }
 
-impl Lengths for DepthTable {
+impl LengthSink for DepthTable {
     fn add(&mut self, i: usize, owners: u64, blocks: u32) {
         for owner in bits(i, owners) {
             if let Some(depth) = self.depths.get_mut(owner.index()) {
@@ -160,7 +160,7 @@ impl Depths {
     }
 
     /// Measures the prefix of each owner along a path.
-    pub(crate) fn measure(&mut self, reader: &IndexReader<'_>, path: &[Stretch]) {
+    pub(crate) fn measure(&mut self, reader: &IndexReader<'_>, path: &[PathStretch]) {
         let Self { table, remaining } = self;
         for owner in table.holders.drain(..) {
             table.depths[owner.index()] = 0;

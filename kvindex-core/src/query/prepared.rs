@@ -69,7 +69,7 @@ impl<'q> PreparedQuery<'q> {
     ///
     /// # Errors
     /// Returns an error if the query is invalid, see [`QueryError`].
-    pub fn to_explain(reader: &IndexReader<'_>, query: &'q Query<'q>) -> Result<Self, QueryError> {
+    pub fn for_explain(reader: &IndexReader<'_>, query: &'q Query<'q>) -> Result<Self, QueryError> {
         let mut prepared = Self::new(reader, query)?;
         prepared.select_others(reader);
         Ok(prepared)
@@ -110,8 +110,8 @@ impl<'q> PreparedQuery<'q> {
     /// same tokens. Returns the latter.
     fn select_others<'r>(&mut self, reader: &IndexReader<'r>) -> Vec<OtherNamespace<'r>> {
         if !matches!(self.query.prompt, Prompt::EngineHashes(_)) {
-            for (block_size, scheme) in reader.journal().former() {
-                if self.query.block_size.is_none_or(|asked| asked == block_size) {
+            for (block_size, scheme) in reader.journal().freed_schemes() {
+                if self.query.block_size.is_none_or(|size| size == block_size) {
                     self.add(BlockHashing { block_size, scheme, without_extras: false }, true);
                 }
             }
@@ -146,9 +146,9 @@ pub(super) fn namespaces_of(
     reader: &IndexReader<'_>,
     query: &Query<'_>,
 ) -> impl Iterator<Item = (NamespaceId, BlockHashing)> {
-    let family = NamespaceKey { tenant: query.tenant, model: query.model, lora: query.lora };
-    let by_name = matches!(query.prompt, Prompt::EngineHashes(_));
-    let namespaces = if by_name { &[] } else { reader.namespaces().family(family) };
+    let key = NamespaceKey { tenant: query.tenant, model: query.model, lora: query.lora };
+    let by_engine_hash = matches!(query.prompt, Prompt::EngineHashes(_));
+    let namespaces = if by_engine_hash { &[] } else { reader.namespaces().with_key(key) };
     let hashing = |namespace_id: &NamespaceId| {
         let namespace = reader.namespaces().get(*namespace_id)?;
         Some((
@@ -160,8 +160,8 @@ pub(super) fn namespaces_of(
             },
         ))
     };
-    let asked = |(_, hashing): &(NamespaceId, BlockHashing)| {
+    let size_matches = |(_, hashing): &(NamespaceId, BlockHashing)| {
         query.block_size.is_none_or(|size| size == hashing.block_size)
     };
-    namespaces.iter().filter_map(hashing).filter(asked)
+    namespaces.iter().filter_map(hashing).filter(size_matches)
 }

@@ -105,34 +105,37 @@ pub struct Filter<'a> {
 }
 
 /// Up to this many candidates are compared one by one.
-const FEW: usize = 8;
+const MAX_LINEAR_SCAN: usize = 8;
 
 /// A filter, prepared for checking many workers. Long candidate lists are hashed, so that a query does not cost
 /// O(candidates × workers).
-pub(crate) struct Chosen<'a> {
+pub(crate) struct PreparedFilter<'a> {
     filter: &'a Filter<'a>,
-    many: Option<HashSet<&'a str>>,
+    candidate_set: Option<HashSet<&'a str>>,
 }
 
 impl<'a> Filter<'a> {
-    pub(crate) fn chosen(&'a self) -> Chosen<'a> {
-        let is_many = self.candidates.len() > FEW;
-        Chosen { filter: self, many: is_many.then(|| self.candidates.iter().copied().collect()) }
+    pub(crate) fn prepare(&'a self) -> PreparedFilter<'a> {
+        let is_many = self.candidates.len() > MAX_LINEAR_SCAN;
+        PreparedFilter {
+            filter: self,
+            candidate_set: is_many.then(|| self.candidates.iter().copied().collect()),
+        }
     }
 }
 
-impl Chosen<'_> {
-    pub(crate) fn passes(&self, worker: &WorkerSpec) -> bool {
+impl PreparedFilter<'_> {
+    pub(crate) fn accepts(&self, worker: &WorkerSpec) -> bool {
         let filter = self.filter;
-        self.names(worker)
+        self.is_candidate(worker)
             && filter.role.is_none_or(|role| worker.role.as_deref() == Some(role))
             && filter.pd_group.is_none_or(|group| worker.pd_group.as_deref() == Some(group))
             && filter.labels.iter().all(|(k, v)| worker.labels.get(*k).map(String::as_str) == Some(*v))
     }
 
-    fn names(&self, worker: &WorkerSpec) -> bool {
+    fn is_candidate(&self, worker: &WorkerSpec) -> bool {
         let (id, address) = (worker.id.as_str(), worker.address.as_deref());
-        match &self.many {
+        match &self.candidate_set {
             Some(many) => many.contains(id) || address.is_some_and(|address| many.contains(address)),
             None => {
                 let few = self.filter.candidates;
@@ -194,7 +197,7 @@ pub enum QueryError {
     TooLong(usize),
     /// The length of the packed token ids is not a multiple of 4 bytes.
     #[error("packed token ids have {0} bytes, which is not a multiple of 4")]
-    TornTokens(usize),
+    MisalignedTokens(usize),
 }
 
 /// Number of tokens from which hashing takes longer than acquiring the index lock a second time.
@@ -205,7 +208,9 @@ impl<'a> Query<'a> {
     #[must_use]
     pub fn is_long(&self) -> bool {
         match self.prompt {
-            Prompt::Tokens { tokens, items, .. } => tokens.len() >= LONG_TOKENS || items.len() > FEW,
+            Prompt::Tokens { tokens, items, .. } => {
+                tokens.len() >= LONG_TOKENS || items.len() > MAX_LINEAR_SCAN
+            }
             Prompt::SequenceHashes(_) | Prompt::EngineHashes(_) => false,
         }
     }
@@ -228,7 +233,7 @@ impl<'a> Query<'a> {
         }
         match self.prompt {
             Prompt::Tokens { tokens: Tokens::LeBytes(bytes), .. } if bytes.len() % 4 != 0 => {
-                return Err(QueryError::TornTokens(bytes.len()));
+                return Err(QueryError::MisalignedTokens(bytes.len()));
             }
             Prompt::SequenceHashes(_) | Prompt::EngineHashes(_) if self.block_size.is_none() => {
                 return Err(QueryError::NoBlockSize);
@@ -263,7 +268,7 @@ impl<'a> Query<'a> {
         let salt = salt.filter(|_| scheme.salt);
         let items = if scheme.items == ItemForm::Hidden { &[] } else { items };
         let plain = items.is_empty() && lookahead == 0;
-        let mut sweep = Sweep::over(items);
+        let mut sweep = ItemSweep::new(items);
         let (mut hasher, mut out) = (BlockHasher::new(), Vec::with_capacity(blocks));
         let mut before: Option<SequenceHash> = None;
         for i in 0..blocks {
@@ -272,8 +277,8 @@ impl<'a> Query<'a> {
             let local = if plain && (i > 0 || salt.is_none()) {
                 block.local(&mut hasher)
             } else {
-                let items = sweep.reaching_into(start as u64, end as u64);
-                let keys = Identity { salt, items, scheme, tokens }.of_block(start, end);
+                let items = sweep.advance(start as u64, end as u64);
+                let keys = ExtraKeyInputs { salt, items, scheme, tokens }.of_block(start, end);
                 hasher.local(&block.to_vec(), &keys)
             };
             out.push(SequenceHash::chain(before, local));
@@ -285,50 +290,50 @@ impl<'a> Query<'a> {
 }
 
 /// Finds the items that overlap each block, in one pass over the prompt.
-struct Sweep<'a> {
+struct ItemSweep<'a> {
     items: &'a [PromptItem<'a>],
     /// Indexes into `items`, sorted by offset.
     order: Vec<usize>,
-    begun: usize,
+    started: usize,
     /// Indexes of the items that overlap the current block, ascending.
     open: Vec<usize>,
-    reaching: Vec<PromptItem<'a>>,
+    overlapping: Vec<PromptItem<'a>>,
 }
 
-impl<'a> Sweep<'a> {
-    fn over(items: &'a [PromptItem<'a>]) -> Self {
+impl<'a> ItemSweep<'a> {
+    fn new(items: &'a [PromptItem<'a>]) -> Self {
         let mut order: Vec<usize> = (0..items.len()).collect();
         order.sort_by_key(|position| items.get(*position).map(|item| item.offset));
-        Self { items, order, begun: 0, open: Vec::new(), reaching: Vec::new() }
+        Self { items, order, started: 0, open: Vec::new(), overlapping: Vec::new() }
     }
 
     /// Returns the items that overlap the tokens `from..to`. Call it with ascending blocks.
-    fn reaching_into(&mut self, from: u64, to: u64) -> &[PromptItem<'a>] {
+    fn advance(&mut self, from: u64, to: u64) -> &[PromptItem<'a>] {
         let items = self.items;
         let item = |position: usize| items.get(position).copied();
-        let before = (self.open.len(), self.begun);
+        let before = (self.open.len(), self.started);
         self.open.retain(|position| {
             item(*position).is_some_and(|item| from < item.offset.saturating_add(item.length))
         });
-        let went = self.open.len() != before.0;
-        while let Some(position) = self.order.get(self.begun).copied() {
+        let any_ended = self.open.len() != before.0;
+        while let Some(position) = self.order.get(self.started).copied() {
             let Some(next) = item(position).filter(|item| item.offset < to) else { break };
-            self.begun += 1;
+            self.started += 1;
             if from < next.offset.saturating_add(next.length) {
                 self.open.push(position);
             }
         }
-        if went || self.begun != before.1 {
+        if any_ended || self.started != before.1 {
             self.open.sort_unstable();
-            self.reaching.clear();
-            self.reaching.extend(self.open.iter().filter_map(|position| item(*position)));
+            self.overlapping.clear();
+            self.overlapping.extend(self.open.iter().filter_map(|position| item(*position)));
         }
-        &self.reaching
+        &self.overlapping
     }
 }
 
 /// Everything besides tokens that a block's hash covers.
-struct Identity<'a> {
+struct ExtraKeyInputs<'a> {
     salt: Option<&'a str>,
     /// Items that overlap the block.
     items: &'a [PromptItem<'a>],
@@ -336,7 +341,7 @@ struct Identity<'a> {
     tokens: Tokens<'a>,
 }
 
-impl Identity<'_> {
+impl ExtraKeyInputs<'_> {
     /// Returns the extra keys of the block with the tokens `start..end`, in the order in which vLLM publishes them.
     fn of_block(&self, start: usize, end: usize) -> Vec<ExtraKey> {
         let from = start as u64;
@@ -373,14 +378,14 @@ mod tests {
         ) {
             let item = |(offset, length): &(u64, u64)| PromptItem { identifier: "i", offset: *offset, length: *length };
             let items: Vec<PromptItem<'_>> = positions.iter().map(item).collect();
-            let mut sweep = Sweep::over(&items);
+            let mut sweep = ItemSweep::new(&items);
             for block in 0..12 {
                 let (from, to) = (block * size, (block + 1) * size);
                 let reaches = |item: &&PromptItem<'_>| {
                     to > item.offset && from < item.offset.saturating_add(item.length)
                 };
                 let expected: Vec<PromptItem<'_>> = items.iter().filter(reaches).copied().collect();
-                prop_assert_eq!(sweep.reaching_into(from, to), expected.as_slice());
+                prop_assert_eq!(sweep.advance(from, to), expected.as_slice());
             }
         }
     }

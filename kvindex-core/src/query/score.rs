@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 
 use super::matches::Scratch;
-use super::prefix::Remaining;
+use super::prefix::RemainingOwners;
 use super::prepared::PreparedQuery;
 use super::prompt::{Filter, Prompt, Query, QueryError};
 use super::score_buffer::ScoreBuffer;
@@ -115,7 +115,7 @@ pub fn score<'s>(
         return Ok(best(scratch, first, query));
     }
     scratch.scores.drain(..first);
-    score_others(reader, query, scratch)?;
+    score_non_plain(reader, query, scratch)?;
     keep_best(&mut scratch.scores);
     Ok(best(scratch, 0, query))
 }
@@ -134,10 +134,10 @@ pub(super) fn score_plain_owners(
     if tokens > MAX_PROMPT_TOKENS {
         return Err(QueryError::TooLong(tokens));
     }
-    let family = NamespaceKey { tenant: query.tenant, model: query.model, lora: query.lora };
+    let key = NamespaceKey { tenant: query.tenant, model: query.model, lora: query.lora };
     let (mut others, mut scans) = (false, 0);
     let mut first = scratch.scores.len();
-    for namespace_id in view.namespaces.family_again(family, &mut scratch.family) {
+    for namespace_id in view.namespaces.with_key_hinted(key, &mut scratch.namespace_hint) {
         if view
             .namespaces
             .get(*namespace_id)
@@ -177,7 +177,7 @@ fn keep_best(scores: &mut Vec<Score>) {
 
 /// Scores streams with several owners (tiers, groups) or chunks, which need a full match.
 #[cold]
-fn score_others(
+fn score_non_plain(
     reader: &IndexReader<'_>,
     query: &ScoreQuery<'_>,
     scratch: &mut Scratch,
@@ -218,7 +218,7 @@ fn score_others(
 struct NamespaceScan<'a> {
     view: &'a View,
     query: &'a ScoreQuery<'a>,
-    remaining: &'a mut Remaining,
+    remaining: &'a mut RemainingOwners,
     buffer: ScoreBuffer<'a>,
     /// Scores from this index on belong to a previous namespace.
     last: usize,
@@ -258,7 +258,7 @@ impl NamespaceScan<'_> {
         let (base, words) = owners.words();
         let plain = slots.plain_owners().0.get(base..).unwrap_or_default();
         self.remaining.start(base, words.iter().zip(plain).map(|(all, plain)| all & plain));
-        let others = self.remaining.words() != words && slots.any_other(base, words);
+        let others = self.remaining.words() != words && slots.any_non_plain(base, words);
         if let Some(candidates) = self.query.candidates {
             self.remaining.retain(|slot| candidates.contains(slots.stream_number(slot)));
         }

@@ -1,7 +1,7 @@
 //! Buffer for the scores of a search, filled from its end. Owners with short prefixes are recorded first, so the result
 //! is sorted, best first, without a sorting step.
 
-use super::prefix::Lengths;
+use super::prefix::LengthSink;
 use super::score::{Score, StreamSlot};
 use crate::index::bits;
 
@@ -25,7 +25,7 @@ impl ScoreBuffer<'_> {
     }
 }
 
-impl Lengths for ScoreBuffer<'_> {
+impl LengthSink for ScoreBuffer<'_> {
     #[inline]
     fn add(&mut self, i: usize, owners: u64, blocks: u32) {
         let free = self.scores.get_mut(..self.first).unwrap_or_default();
@@ -36,25 +36,25 @@ impl Lengths for ScoreBuffer<'_> {
             let from = i * 64 + start;
             let to = from + run.trailing_ones() as usize;
             let streams = self.streams.get(from..to).unwrap_or_default();
-            let (_, positions) = free.split_at_mut(free.len().saturating_sub(streams.len()));
-            copy(positions, streams, blocks);
+            let (_, out) = free.split_at_mut(free.len().saturating_sub(streams.len()));
+            copy(out, streams, blocks);
             self.first -= streams.len();
             return;
         }
-        let mut noted = 0;
+        let mut written = 0;
         for (score, slot) in free.iter_mut().rev().zip(bits(i, owners)) {
             let stream = StreamSlot(self.streams.get(slot.index()).copied().unwrap_or(u32::MAX));
             *score = Score { stream, blocks };
-            noted += 1;
+            written += 1;
         }
-        self.first -= noted;
+        self.first -= written;
     }
 }
 
 /// Not inlined: the compiler vectorises the loop only if it can see that the slices do not overlap.
 #[inline(never)]
-fn copy(positions: &mut [Score], streams: &[u32], blocks: u32) {
-    for (score, stream) in positions.iter_mut().zip(streams) {
+fn copy(out: &mut [Score], streams: &[u32], blocks: u32) {
+    for (score, stream) in out.iter_mut().zip(streams) {
         *score = Score { stream: StreamSlot(*stream), blocks };
     }
 }

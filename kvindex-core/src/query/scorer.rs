@@ -3,7 +3,7 @@
 use super::matches::Scratch;
 use super::prompt::QueryError;
 use super::score::{Score, ScoreQuery, best, score_plain_owners};
-use crate::index::{Index, Reader, View};
+use crate::index::{Index, ReadHandle, View};
 
 /// Scores queries like [`score`](super::score()), while another thread applies commands. Cheap to clone; use one per
 /// thread.
@@ -24,7 +24,7 @@ use crate::index::{Index, Reader, View};
 /// ```
 #[derive(Debug, Clone)]
 pub struct Scorer {
-    view: Reader<View>,
+    view: ReadHandle<View>,
 }
 
 impl Scorer {
@@ -39,7 +39,7 @@ impl Scorer {
         query: &ScoreQuery<'_>,
         scratch: &'s mut Scratch,
     ) -> Result<Option<&'s [Score]>, QueryError> {
-        let (first, others) = score_plain_owners(&self.view.look(), query, scratch)?;
+        let (first, others) = score_plain_owners(&self.view.read(), query, scratch)?;
         Ok((!others).then(|| best(scratch, first, query)))
     }
 }

@@ -20,19 +20,19 @@ pub(crate) struct AckedEntries(Arc<Mutex<BTreeMap<NodeId, (Vote, LogId)>>>);
 
 impl AckedEntries {
     /// Returns the last entry that the follower has acknowledged under this vote.
-    pub(crate) fn of(&self, follower: NodeId, vote: &Vote) -> Option<LogId> {
+    pub(crate) fn get(&self, follower: NodeId, vote: &Vote) -> Option<LogId> {
         self.0.lock().get(&follower).filter(|(under, _)| under == vote).map(|(_, last)| *last)
     }
 
     /// Records that the follower has all entries up to `last`.
-    pub(crate) fn note(&self, follower: NodeId, vote: &Vote, last: Option<LogId>) {
+    pub(crate) fn record(&self, follower: NodeId, vote: &Vote, last: Option<LogId>) {
         let Some(last) = last else { return };
         let mut acked_entries = self.0.lock();
-        let promise = acked_entries.entry(follower).or_insert((*vote, last));
+        let acked = acked_entries.entry(follower).or_insert((*vote, last));
         // Responses on different connections may arrive out of order.
-        let later_term = promise.0 < *vote;
-        if later_term || promise.0 == *vote && promise.1 < last {
-            *promise = (*vote, last);
+        let later_term = acked.0 < *vote;
+        if later_term || acked.0 == *vote && acked.1 < last {
+            *acked = (*vote, last);
         }
     }
 }

@@ -22,7 +22,7 @@ const MAX_PIECE: usize = 1 << 30;
 pub enum ContainerError {
     /// Not a shard snapshot.
     #[error("not a snapshot of a shard")]
-    Foreign,
+    NotASnapshot,
     /// Written in an unsupported format version.
     #[error("it has format version {0}, this program reads up to {VERSION}: upgrade this node first")]
     Version(u16),
@@ -35,7 +35,7 @@ pub enum ContainerError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Head(Option<WirePosition>, WireStoredMembership);
+struct ContainerHeader(Option<WirePosition>, WireStoredMembership);
 
 /// Builds a snapshot piece by piece.
 pub(crate) struct Packer {
@@ -46,7 +46,7 @@ pub(crate) struct Packer {
 
 impl Packer {
     pub(crate) fn new(shard: ShardId, meta: &SnapshotMeta) -> Self {
-        let head = Head(meta.last_log_id.map(Into::into), (&meta.last_membership).into());
+        let head = ContainerHeader(meta.last_log_id.map(Into::into), (&meta.last_membership).into());
         let head = rmp_serde::to_vec(&head).unwrap_or_default();
         let mut bytes = Vec::new();
         bytes.extend_from_slice(MAGIC);
@@ -81,9 +81,9 @@ impl Packer {
 /// Returns an error if the bytes are not a snapshot of this shard, have an unsupported version, or are damaged.
 pub(crate) fn unpack(shard: ShardId, bytes: &Bytes) -> Result<(SnapshotMeta, Vec<Bytes>), ContainerError> {
     let damaged = ContainerError::Damaged;
-    let start = bytes.first_chunk::<12>().ok_or(ContainerError::Foreign)?;
+    let start = bytes.first_chunk::<12>().ok_or(ContainerError::NotASnapshot)?;
     if !start.starts_with(MAGIC) {
-        return Err(ContainerError::Foreign);
+        return Err(ContainerError::NotASnapshot);
     }
     let version = u16::from_le_bytes([start[8], start[9]]);
     if version != VERSION {
@@ -93,19 +93,23 @@ pub(crate) fn unpack(shard: ShardId, bytes: &Bytes) -> Result<(SnapshotMeta, Vec
     if u64::from_le_bytes(*digest) != xxh3_64(content) {
         return Err(damaged("wrong checksum"));
     }
-    let of = ShardId(u16::from_le_bytes([start[10], start[11]]));
-    if of != shard {
-        return Err(ContainerError::OtherShard(of));
+    let stored_shard = ShardId(u16::from_le_bytes([start[10], start[11]]));
+    if stored_shard != shard {
+        return Err(ContainerError::OtherShard(stored_shard));
     }
     let mut rest = content.get(start.len()..).ok_or(damaged("truncated"))?;
-    let head = take(&mut rest).and_then(|len| cut(&mut rest, len)).ok_or(damaged("truncated header"))?;
-    let Head(last, membership) = rmp_serde::from_slice(head).map_err(|_| damaged("invalid header"))?;
-    let count = take(&mut rest).ok_or(damaged("truncated"))?;
+    let head =
+        read_u32(&mut rest).and_then(|len| read_bytes(&mut rest, len)).ok_or(damaged("truncated header"))?;
+    let ContainerHeader(last, membership) =
+        rmp_serde::from_slice(head).map_err(|_| damaged("invalid header"))?;
+    let count = read_u32(&mut rest).ok_or(damaged("truncated"))?;
     let mut pieces = Vec::new();
     for _ in 0..count {
         let size =
-            take(&mut rest).filter(|size| *size <= MAX_PIECE).ok_or(damaged("a piece is too large"))?;
-        let packed = take(&mut rest).and_then(|len| cut(&mut rest, len)).ok_or(damaged("truncated piece"))?;
+            read_u32(&mut rest).filter(|size| *size <= MAX_PIECE).ok_or(damaged("a piece is too large"))?;
+        let packed = read_u32(&mut rest)
+            .and_then(|len| read_bytes(&mut rest, len))
+            .ok_or(damaged("truncated piece"))?;
         let piece = lz4_flex::block::decompress(packed, size);
         pieces.push(piece.map_err(|_| damaged("a piece cannot be decompressed"))?.into());
     }
@@ -116,11 +120,11 @@ pub(crate) fn unpack(shard: ShardId, bytes: &Bytes) -> Result<(SnapshotMeta, Vec
     Ok((meta, pieces))
 }
 
-fn take(rest: &mut &[u8]) -> Option<usize> {
+fn read_u32(rest: &mut &[u8]) -> Option<usize> {
     (rest.len() >= 4).then(|| rest.get_u32_le() as usize)
 }
 
-fn cut<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
+fn read_bytes<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
     let (part, after) = rest.split_at_checked(len)?;
     *rest = after;
     Some(part)

@@ -15,7 +15,7 @@ pub struct LogCounters {
 
 impl LogCounters {
     pub(super) fn committed(&self, bytes: usize, took: Duration) {
-        self.commits.note(took);
+        self.commits.record(took);
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
@@ -35,9 +35,9 @@ pub struct ProposalCounters {
 }
 
 impl ProposalCounters {
-    pub(super) fn ended(&self, well: bool, took: Duration) {
-        if well {
-            self.applied.note(took);
+    pub(super) fn record(&self, succeeded: bool, took: Duration) {
+        if succeeded {
+            self.applied.record(took);
         } else {
             self.failed.fetch_add(1, Ordering::Relaxed);
         }

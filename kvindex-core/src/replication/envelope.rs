@@ -13,7 +13,7 @@ use super::ids::{NodeId, ShardId};
 use super::wire::{Request, Response};
 
 const VERSION: u8 = 1;
-const HEAD: usize = 1 + 16 + 8 + 8 + 2;
+const HEADER_BYTES: usize = 1 + 16 + 8 + 8 + 2;
 
 /// Id of a cluster, chosen at random when the cluster is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -38,10 +38,10 @@ pub(crate) struct Envelope {
 pub enum Refusal {
     /// Too short, or the body cannot be decoded.
     #[error("not a message of a kvindex node")]
-    Foreign,
+    Malformed,
     /// This node has not joined a cluster yet.
     #[error("this node has not joined a cluster yet; it joins once it reaches a member in its list of peers")]
-    NoMember,
+    NotJoined,
     /// Sent with another protocol version.
     #[error("the message has version {theirs}, this node supports version {VERSION}: upgrade this node")]
     Version {
@@ -100,15 +100,15 @@ pub(crate) enum ReplyError {
 
 /// A decoded request.
 #[derive(Debug)]
-pub(crate) struct Opened {
+pub(crate) struct DecodedRequest {
     pub(crate) from: NodeId,
     pub(crate) shard: ShardId,
     pub(crate) request: Request,
 }
 
 impl Envelope {
-    pub(crate) fn request(&self, to: NodeId, request: &Request) -> Bytes {
-        let mut bytes = BytesMut::with_capacity(HEAD + 64);
+    pub(crate) fn encode_request(&self, to: NodeId, request: &Request) -> Bytes {
+        let mut bytes = BytesMut::with_capacity(HEADER_BYTES + 64);
         bytes.put_u8(VERSION);
         bytes.put_u128_le(self.cluster.0);
         bytes.put_u64_le(self.from.0);
@@ -118,8 +118,15 @@ impl Envelope {
     }
 
     /// Decodes a request. Rejects it if it is not addressed to `me` in this cluster.
-    pub(crate) fn open(cluster: ClusterId, me: NodeId, shards: u16, bytes: &[u8]) -> Result<Opened, Refusal> {
-        let Some((mut head, body)) = bytes.split_at_checked(HEAD) else { return Err(Refusal::Foreign) };
+    pub(crate) fn decode_request(
+        cluster: ClusterId,
+        me: NodeId,
+        shards: u16,
+        bytes: &[u8],
+    ) -> Result<DecodedRequest, Refusal> {
+        let Some((mut head, body)) = bytes.split_at_checked(HEADER_BYTES) else {
+            return Err(Refusal::Malformed);
+        };
         let theirs = head.get_u8();
         if theirs != VERSION {
             return Err(Refusal::Version { theirs });
@@ -139,11 +146,11 @@ impl Envelope {
         if shard.0 >= shards {
             return Err(Refusal::NoShard { shards, asked: shard });
         }
-        let request = rmp_serde::from_slice(body).map_err(|_| Refusal::Foreign)?;
-        Ok(Opened { from, shard, request })
+        let request = rmp_serde::from_slice(body).map_err(|_| Refusal::Malformed)?;
+        Ok(DecodedRequest { from, shard, request })
     }
 
-    pub(crate) fn answer(answer: &Result<Response, Refusal>) -> Bytes {
+    pub(crate) fn encode_response(answer: &Result<Response, Refusal>) -> Bytes {
         let mut bytes = BytesMut::with_capacity(64);
         bytes.put_u8(VERSION);
         match answer {
@@ -159,7 +166,7 @@ impl Envelope {
         }
     }
 
-    pub(crate) fn response(bytes: &[u8]) -> Result<Response, ReplyError> {
+    pub(crate) fn decode_response(bytes: &[u8]) -> Result<Response, ReplyError> {
         match bytes {
             [VERSION, 0, body @ ..] => rmp_serde::from_slice(body).map_err(|_| ReplyError::Unreadable),
             [VERSION, 1, text @ ..] => Err(ReplyError::Refused(String::from_utf8_lossy(text).into_owned())),

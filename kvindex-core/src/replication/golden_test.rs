@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::container::{Packer, unpack};
 use super::envelope::{ClusterId, Envelope, Refusal};
 use super::ids::{NodeAddress, NodeId, ShardId};
-use super::raft::{Entry, LogId, Payload, SnapshotMeta, StoredMembership, Vote};
+use super::raft::{LogEntry, LogId, Payload, SnapshotMeta, StoredMembership, Vote};
 use super::wire::{Request, Response};
 
 const ENVELOPE: Envelope = Envelope { cluster: ClusterId(0x1234), from: NodeId(1), shard: ShardId(3) };
@@ -41,7 +41,8 @@ fn requests() -> Vec<Request> {
         EntryPayload::Normal(Payload(Bytes::from_static(b"commands"))),
         EntryPayload::Membership(members()),
     ];
-    let entries = (10..).zip(payloads).map(|(index, payload)| Entry { log_id: at(7, index), payload }.into());
+    let entries =
+        (10..).zip(payloads).map(|(index, payload)| LogEntry { log_id: at(7, index), payload }.into());
     let last = Some(at(7, 9).into());
     vec![
         Request::Append { vote: (&vote).into(), previous: last, entries: entries.collect(), commit: None },
@@ -91,25 +92,25 @@ fn peer_messages_version_1() {
         message
     };
     for request in requests() {
-        let bytes = keep(ENVELOPE.request(NodeId(2), &request));
-        let opened = Envelope::open(ENVELOPE.cluster, NodeId(2), 8, &bytes).unwrap();
+        let bytes = keep(ENVELOPE.encode_request(NodeId(2), &request));
+        let opened = Envelope::decode_request(ENVELOPE.cluster, NodeId(2), 8, &bytes).unwrap();
         assert_eq!((opened.from, opened.shard, opened.request), (NodeId(1), ShardId(3), request));
     }
     for response in responses() {
-        let bytes = keep(Envelope::answer(&Ok(response.clone())));
-        assert_eq!(Envelope::response(&bytes).unwrap(), response);
+        let bytes = keep(Envelope::encode_response(&Ok(response.clone())));
+        assert_eq!(Envelope::decode_response(&bytes).unwrap(), response);
     }
-    keep(Envelope::answer(&Err(Refusal::NoMember)));
+    keep(Envelope::encode_response(&Err(Refusal::NotJoined)));
     golden("peer-messages-v1.bin", &all);
 }
 
 #[test]
 fn truncated_messages_are_refused_and_changed_ones_never_panic() {
     for request in requests() {
-        let bytes = ENVELOPE.request(NodeId(2), &request);
+        let bytes = ENVELOPE.encode_request(NodeId(2), &request);
         for end in 0..bytes.len() {
             assert!(
-                Envelope::open(ENVELOPE.cluster, NodeId(2), 8, &bytes[..end]).is_err(),
+                Envelope::decode_request(ENVELOPE.cluster, NodeId(2), 8, &bytes[..end]).is_err(),
                 "{request:?} to {end}"
             );
         }
@@ -117,7 +118,7 @@ fn truncated_messages_are_refused_and_changed_ones_never_panic() {
             let mut flipped = bytes.to_vec();
             flipped[place] ^= 0x41;
             // Must not panic. The transport is responsible for integrity.
-            let _ = Envelope::open(ENVELOPE.cluster, NodeId(2), 8, &flipped);
+            let _ = Envelope::decode_request(ENVELOPE.cluster, NodeId(2), 8, &flipped);
         }
     }
 }

@@ -10,7 +10,7 @@ const MAX_BYTES: u64 = 64 << 30;
 
 /// Holds at most one transfer. A new one replaces it.
 #[derive(Debug, Default)]
-pub(crate) struct Incoming {
+pub(crate) struct IncomingSnapshot {
     current: Mutex<Option<Transfer>>,
 }
 
@@ -22,10 +22,10 @@ struct Transfer {
     bytes: BytesMut,
 }
 
-impl Incoming {
+impl IncomingSnapshot {
     /// Adds a part. Returns the snapshot once it is complete, and an error if the part does not follow the previous
     /// one.
-    pub(crate) fn take(
+    pub(crate) fn add_part(
         &self,
         from: NodeId,
         number: u64,

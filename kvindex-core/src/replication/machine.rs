@@ -18,7 +18,7 @@ pub struct LogPosition {
 
 /// The replicated state of a node, shared by all its shards. Calls for different shards may be concurrent; calls for
 /// one shard are sequential.
-pub trait Machine: Debug + Send + Sync + 'static {
+pub trait StateMachine: Debug + Send + Sync + 'static {
     /// Applies the commands of one log entry. Must be deterministic: the same entries in the same order lead to the
     /// same state on every node. On the leader, the returned bytes are sent to the proposer; other nodes drop them.
     ///
@@ -27,7 +27,7 @@ pub trait Machine: Debug + Send + Sync + 'static {
     /// the entry would make its state differ from that of the other nodes.
     fn apply(&self, shard: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String>;
 
-    /// Returns the shard's state in pieces for [`Machine::import`]. The shard applies no entries until the last piece
+    /// Returns the shard's state in pieces for [`StateMachine::import`]. The shard applies no entries until the last piece
     /// is taken; other shards continue.
     fn export(&self, shard: ShardId) -> Box<dyn Iterator<Item = Vec<u8>> + Send + '_>;
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 use super::acked_entries::AckedEntries;
 use super::envelope::{Envelope, ReplyError};
 use super::ids::{NodeAddress, NodeId};
-use super::raft::{Entry, LogId, Payload, Raft, StoredMembership, Vote};
+use super::raft::{LogEntry, LogId, Payload, Raft, StoredMembership, Vote};
 use super::state::ShardSnapshot;
 use super::transport::{Transport, TransportError};
 use super::wire::{Request, Response};
@@ -41,7 +41,7 @@ fn append_timeout(heartbeat: Duration, bytes: usize) -> Duration {
     }
 }
 
-fn payload_bytes(entry: &Entry) -> usize {
+fn payload_bytes(entry: &LogEntry) -> usize {
     if let EntryPayload::Normal(Payload(bytes)) = &entry.payload { bytes.len().max(1) } else { 1 }
 }
 
@@ -61,12 +61,12 @@ pub(crate) struct Network {
 pub(crate) struct Addresses(Arc<Mutex<BTreeMap<NodeId, String>>>);
 
 impl Addresses {
-    pub(crate) fn learn(&self, members: &StoredMembership) {
+    pub(crate) fn update(&self, members: &StoredMembership) {
         let known = members.nodes().map(|(node, address)| (*node, address.peer.clone()));
         *self.0.lock() = known.collect();
     }
 
-    fn of(&self, node: NodeId) -> Option<String> {
+    fn get(&self, node: NodeId) -> Option<String> {
         self.0.lock().get(&node).cloned()
     }
 }
@@ -82,7 +82,7 @@ impl Network {
         }
     }
 
-    pub(crate) fn to(&self, target: NodeId, address: &NodeAddress) -> PeerLink {
+    pub(crate) fn link_to(&self, target: NodeId, address: &NodeAddress) -> PeerLink {
         PeerLink { network: self.clone(), target, address: address.peer.clone() }
     }
 }
@@ -95,7 +95,7 @@ pub(crate) enum CallError {
     #[error(transparent)]
     Reply(#[from] ReplyError),
     #[error("unexpected kind of response")]
-    Kind,
+    UnexpectedResponse,
     #[error("{0}")]
     Failed(String),
     #[error("its log lacks entries that it acknowledged, up to {0}; the node must rejoin with a new id")]
@@ -113,11 +113,11 @@ pub(crate) struct PeerLink {
 
 impl PeerLink {
     pub(crate) async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, CallError> {
-        let bytes = self.network.envelope.request(self.target, request);
-        let moved = self.network.addresses.of(self.target);
-        let address = moved.as_ref().unwrap_or(&self.address);
+        let bytes = self.network.envelope.encode_request(self.target, request);
+        let current = self.network.addresses.get(self.target);
+        let address = current.as_ref().unwrap_or(&self.address);
         let answer = self.network.transport.call(address, bytes, timeout).await?;
-        Ok(Envelope::response(&answer)?)
+        Ok(Envelope::decode_response(&answer)?)
     }
 
     async fn rpc<T>(
@@ -130,7 +130,7 @@ impl PeerLink {
         let answer = self.call(request, timeout).await;
         let answer = answer.and_then(|response| match response {
             Response::Failed(reason) => Err(CallError::Failed(reason)),
-            response => read(response).ok_or(CallError::Kind),
+            response => read(response).ok_or(CallError::UnexpectedResponse),
         });
         match answer {
             Ok(answer) => Ok(answer),
@@ -168,7 +168,7 @@ impl PeerLink {
                 Response::SnapshotTaken(Some(vote)) => return Ok(vote.into()),
                 Response::Failed(reason) => return Err(CallError::Failed(reason)),
                 // The receiver restarted, or another transfer replaced this one. openraft retries later.
-                _ => return Err(CallError::Kind),
+                _ => return Err(CallError::UnexpectedResponse),
             }
         }
     }
@@ -178,7 +178,7 @@ impl RaftNetworkFactory<Raft> for Network {
     type Network = PeerLink;
 
     async fn new_client(&mut self, target: NodeId, node: &NodeAddress) -> PeerLink {
-        self.to(target, node)
+        self.link_to(target, node)
     }
 }
 
@@ -193,13 +193,13 @@ impl RaftNetworkV2<Raft> for PeerLink {
         let (vote, previous) = (rpc.vote, rpc.prev_log_id);
         let end = rpc.entries.last().map(|entry| entry.log_id).or(previous);
         // Read before the request is sent: the follower may handle the request before it acknowledges later entries.
-        let acked = self.network.acked_entries.of(self.target, &vote);
+        let acked = self.network.acked_entries.get(self.target, &vote);
         let timeout = append_timeout(option.hard_ttl(), rpc.entries.iter().map(payload_bytes).sum());
         let answer = self.rpc(&rpc.into(), RPCTypes::AppendEntries, timeout, Response::into_append).await?;
         match &answer {
-            AppendEntriesResponse::Success => self.network.acked_entries.note(self.target, &vote, end),
+            AppendEntriesResponse::Success => self.network.acked_entries.record(self.target, &vote, end),
             AppendEntriesResponse::PartialSuccess(at) => {
-                self.network.acked_entries.note(self.target, &vote, *at);
+                self.network.acked_entries.record(self.target, &vote, *at);
             }
             AppendEntriesResponse::Conflict => {
                 if let Some(acked) = acked.filter(|acked| previous <= Some(*acked)) {
@@ -239,7 +239,7 @@ impl RaftNetworkV2<Raft> for PeerLink {
         match select(sending, cancel.boxed()).await {
             Either::Left((Ok(answered), _)) => {
                 if answered == vote {
-                    self.network.acked_entries.note(self.target, &vote, last);
+                    self.network.acked_entries.record(self.target, &vote, last);
                 }
                 Ok(SnapshotResponse::new(answered))
             }

@@ -17,41 +17,41 @@ pub struct ShardLag {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
-    state: Mutex<State>,
+pub(crate) struct LagTracker {
+    state: Mutex<ProgressState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ProgressState {
     applied: Option<u64>,
     committed: Option<u64>,
     /// When the leader's commit index was last received.
-    heard: Option<Instant>,
-    /// The latest value of `heard` for which all committed entries have been applied.
-    fresh: Option<Instant>,
+    commit_received_at: Option<Instant>,
+    /// The latest value of `record_commit` for which all committed entries have been applied.
+    caught_up_at: Option<Instant>,
 }
 
-impl State {
-    fn settle(&mut self) {
-        if self.heard > self.fresh && self.applied >= self.committed {
-            self.fresh = self.heard;
+impl ProgressState {
+    fn update_caught_up(&mut self) {
+        if self.commit_received_at > self.caught_up_at && self.applied >= self.committed {
+            self.caught_up_at = self.commit_received_at;
         }
     }
 }
 
-impl Progress {
-    pub(crate) fn applied(&self, index: u64) {
+impl LagTracker {
+    pub(crate) fn record_applied(&self, index: u64) {
         let mut state = self.state.lock();
         state.applied = Some(index);
-        state.settle();
+        state.update_caught_up();
     }
 
     /// Records the leader's commit index.
-    pub(crate) fn heard(&self, committed: Option<u64>) {
+    pub(crate) fn record_commit(&self, committed: Option<u64>) {
         let mut state = self.state.lock();
         state.committed = state.committed.max(committed);
-        state.heard = Some(Instant::now());
-        state.settle();
+        state.commit_received_at = Some(Instant::now());
+        state.update_caught_up();
     }
 
     /// Returns the lag. On a leader, `quorum` is the time since a quorum last confirmed its leadership; everything
@@ -63,7 +63,7 @@ impl Progress {
             (Some(committed), None) => committed + 1,
             (None, _) => 0,
         };
-        let age = quorum.or_else(|| state.fresh.map(|at| at.elapsed()));
+        let age = quorum.or_else(|| state.caught_up_at.map(|at| at.elapsed()));
         ShardLag { applied: state.applied, entries: if quorum.is_some() { 0 } else { behind }, age }
     }
 }

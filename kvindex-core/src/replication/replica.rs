@@ -14,22 +14,22 @@ use super::counters::{LogCounters, ProposalCounters};
 use super::envelope::{ClusterId, Envelope, Refusal};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::log_store::{LogError, LogStore};
-use super::machine::{LogPosition, Machine};
+use super::machine::{LogPosition, StateMachine};
 use super::placement::shard_of;
 use super::progress::ShardLag;
-use super::settings::Settings;
-use super::shard::{Parts, ProposeError, ReadError, ReadLevel, Shard};
+use super::settings::RaftSettings;
+use super::shard::{ProposeError, ReadError, ReadLevel, Shard, ShardDeps};
 use super::snapshot_store::SnapshotStore;
 use super::status::ShardStatus;
 use super::transport::Transport;
 use crate::ids::WorkerId;
 
 /// Time after which the same rejection is logged again.
-const TELL_AGAIN: Duration = Duration::from_secs(30);
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Identity of a node in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// Cluster that the node's data belong to.
     pub cluster: ClusterId,
     /// Id of the node.
@@ -46,7 +46,7 @@ pub struct ReplicaDeps {
     /// Storage for snapshots.
     pub snapshots: Arc<dyn SnapshotStore>,
     /// State machine that entries are applied to.
-    pub machine: Arc<dyn Machine>,
+    pub machine: Arc<dyn StateMachine>,
     /// Sends requests to other nodes.
     pub transport: Arc<dyn Transport>,
 }
@@ -72,7 +72,7 @@ impl From<LogError> for StartError {
 /// All shards of a cluster on one node.
 #[derive(Debug)]
 pub struct Replica {
-    identity: Identity,
+    identity: NodeIdentity,
     shards: Vec<Arc<Shard>>,
     logs: LogStore,
     proposals: ProposalCounters,
@@ -86,19 +86,19 @@ impl Replica {
     /// # Errors
     /// Returns an error if a log or snapshot cannot be read or used, or if the settings are invalid.
     pub async fn start(
-        identity: Identity,
-        settings: Settings,
-        surroundings: ReplicaDeps,
+        identity: NodeIdentity,
+        settings: RaftSettings,
+        deps: ReplicaDeps,
     ) -> Result<Self, StartError> {
         let shards = Vec::with_capacity(usize::from(identity.shards));
         let mut replica = Self {
             identity,
             shards,
-            logs: surroundings.logs.clone(),
+            logs: deps.logs.clone(),
             proposals: ProposalCounters::default(),
             last_refusal: Default::default(),
         };
-        match replica.start_shards(settings, surroundings).await {
+        match replica.start_shards(settings, deps).await {
             Ok(()) => Ok(replica),
             Err(error) => {
                 // The caller may move the files away now, so all writes must have ended.
@@ -108,19 +108,15 @@ impl Replica {
         }
     }
 
-    async fn start_shards(
-        &mut self,
-        settings: Settings,
-        surroundings: ReplicaDeps,
-    ) -> Result<(), StartError> {
-        let ReplicaDeps { logs, snapshots, machine, transport } = surroundings;
-        if logs.tail_may_be_gone() {
+    async fn start_shards(&mut self, settings: RaftSettings, deps: ReplicaDeps) -> Result<(), StartError> {
+        let ReplicaDeps { logs, snapshots, machine, transport } = deps;
+        if logs.tail_may_be_lost() {
             let why = "the machine restarted before the log was flushed (cluster.durability), so acknowledged \
                        entries may be missing. The node must rejoin with an empty data directory and a new id";
             return Err(StartError::Damaged(why.into()));
         }
         for shard in (0..self.identity.shards).map(ShardId) {
-            let parts = Parts {
+            let shard_deps = ShardDeps {
                 cluster: self.identity.cluster,
                 node: self.identity.node,
                 shard,
@@ -131,7 +127,7 @@ impl Replica {
                 transport: Arc::clone(&transport),
             };
             // openraft's error does not state whether the log is damaged.
-            let started = Shard::start(parts).await.map_err(|error| match logs.failure() {
+            let started = Shard::start(shard_deps).await.map_err(|error| match logs.failure() {
                 Some(failure) => failure.into(),
                 None => error,
             });
@@ -142,7 +138,7 @@ impl Replica {
 
     /// Returns the identity of this node.
     #[must_use]
-    pub fn identity(&self) -> Identity {
+    pub fn identity(&self) -> NodeIdentity {
         self.identity
     }
 
@@ -162,27 +158,27 @@ impl Replica {
     ///
     /// # Errors
     /// Returns an error if a shard cannot be initialized. Other shards may already be.
-    pub async fn found(&self, voters: &BTreeMap<NodeId, NodeAddress>) -> Result<(), StartError> {
+    pub async fn initialize(&self, voters: &BTreeMap<NodeId, NodeAddress>) -> Result<(), StartError> {
         for shard in &self.shards {
-            shard.found(voters.clone()).await.map_err(StartError::Other)?;
+            shard.initialize(voters.clone()).await.map_err(StartError::Other)?;
         }
         Ok(())
     }
 
     /// Proposes an encoded entry (see [`encode`](super::encode)) if this node leads the shard. Returns its log position
-    /// and the result of [`Machine::apply`].
+    /// and the result of [`StateMachine::apply`].
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose_here(
+    pub async fn propose_as_leader(
         &self,
         shard: ShardId,
         entry: Bytes,
         timeout: Duration,
     ) -> Result<(LogPosition, Bytes), ProposeError> {
         let started = Instant::now();
-        let proposed = self.shard(shard)?.propose_here(entry, started + timeout).await;
-        self.proposals.ended(proposed.is_ok(), started.elapsed());
+        let proposed = self.shard(shard)?.propose_as_leader(entry, started + timeout).await;
+        self.proposals.record(proposed.is_ok(), started.elapsed());
         proposed
     }
 
@@ -199,7 +195,7 @@ impl Replica {
     }
 
     /// Proposes commands through the shard's leader, on any node. Waits if there is no leader. Returns the log position
-    /// of the entry and the result of [`Machine::apply`].
+    /// of the entry and the result of [`StateMachine::apply`].
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -223,17 +219,17 @@ impl Replica {
         timeout: Duration,
     ) -> Result<(), ReadError> {
         let deadline = Instant::now() + timeout;
-        let asked: BTreeSet<ShardId> = shards.into_iter().collect();
-        let shards = asked.iter().filter_map(|shard| self.shards.get(usize::from(shard.0)));
+        let requested: BTreeSet<ShardId> = shards.into_iter().collect();
+        let shards = requested.iter().filter_map(|shard| self.shards.get(usize::from(shard.0)));
         join_all(shards.map(|shard| shard.barrier(level, deadline))).await.into_iter().collect()
     }
 
     /// Handles a request from another node and returns the response.
     pub async fn handle(&self, request: &[u8]) -> Bytes {
-        let Identity { cluster, node, shards } = self.identity;
-        let answer = match Envelope::open(cluster, node, shards, request) {
+        let NodeIdentity { cluster, node, shards } = self.identity;
+        let answer = match Envelope::decode_request(cluster, node, shards, request) {
             Ok(opened) => match self.shards.get(usize::from(opened.shard.0)) {
-                Some(shard) => Ok(shard.answer(opened.from, opened.request).await),
+                Some(shard) => Ok(shard.handle(opened.from, opened.request).await),
                 None => Err(Refusal::NoShard { shards, asked: opened.shard }),
             },
             Err(refusal) => {
@@ -241,14 +237,14 @@ impl Replica {
                 Err(refusal)
             }
         };
-        Envelope::answer(&answer)
+        Envelope::encode_response(&answer)
     }
 
     /// Logs a rejected request. Repetitions are suppressed, because a misconfigured node sends many requests per
     /// second.
     fn log_refusal(&self, refusal: &Refusal) {
         let mut last_refusal = self.last_refusal.lock();
-        let known = |(what, when): &(Refusal, Instant)| what == refusal && when.elapsed() < TELL_AGAIN;
+        let known = |(what, when): &(Refusal, Instant)| what == refusal && when.elapsed() < LOG_INTERVAL;
         if !last_refusal.as_ref().is_some_and(known) {
             tracing::warn!(%refusal, "rejected a request from another node");
             *last_refusal = Some((refusal.clone(), Instant::now()));
@@ -257,8 +253,8 @@ impl Replica {
 
     /// Returns the response of a node that has not joined a cluster yet.
     #[must_use]
-    pub fn refuse_as_stranger() -> Bytes {
-        Envelope::answer(&Err(Refusal::NoMember))
+    pub fn not_joined_response() -> Bytes {
+        Envelope::encode_response(&Err(Refusal::NotJoined))
     }
 
     /// Returns the status of all shards as seen by this node.
@@ -314,7 +310,7 @@ impl Replica {
         let known = self.shard_status(shard).is_some_and(|status| status.members.contains_key(&node));
         // Replacing an address is safe because an id always belongs to the same node with the same data.
         let change = if known { ChangeMembers::SetNodes(nodes) } else { ChangeMembers::AddNodes(nodes) };
-        self.shard(shard)?.change(change, false).await
+        self.shard(shard)?.change_membership(change, false).await
     }
 
     /// Promotes a learner to voter. Only the shard's leader can do this.
@@ -322,7 +318,7 @@ impl Replica {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn promote(&self, shard: ShardId, node: NodeId) -> Result<(), ProposeError> {
-        self.shard(shard)?.change(ChangeMembers::AddVoterIds(BTreeSet::from([node])), false).await
+        self.shard(shard)?.change_membership(ChangeMembers::AddVoterIds(BTreeSet::from([node])), false).await
     }
 
     /// Completes a change of voters that an earlier leader began. Until then, entries need a majority of both the old
@@ -331,7 +327,7 @@ impl Replica {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn finish_change(&self, shard: ShardId) -> Result<(), ProposeError> {
-        self.shard(shard)?.change(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await
+        self.shard(shard)?.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await
     }
 
     /// Demotes a voter to learner. Only the shard's leader can do this.
@@ -339,7 +335,7 @@ impl Replica {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn demote(&self, shard: ShardId, node: NodeId) -> Result<(), ProposeError> {
-        self.shard(shard)?.change(ChangeMembers::RemoveVoters(BTreeSet::from([node])), true).await
+        self.shard(shard)?.change_membership(ChangeMembers::RemoveVoters(BTreeSet::from([node])), true).await
     }
 
     /// Removes a voter or learner from the shard. Only the shard's leader can do this.
@@ -352,10 +348,14 @@ impl Replica {
         match member.map(|member| member.voter) {
             None => Ok(()),
             Some(true) => {
-                self.shard(shard)?.change(ChangeMembers::RemoveVoters(BTreeSet::from([node])), false).await
+                self.shard(shard)?
+                    .change_membership(ChangeMembers::RemoveVoters(BTreeSet::from([node])), false)
+                    .await
             }
             Some(false) => {
-                self.shard(shard)?.change(ChangeMembers::RemoveNodes(BTreeSet::from([node])), false).await
+                self.shard(shard)?
+                    .change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([node])), false)
+                    .await
             }
         }
     }
@@ -364,7 +364,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns an error if `to` is not another voter, or if the shard does not exist or has stopped.
-    pub async fn hand_over(&self, shard: ShardId, to: NodeId) -> Result<(), ProposeError> {
+    pub async fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Result<(), ProposeError> {
         let members = self.shard_status(shard).map(|status| status.members).unwrap_or_default();
         // A leader rejects writes while it waits for its successor. A single voter would wait forever.
         if to == self.identity.node || !members.get(&to).is_some_and(|member| member.voter) {
@@ -373,8 +373,8 @@ impl Replica {
                 reason: format!("cannot transfer leadership to {to}: it must be another voter"),
             });
         }
-        let handed = self.shard(shard)?.hand_over(to).await;
-        handed.map_err(|reason| ProposeError::Refused { shard, reason })
+        let result = self.shard(shard)?.transfer_leadership(to).await;
+        result.map_err(|reason| ProposeError::Refused { shard, reason })
     }
 
     /// Starts a snapshot of a shard, without waiting for it.
@@ -387,16 +387,16 @@ impl Replica {
     }
 
     /// Takes a snapshot whenever a shard's log has grown by `snapshot_after` bytes. Runs until the future is dropped.
-    pub async fn keep_log_short(&self, settings: Settings) {
+    pub async fn compact_logs(&self, settings: RaftSettings) {
         // Size of each log after its last snapshot, in bytes. The entries that are kept can be large.
-        let mut left = vec![0; self.shards.len()];
+        let mut baseline = vec![0; self.shards.len()];
         loop {
             sleep(Duration::from_secs(1)).await;
-            for (shard, left) in self.shards.iter().zip(&mut left) {
+            for (shard, baseline) in self.shards.iter().zip(&mut baseline) {
                 let bytes = shard.log_bytes();
-                *left = bytes.min(*left);
-                if bytes - *left > settings.snapshot_after {
-                    *left = bytes;
+                *baseline = bytes.min(*baseline);
+                if bytes - *baseline > settings.snapshot_after {
+                    *baseline = bytes;
                     // Fails only if the shard has stopped, which its status reports too.
                     let _ = shard.snapshot().await;
                 }

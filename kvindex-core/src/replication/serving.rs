@@ -6,20 +6,20 @@ use openraft::storage::Snapshot;
 
 use super::container::unpack;
 use super::ids::ShardId;
-use super::progress::Progress;
+use super::progress::LagTracker;
 use super::raft::{LogId, Raft, Vote};
-use super::state::{ShardState, off_worker};
+use super::state::{ShardState, run_blocking};
 use super::wire::{Request, Response, WireVote};
 
-type Group = openraft::Raft<Raft, ShardState>;
+type RaftGroup = openraft::Raft<Raft, ShardState>;
 
 /// Handles append, vote and leadership transfer requests.
-pub(crate) async fn raft(group: &Group, progress: &Progress, request: Request) -> Response {
+pub(crate) async fn handle_raft(group: &RaftGroup, progress: &LagTracker, request: Request) -> Response {
     match request {
         Request::Append { vote, previous, entries, commit } => {
             let (vote, commit): (Vote, Option<LogId>) = (vote.into(), commit.map(Into::into));
             // Until a new leader commits an entry of its own term, its commit position may be too low.
-            let knows = commit.is_some_and(|at| at.leader_id.term == vote.leader_id.term);
+            let commit_is_current = commit.is_some_and(|at| at.leader_id.term == vote.leader_id.term);
             let rpc = AppendEntriesRequest {
                 vote,
                 prev_log_id: previous.map(Into::into),
@@ -29,8 +29,8 @@ pub(crate) async fn raft(group: &Group, progress: &Progress, request: Request) -
             match group.append_entries(rpc).await {
                 Ok(answer) => {
                     let answer: Response = answer.into();
-                    if knows && !matches!(answer, Response::HigherVote(_)) {
-                        progress.heard(commit.map(|at| at.index));
+                    if commit_is_current && !matches!(answer, Response::HigherVote(_)) {
+                        progress.record_commit(commit.map(|at| at.index));
                     }
                     answer
                 }
@@ -56,8 +56,13 @@ pub(crate) async fn raft(group: &Group, progress: &Progress, request: Request) -
 }
 
 /// Installs a snapshot that was received completely.
-pub(crate) async fn snapshot(group: &Group, shard: ShardId, vote: WireVote, bytes: Bytes) -> Response {
-    let meta = match off_worker(|| unpack(shard, &bytes)) {
+pub(crate) async fn install_snapshot(
+    group: &RaftGroup,
+    shard: ShardId,
+    vote: WireVote,
+    bytes: Bytes,
+) -> Response {
+    let meta = match run_blocking(|| unpack(shard, &bytes)) {
         Ok((meta, _)) => meta,
         Err(error) => return Response::Failed(format!("cannot use the received snapshot: {error}")),
     };

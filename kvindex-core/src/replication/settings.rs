@@ -7,7 +7,7 @@ use super::ids::ShardId;
 
 /// Timing and size settings, the same for all shards of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Settings {
+pub struct RaftSettings {
     /// Interval between a leader's heartbeats.
     pub heartbeat: Duration,
     /// Minimum and maximum election timeout. A follower starts an election after a random time between them without a
@@ -20,25 +20,25 @@ pub struct Settings {
     pub keep_entries: u64,
     /// Timeout for sending one part of a snapshot. For the last part this includes its installation by the follower. If
     /// a response is lost without an error, the follower does not catch up until this timeout has passed.
-    pub install: Duration,
+    pub install_timeout: Duration,
     /// Seed for the random election timeouts: random in production, fixed in a simulation.
     pub seed: u64,
 }
 
-impl Default for Settings {
+impl Default for RaftSettings {
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
             snapshot_after: 64 << 20,
             keep_entries: 1000,
-            install: Duration::from_secs(30),
+            install_timeout: Duration::from_secs(30),
             seed: 0,
         }
     }
 }
 
-impl Settings {
+impl RaftSettings {
     pub(crate) fn raft_config(&self, shard: ShardId) -> Result<Config, String> {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let config = Config {
@@ -51,7 +51,7 @@ impl Settings {
             max_in_snapshot_log_to_keep: self.keep_entries,
             purge_batch_size: 256,
             max_payload_entries: 1024,
-            install_snapshot_timeout: ms(self.install),
+            install_snapshot_timeout: ms(self.install_timeout),
             enable_pre_vote: Some(true),
             // A leader restored after a restart could serve older data than clients have already read.
             enable_leader_restore: Some(false),

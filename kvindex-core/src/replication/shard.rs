@@ -17,23 +17,23 @@ use super::codec;
 use super::command::ShardCommand;
 use super::envelope::{ClusterId, Envelope};
 use super::ids::{NodeAddress, NodeId, ShardId};
-use super::incoming::Incoming;
+use super::incoming::IncomingSnapshot;
 use super::log_store::ShardLog;
-use super::machine::{LogPosition, Machine};
+use super::machine::{LogPosition, StateMachine};
 use super::network::{Addresses, Network};
-use super::progress::{Progress, ShardLag};
+use super::progress::{LagTracker, ShardLag};
 use super::raft::{LogId, Payload, Raft};
 use super::replica::StartError;
-use super::settings::Settings;
+use super::settings::RaftSettings;
 use super::snapshot_store::SnapshotStore;
 use super::state::ShardState;
-use super::status::{Member, Role, ShardStatus, next_change};
+use super::status::{MemberStatus, Role, ShardStatus, next_change};
 use super::transport::Transport;
 use super::wire::{Request, Response, WirePosition};
 use crate::limits::MAX_BATCH_BYTES;
 
 /// Delay before a retry when there is no leader or its lease has expired.
-const RETRY: Duration = Duration::from_millis(25);
+const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// Largest log entry, in bytes: the largest batch, and the description of its stream. The leader could store a larger
 /// entry but not send it to any follower.
@@ -65,7 +65,7 @@ pub enum ProposeError {
     /// Unknown outcome, because leadership changed or no quorum responded in time. The commands may have been applied,
     /// or may still be.
     #[error("{shard}: unknown whether the change was applied: {reason}")]
-    Unsure {
+    UnknownOutcome {
         /// Id of the shard.
         shard: ShardId,
         /// Why the outcome is unknown.
@@ -92,14 +92,14 @@ pub struct ReadError {
 }
 
 /// Arguments of [`Shard::start`].
-pub(crate) struct Parts {
+pub(crate) struct ShardDeps {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) shard: ShardId,
-    pub(crate) settings: Settings,
+    pub(crate) settings: RaftSettings,
     pub(crate) log: ShardLog,
     pub(crate) snapshots: Arc<dyn SnapshotStore>,
-    pub(crate) machine: Arc<dyn Machine>,
+    pub(crate) machine: Arc<dyn StateMachine>,
     pub(crate) transport: Arc<dyn Transport>,
 }
 
@@ -111,15 +111,15 @@ pub(crate) struct Shard {
     raft: openraft::Raft<Raft, ShardState>,
     log: ShardLog,
     network: Network,
-    progress: Arc<Progress>,
-    incoming: Incoming,
+    progress: Arc<LagTracker>,
+    incoming: IncomingSnapshot,
 }
 
 impl Shard {
     /// Starts the shard from its stored state.
-    pub(crate) async fn start(parts: Parts) -> Result<Self, StartError> {
-        let Parts { cluster, node, shard, settings, log, snapshots, machine, transport } = parts;
-        let progress = Arc::new(Progress::default());
+    pub(crate) async fn start(deps: ShardDeps) -> Result<Self, StartError> {
+        let ShardDeps { cluster, node, shard, settings, log, snapshots, machine, transport } = deps;
+        let progress = Arc::new(LagTracker::default());
         let addresses = Addresses::default();
         let state =
             ShardState::open(shard, machine, snapshots, Arc::clone(&progress), addresses.clone()).await?;
@@ -129,11 +129,11 @@ impl Shard {
         let raft = openraft::Raft::new(node, config, network.clone(), log.clone(), state);
         let raft = DeterministicRng::<openraft::TokioRuntime>::scope(settings.seed_of(shard), raft);
         let raft = raft.await.map_err(|error| StartError::Other(format!("{shard}: {error}")))?;
-        Ok(Self { id: shard, node, raft, log, network, progress, incoming: Incoming::default() })
+        Ok(Self { id: shard, node, raft, log, network, progress, incoming: IncomingSnapshot::default() })
     }
 
     /// Initializes the shard with these voters. Has no effect if it is already initialized.
-    pub(crate) async fn found(&self, voters: BTreeMap<NodeId, NodeAddress>) -> Result<(), String> {
+    pub(crate) async fn initialize(&self, voters: BTreeMap<NodeId, NodeAddress>) -> Result<(), String> {
         match self.raft.initialize(voters).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(format!("{}: {error}", self.id)),
@@ -141,7 +141,7 @@ impl Shard {
     }
 
     /// Proposes an encoded entry if this node is the leader. Returns its log position and the result of applying it.
-    pub(crate) async fn propose_here(
+    pub(crate) async fn propose_as_leader(
         &self,
         entry: Bytes,
         deadline: Instant,
@@ -154,20 +154,20 @@ impl Shard {
             );
             return Err(ProposeError::Refused { shard, reason });
         }
-        let unsure = |reason: String| ProposeError::Unsure { shard, reason };
+        let unknown = |reason: String| ProposeError::UnknownOutcome { shard, reason };
         let written = timeout_at(deadline, self.raft.client_write(Payload(entry))).await;
-        match written.map_err(|_| unsure("no quorum responded in time".into()))? {
+        match written.map_err(|_| unknown("no quorum responded in time".into()))? {
             Ok(response) => Ok((position(response.log_id), response.data.0)),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                Err(ProposeError::NotLeader { shard, leader: self.other(&forward) })
+                Err(ProposeError::NotLeader { shard, leader: self.other_leader(&forward) })
             }
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
-                Err(unsure("another node became the leader".into()))
+                Err(unknown("another node became the leader".into()))
             }
             Err(error @ RaftError::APIError(_)) => {
                 Err(ProposeError::Refused { shard, reason: error.to_string() })
             }
-            Err(RaftError::Fatal(fatal)) => Err(unsure(fatal.to_string())),
+            Err(RaftError::Fatal(fatal)) => Err(unknown(fatal.to_string())),
         }
     }
 
@@ -181,19 +181,19 @@ impl Shard {
         let entry = codec::encode(commands)
             .map_err(|error| ProposeError::Refused { shard, reason: error.to_string() })?;
         loop {
-            let failed = match self.propose_here(entry.clone(), deadline).await {
+            let failed = match self.propose_as_leader(entry.clone(), deadline).await {
                 Err(ProposeError::NotLeader { leader, .. }) => {
                     match self.forward(leader, &entry, deadline).await {
                         Err(error @ ProposeError::NotLeader { .. }) => error,
-                        settled => return settled,
+                        result => return result,
                     }
                 }
-                settled => return settled,
+                result => return result,
             };
-            if Instant::now() + RETRY >= deadline {
+            if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(failed);
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -204,19 +204,21 @@ impl Shard {
         deadline: Instant,
     ) -> Result<(LogPosition, Bytes), ProposeError> {
         let shard = self.id;
-        let not_led = ProposeError::NotLeader { shard, leader };
+        let not_leader = ProposeError::NotLeader { shard, leader };
         let Some((leader, address)) = leader.and_then(|id| Some((id, self.address_of(id)?))) else {
-            return Err(not_led);
+            return Err(not_leader);
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let link = self.network.to(leader, &address);
+        let link = self.network.link_to(leader, &address);
         match link.call(&Request::Propose(entry.clone()), remaining).await {
             Ok(Response::Proposed(at, answer)) => Ok((position(at.into()), answer)),
-            Ok(Response::NotLeader(_)) => Err(not_led),
+            Ok(Response::NotLeader(_)) => Err(not_leader),
             Ok(Response::Failed(reason)) => Err(ProposeError::Refused { shard, reason }),
-            Ok(Response::Unsure(reason)) => Err(ProposeError::Unsure { shard, reason }),
-            Ok(_) => Err(ProposeError::Unsure { shard, reason: "unexpected kind of response".into() }),
-            Err(error) => Err(ProposeError::Unsure { shard, reason: error.to_string() }),
+            Ok(Response::Unsure(reason)) => Err(ProposeError::UnknownOutcome { shard, reason }),
+            Ok(_) => {
+                Err(ProposeError::UnknownOutcome { shard, reason: "unexpected kind of response".into() })
+            }
+            Err(error) => Err(ProposeError::UnknownOutcome { shard, reason: error.to_string() }),
         }
     }
 
@@ -231,10 +233,10 @@ impl Shard {
                 Ok(Err(reason)) => reason,
                 Err(_) => return Err(ReadError { shard: self.id, reason: "no response in time".into() }),
             };
-            if Instant::now() + RETRY >= deadline {
+            if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(ReadError { shard: self.id, reason });
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -244,7 +246,8 @@ impl Shard {
             Err(Response::NotLeader(Some(leader))) => {
                 let address = self.address_of(leader).ok_or("the leader's address is unknown")?;
                 let request = Request::ReadPosition { lease: level == ReadLevel::Lease };
-                let answer = self.network.to(leader, &address).call(&request, Duration::from_secs(1)).await;
+                let answer =
+                    self.network.link_to(leader, &address).call(&request, Duration::from_secs(1)).await;
                 match answer.map_err(|error| error.to_string())? {
                     Response::ReadPosition(at) => at,
                     _ => return Err("the leader has changed".into()),
@@ -263,14 +266,14 @@ impl Shard {
         match self.raft.get_read_linearizer(policy).await {
             Ok(linearizer) => Ok((*linearizer.read_log_id().log_id()).into()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-                Err(Response::NotLeader(self.other(&forward)))
+                Err(Response::NotLeader(self.other_leader(&forward)))
             }
             Err(error) => Err(Response::Failed(error.to_string())),
         }
     }
 
     /// Returns the leader named in an error, unless it is this node, which has just rejected the request.
-    fn other(&self, forward: &ForwardToLeader<Raft>) -> Option<NodeId> {
+    fn other_leader(&self, forward: &ForwardToLeader<Raft>) -> Option<NodeId> {
         forward.leader_id.filter(|leader| *leader != self.node)
     }
 
@@ -281,16 +284,18 @@ impl Shard {
     }
 
     /// Handles a request from another node.
-    pub(crate) async fn answer(&self, from: NodeId, request: Request) -> Response {
+    pub(crate) async fn handle(&self, from: NodeId, request: Request) -> Response {
         match request {
             Request::Append { .. } | Request::Vote { .. } | Request::Transfer { .. } => {
-                super::serving::raft(&self.raft, &self.progress, request).await
+                super::serving::handle_raft(&self.raft, &self.progress, request).await
             }
             Request::Snapshot { vote, transfer, offset, total, part } => {
-                match self.incoming.take(from, transfer, offset, total, &part) {
+                match self.incoming.add_part(from, transfer, offset, total, &part) {
                     Err(()) => Response::SnapshotLost,
                     Ok(None) => Response::SnapshotTaken(None),
-                    Ok(Some(bytes)) => super::serving::snapshot(&self.raft, self.id, vote, bytes).await,
+                    Ok(Some(bytes)) => {
+                        super::serving::install_snapshot(&self.raft, self.id, vote, bytes).await
+                    }
                 }
             }
             Request::ReadPosition { lease } => {
@@ -302,10 +307,10 @@ impl Shard {
                 Response::Noted
             }
             Request::Propose(entry) => {
-                match self.propose_here(entry, Instant::now() + Duration::from_secs(10)).await {
+                match self.propose_as_leader(entry, Instant::now() + Duration::from_secs(10)).await {
                     Ok((at, answer)) => Response::Proposed(wire(at), answer),
                     Err(ProposeError::NotLeader { leader, .. }) => Response::NotLeader(leader),
-                    Err(ProposeError::Unsure { reason, .. }) => Response::Unsure(reason),
+                    Err(ProposeError::UnknownOutcome { reason, .. }) => Response::Unsure(reason),
                     Err(ProposeError::Refused { reason, .. }) => Response::Failed(reason),
                 }
             }
@@ -328,7 +333,7 @@ impl Shard {
         let matched = |node: &NodeId| metrics.replication.as_ref()?.get(node)?.map(|at| at.index);
         let member = |(id, address): (&NodeId, &NodeAddress)| {
             let member =
-                Member { address: address.clone(), voter: voters.contains(id), matched: matched(id) };
+                MemberStatus { address: address.clone(), voter: voters.contains(id), matched: matched(id) };
             (*id, member)
         };
         ShardStatus {
@@ -340,7 +345,7 @@ impl Shard {
             last: metrics.last_log_index,
             snapshot: metrics.snapshot.map(|at| at.index),
             members: membership.nodes().map(member).collect(),
-            changing: membership.get_joint_config().len() > 1,
+            changing_voters: membership.get_joint_config().len() > 1,
             stopped: metrics.running_state.as_ref().err().map(ToString::to_string),
         }
     }
@@ -353,7 +358,7 @@ impl Shard {
 
     /// Changes the membership. With `keep`, removed voters stay as learners. Only the leader can do this. Returns once
     /// a quorum of the new members has the change.
-    pub(crate) async fn change(
+    pub(crate) async fn change_membership(
         &self,
         change: ChangeMembers<NodeId, NodeAddress>,
         keep: bool,
@@ -362,17 +367,17 @@ impl Shard {
         match self.raft.change_membership(change, keep).await {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                Err(ProposeError::NotLeader { shard, leader: self.other(&forward) })
+                Err(ProposeError::NotLeader { shard, leader: self.other_leader(&forward) })
             }
             Err(error @ RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
-                Err(ProposeError::Unsure { shard, reason: error.to_string() })
+                Err(ProposeError::UnknownOutcome { shard, reason: error.to_string() })
             }
             Err(error) => Err(ProposeError::Refused { shard, reason: error.to_string() }),
         }
     }
 
     /// Starts a transfer of leadership to another voter, which takes over once its log is complete.
-    pub(crate) async fn hand_over(&self, to: NodeId) -> Result<(), String> {
+    pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), String> {
         self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())
     }
 

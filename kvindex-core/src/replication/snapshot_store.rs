@@ -24,11 +24,11 @@ pub trait SnapshotStore: Debug + Send + Sync + 'static {
 
 /// Stores snapshots as files `shard-N.snapshot` in one directory.
 #[derive(Debug, Clone)]
-pub struct SnapshotFolder {
+pub struct FileSnapshotStore {
     folder: PathBuf,
 }
 
-impl SnapshotFolder {
+impl FileSnapshotStore {
     /// Opens the store in `folder`, and creates the directory if it does not exist.
     ///
     /// # Errors
@@ -45,7 +45,7 @@ impl SnapshotFolder {
     }
 }
 
-impl SnapshotStore for SnapshotFolder {
+impl SnapshotStore for FileSnapshotStore {
     fn save(&self, shard: ShardId, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
         let path = self.file(shard);
         blocking(move || replace_file(&path, |file| file.write_all(&bytes))).boxed()
@@ -68,20 +68,20 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 
 /// Stores snapshots in memory, for nodes without persistent storage and for tests.
 #[derive(Debug, Default)]
-pub struct SnapshotMemory {
-    kept: Mutex<BTreeMap<ShardId, Bytes>>,
+pub struct MemorySnapshotStore {
+    snapshots: Mutex<BTreeMap<ShardId, Bytes>>,
 }
 
-impl SnapshotStore for SnapshotMemory {
+impl SnapshotStore for MemorySnapshotStore {
     fn save(&self, shard: ShardId, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
-        if let Ok(mut kept) = self.kept.lock() {
-            kept.insert(shard, bytes);
+        if let Ok(mut stored) = self.snapshots.lock() {
+            stored.insert(shard, bytes);
         }
         futures_util::future::ready(Ok(())).boxed()
     }
 
     fn load(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
-        let kept = self.kept.lock().ok().and_then(|kept| kept.get(&shard).cloned());
-        futures_util::future::ready(Ok(kept)).boxed()
+        let stored = self.snapshots.lock().ok().and_then(|stored| stored.get(&shard).cloned());
+        futures_util::future::ready(Ok(stored)).boxed()
     }
 }

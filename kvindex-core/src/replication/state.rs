@@ -1,4 +1,4 @@
-//! State machine of a shard for openraft. Applies entries to the [`Machine`], and creates and installs snapshots.
+//! State machine of a shard for openraft. Applies entries to the [`StateMachine`], and creates and installs snapshots.
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -12,9 +12,9 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use super::codec;
 use super::container::{ContainerError, Packer, unpack};
 use super::ids::ShardId;
-use super::machine::{LogPosition, Machine};
+use super::machine::{LogPosition, StateMachine};
 use super::network::Addresses;
-use super::progress::Progress;
+use super::progress::LagTracker;
 use super::raft::{Answer, LogId, Payload, Raft, SnapshotMeta, StoredMembership};
 use super::replica::StartError;
 use super::snapshot_store::SnapshotStore;
@@ -30,14 +30,14 @@ pub(crate) type ShardSnapshot = Snapshot<
 #[derive(Debug)]
 pub(crate) struct ShardState {
     shard: ShardId,
-    machine: Arc<dyn Machine>,
+    machine: Arc<dyn StateMachine>,
     snapshots: Arc<dyn SnapshotStore>,
-    progress: Arc<Progress>,
+    progress: Arc<LagTracker>,
     addresses: Addresses,
     applied: Option<LogId>,
     membership: StoredMembership,
     /// Locked while entries are applied and while a snapshot is exported, so that all pieces show the same state.
-    gate: Arc<Mutex<()>>,
+    apply_lock: Arc<Mutex<()>>,
 }
 
 impl ShardState {
@@ -47,39 +47,42 @@ impl ShardState {
     /// Returns an error if the snapshot cannot be read or used.
     pub(crate) async fn open(
         shard: ShardId,
-        machine: Arc<dyn Machine>,
+        machine: Arc<dyn StateMachine>,
         snapshots: Arc<dyn SnapshotStore>,
-        progress: Arc<Progress>,
+        progress: Arc<LagTracker>,
         addresses: Addresses,
     ) -> Result<Self, StartError> {
-        let stored =
-            snapshots.load(shard).await.map_err(|error| StartError::Other(Self::of(shard, &error)))?;
+        let stored = snapshots
+            .load(shard)
+            .await
+            .map_err(|error| StartError::Other(Self::snapshot_error(shard, &error)))?;
         let (applied, membership) = (None, StoredMembership::default());
-        let gate = Arc::default();
-        let mut state = Self { shard, machine, snapshots, progress, addresses, applied, membership, gate };
+        let apply_lock = Arc::default();
+        let mut state =
+            Self { shard, machine, snapshots, progress, addresses, applied, membership, apply_lock };
         if let Some(bytes) = stored {
             state.restore(&bytes)?;
         }
         Ok(state)
     }
 
-    fn of(shard: ShardId, error: &dyn std::fmt::Display) -> String {
+    fn snapshot_error(shard: ShardId, error: &dyn std::fmt::Display) -> String {
         format!("snapshot of {shard}: {error}")
     }
 
     fn restore(&mut self, bytes: &Bytes) -> Result<(), StartError> {
         let shard = self.shard;
         let (meta, pieces) = unpack(shard, bytes).map_err(|error| match error {
-            ContainerError::Version(_) => StartError::Other(Self::of(shard, &error)),
-            _ => StartError::Damaged(Self::of(shard, &error)),
+            ContainerError::Version(_) => StartError::Other(Self::snapshot_error(shard, &error)),
+            _ => StartError::Damaged(Self::snapshot_error(shard, &error)),
         })?;
         let at = meta.last_log_id.map(position).unwrap_or_default();
         let imported = self.machine.import(shard, at, pieces);
-        imported.map_err(|reason| StartError::Other(Self::of(shard, &reason)))?;
+        imported.map_err(|reason| StartError::Other(Self::snapshot_error(shard, &reason)))?;
         (self.applied, self.membership) = (meta.last_log_id, meta.last_membership);
-        self.addresses.learn(&self.membership);
+        self.addresses.update(&self.membership);
         if let Some(applied) = self.applied {
-            self.progress.applied(applied.index);
+            self.progress.record_applied(applied.index);
         }
         Ok(())
     }
@@ -92,22 +95,23 @@ impl ShardState {
         let answer = match payload {
             EntryPayload::Blank => Answer::default(),
             EntryPayload::Normal(Payload(bytes)) => {
-                let commands = codec::decode(&bytes).map_err(|error| self.failed(at, &error.to_string()))?;
+                let commands =
+                    codec::decode(&bytes).map_err(|error| self.apply_error(at, &error.to_string()))?;
                 let answer = self.machine.apply(self.shard, position(at), commands);
-                Answer(answer.map_err(|reason| self.failed(at, &reason))?)
+                Answer(answer.map_err(|reason| self.apply_error(at, &reason))?)
             }
             EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(at), membership);
-                self.addresses.learn(&self.membership);
+                self.addresses.update(&self.membership);
                 Answer::default()
             }
         };
         self.applied = Some(at);
-        self.progress.applied(at.index);
+        self.progress.record_applied(at.index);
         Ok(answer)
     }
 
-    fn failed(&self, at: LogId, reason: &str) -> io::Error {
+    fn apply_error(&self, at: LogId, reason: &str) -> io::Error {
         io::Error::other(format!("{} cannot apply entry {}: {reason}", self.shard, at.index))
     }
 }
@@ -117,11 +121,11 @@ fn position(id: LogId) -> LogPosition {
 }
 
 /// Size of entries that take about 1 ms to apply, in bytes. After this many, the task yields to heartbeats and votes.
-const LONG_BYTES: usize = 64 << 10;
+const YIELD_AFTER_BYTES: usize = 64 << 10;
 
 /// Runs long work without blocking the runtime's other tasks, such as heartbeats and votes. On a single-threaded
 /// runtime, as in simulations, the other tasks have to wait.
-pub(super) fn off_worker<T>(work: impl FnOnce() -> T) -> T {
+pub(super) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
@@ -130,7 +134,7 @@ pub(super) fn off_worker<T>(work: impl FnOnce() -> T) -> T {
 
 impl RaftStateMachine<Raft> for ShardState {
     type SnapshotData = Bytes;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = ShardSnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.applied, self.membership.clone()))
@@ -140,15 +144,15 @@ impl RaftStateMachine<Raft> for ShardState {
     where
         S: Stream<Item = io::Result<EntryResponder<Raft>>> + Unpin + OptionalSend,
     {
-        let gate = Arc::clone(&self.gate);
-        let _no_snapshot = gate.lock().await;
+        let apply_lock = Arc::clone(&self.apply_lock);
+        let _no_snapshot = apply_lock.lock().await;
         let mut applied_bytes = 0;
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
             let bytes =
                 if let EntryPayload::Normal(Payload(bytes)) = &entry.payload { bytes.len() } else { 0 };
-            let answer = if bytes >= LONG_BYTES {
-                off_worker(|| self.apply_entry(entry.log_id, entry.payload))?
+            let answer = if bytes >= YIELD_AFTER_BYTES {
+                run_blocking(|| self.apply_entry(entry.log_id, entry.payload))?
             } else {
                 self.apply_entry(entry.log_id, entry.payload)?
             };
@@ -156,7 +160,7 @@ impl RaftStateMachine<Raft> for ShardState {
                 responder.send(answer);
             }
             applied_bytes += bytes;
-            if applied_bytes >= LONG_BYTES {
+            if applied_bytes >= YIELD_AFTER_BYTES {
                 applied_bytes = 0;
                 tokio::task::yield_now().await;
             }
@@ -164,20 +168,20 @@ impl RaftStateMachine<Raft> for ShardState {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
+    async fn get_snapshot_builder(&mut self) -> ShardSnapshotBuilder {
+        ShardSnapshotBuilder {
             shard: self.shard,
             machine: Arc::clone(&self.machine),
             snapshots: Arc::clone(&self.snapshots),
             meta: SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() },
-            apply_guard: Some(Arc::clone(&self.gate).lock_owned().await),
+            apply_guard: Some(Arc::clone(&self.apply_lock).lock_owned().await),
         }
     }
 
     /// Replaces the stored snapshot only after the new one is imported. Until then the node can restart from the old
     /// snapshot and the log after it; an unreadable snapshot would prevent any start.
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
-        off_worker(|| self.restore(&snapshot)).map_err(io::Error::other)?;
+        run_blocking(|| self.restore(&snapshot)).map_err(io::Error::other)?;
         self.snapshots.save(self.shard, snapshot).await?;
         debug_assert_eq!(self.applied, meta.last_log_id);
         Ok(())
@@ -185,22 +189,22 @@ impl RaftStateMachine<Raft> for ShardState {
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<ShardSnapshot>> {
         let Some(bytes) = self.snapshots.load(self.shard).await? else { return Ok(None) };
-        let (meta, _) = off_worker(|| unpack(self.shard, &bytes)).map_err(io::Error::other)?;
+        let (meta, _) = run_blocking(|| unpack(self.shard, &bytes)).map_err(io::Error::other)?;
         Ok(Some(Snapshot { meta, snapshot: bytes }))
     }
 }
 
 /// Creates one snapshot.
 #[derive(Debug)]
-pub(crate) struct Builder {
+pub(crate) struct ShardSnapshotBuilder {
     shard: ShardId,
-    machine: Arc<dyn Machine>,
+    machine: Arc<dyn StateMachine>,
     snapshots: Arc<dyn SnapshotStore>,
     meta: SnapshotMeta,
     apply_guard: Option<OwnedMutexGuard<()>>,
 }
 
-impl RaftSnapshotBuilder<Raft> for Builder {
+impl RaftSnapshotBuilder<Raft> for ShardSnapshotBuilder {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<ShardSnapshot> {
@@ -221,7 +225,7 @@ impl RaftSnapshotBuilder<Raft> for Builder {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::replication::{ShardCommand, SnapshotMemory};
+    use crate::replication::{MemorySnapshotStore, ShardCommand};
 
     const SHARD: ShardId = ShardId(0);
 
@@ -229,7 +233,7 @@ mod tests {
     #[derive(Debug, Default)]
     struct Picky;
 
-    impl Machine for Picky {
+    impl StateMachine for Picky {
         fn apply(&self, _: ShardId, _: LogPosition, _: Vec<ShardCommand>) -> Result<Bytes, String> {
             Ok(Bytes::new())
         }
@@ -250,14 +254,14 @@ mod tests {
         (meta, packer.finish())
     }
 
-    async fn open(snapshots: &Arc<SnapshotMemory>) -> ShardState {
+    async fn open(snapshots: &Arc<MemorySnapshotStore>) -> ShardState {
         let (snapshots, progress) = (Arc::clone(snapshots) as _, Arc::default());
         ShardState::open(SHARD, Arc::new(Picky), snapshots, progress, Addresses::default()).await.unwrap()
     }
 
     #[tokio::test]
     async fn unusable_snapshot_does_not_replace_the_previous_one() {
-        let snapshots = Arc::new(SnapshotMemory::default());
+        let snapshots = Arc::new(MemorySnapshotStore::default());
         let (meta, first) = snapshot(3, b"+first");
         open(&snapshots).await.install_snapshot(&meta, first.clone()).await.unwrap();
         let (_, good) = snapshot(9, b"+second");

@@ -26,7 +26,7 @@ pub enum Role {
 
 /// A member of a shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
+pub struct MemberStatus {
     /// Addresses of the node.
     pub address: NodeAddress,
     /// Whether the node is a voter. Otherwise it is a learner.
@@ -53,10 +53,10 @@ pub struct ShardStatus {
     /// Index of the last entry in this node's latest snapshot.
     pub snapshot: Option<u64>,
     /// All voters and learners.
-    pub members: BTreeMap<NodeId, Member>,
+    pub members: BTreeMap<NodeId, MemberStatus>,
     /// Whether a change of voters is in progress. Until it completes, entries need a majority of both the old and the
     /// new voters.
-    pub changing: bool,
+    pub changing_voters: bool,
     /// Why the shard stopped on this node; `None` while it runs.
     pub stopped: Option<String>,
 }
@@ -75,7 +75,7 @@ pub(super) fn next_change(
             return std::future::pending().await;
         }
         // openraft reports a change shortly before its metrics include it.
-        while !is_in(&changes.borrow_watched(), &status.borrow_watched()) {
+        while !is_reflected_in(&changes.borrow_watched(), &status.borrow_watched()) {
             if status.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -83,7 +83,7 @@ pub(super) fn next_change(
     }
 }
 
-fn is_in(change: &RaftServerMetrics<Raft>, status: &RaftMetrics<Raft>) -> bool {
+fn is_reflected_in(change: &RaftServerMetrics<Raft>, status: &RaftMetrics<Raft>) -> bool {
     change.state == status.state
         && change.current_leader == status.current_leader
         && change.vote == status.vote

@@ -9,7 +9,7 @@ use openraft::EntryPayload;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 
 use super::ids::{NodeAddress, NodeId};
-use super::raft::{Entry, LogId, Payload, Raft, StoredMembership, Vote};
+use super::raft::{LogEntry, LogId, Payload, Raft, StoredMembership, Vote};
 
 /// Log position: term, index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,8 +95,8 @@ enum WireBody {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WireEntry(WirePosition, WireBody);
 
-impl From<Entry> for WireEntry {
-    fn from(entry: Entry) -> Self {
+impl From<LogEntry> for WireEntry {
+    fn from(entry: LogEntry) -> Self {
         let body = match entry.payload {
             EntryPayload::Blank => WireBody::Blank,
             EntryPayload::Normal(Payload(bytes)) => WireBody::Commands(bytes),
@@ -106,7 +106,7 @@ impl From<Entry> for WireEntry {
     }
 }
 
-impl From<WireEntry> for Entry {
+impl From<WireEntry> for LogEntry {
     fn from(WireEntry(at, body): WireEntry) -> Self {
         let payload = match body {
             WireBody::Blank => EntryPayload::Blank,
@@ -230,12 +230,12 @@ impl From<AppendEntriesRequest<Raft>> for Request {
 }
 
 impl Request {
-    pub(crate) fn vote(rpc: &VoteRequest<Raft>, trial: bool) -> Self {
+    pub(crate) fn vote(rpc: &VoteRequest<Raft>, pre_vote: bool) -> Self {
         Self::Vote {
             vote: (&rpc.vote).into(),
             last: rpc.last_log_id.map(Into::into),
             transfer: rpc.leadership_transfer,
-            trial,
+            trial: pre_vote,
         }
     }
 }

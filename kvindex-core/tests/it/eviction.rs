@@ -29,7 +29,7 @@ fn fill(rig: &mut Rig, worker: &str, blocks: usize) {
 
 fn held(index: &Index) -> BTreeMap<String, usize> {
     let mut held = BTreeMap::new();
-    for (stream, ..) in index.reader().names() {
+    for (stream, ..) in index.reader().engine_hashes() {
         *held.entry(stream.worker.to_string()).or_default() += 1;
     }
     held

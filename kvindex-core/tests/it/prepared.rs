@@ -28,7 +28,7 @@ fn prepared_query_returns_the_same_explanation() {
     }
     let ids = tokens(b"xyz");
     let query = Query::tokens(MODEL, &ids);
-    let mut prepared = PreparedQuery::to_explain(&rig.index.reader(), &query).unwrap();
+    let mut prepared = PreparedQuery::for_explain(&rig.index.reader(), &query).unwrap();
     prepared.hash();
     let explained = prepared.explain(&rig.index.reader(), &mut Scratch::default());
     assert_eq!(explained, explain(&rig.index.reader(), &query, &mut Scratch::default()).unwrap());

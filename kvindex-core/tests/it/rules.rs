@@ -248,7 +248,7 @@ fn invalid_queries_return_specific_errors() {
     assert_eq!(refused(&hashes), QueryError::NoBlockSize);
     assert_eq!(refused(&Query { block_size: Some(0), ..base.clone() }), QueryError::BlockSize(0));
     let torn = Prompt::Tokens { tokens: Tokens::LeBytes(&[1, 2, 3]), salt: None, items: &[] };
-    assert_eq!(refused(&Query { prompt: torn, ..base.clone() }), QueryError::TornTokens(3));
+    assert_eq!(refused(&Query { prompt: torn, ..base.clone() }), QueryError::MisalignedTokens(3));
     let long = vec![0u8; (kvindex_core::limits::MAX_PROMPT_TOKENS + 1) * 4];
     let long = Prompt::Tokens { tokens: Tokens::LeBytes(&long), salt: None, items: &[] };
     assert!(refused(&Query { prompt: long, ..base }).to_string().contains("the limit is"));

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::{
-    BackendKind, Change, Durability, LogStore, Mark, StoredShard, Urgency,
+    BackendKind, Durability, LogChange, LogStore, Mark, StoredShard, WriteMode,
 };
 use std::collections::BTreeMap;
 use std::fmt;
@@ -106,23 +106,23 @@ async fn work(store: LogStore, shard: ShardId, log: Range<u64>, votes_every: u64
     let (mut first, mut next) = (log.start, log.end);
     let mut votes = next;
     loop {
-        let append = |index| Change::Append { shard, index, record: record(shard, index, size(index)) };
-        store.write((next..next + BATCH).map(append).collect(), Urgency::Ordinary).await.unwrap();
+        let append = |index| LogChange::Append { shard, index, record: record(shard, index, size(index)) };
+        store.write((next..next + BATCH).map(append).collect(), WriteMode::Normal).await.unwrap();
         next += BATCH;
         print_line(&format!("entries {} {next}", shard.0));
         if next.is_multiple_of(votes_every) {
             votes += 1;
-            let change = Change::Mark { shard, mark: Mark::Vote, record: vote(votes) };
-            store.write(vec![change], Urgency::Flushed).await.unwrap();
+            let change = LogChange::Mark { shard, mark: Mark::Vote, record: vote(votes) };
+            store.write(vec![change], WriteMode::Flushed).await.unwrap();
             print_line(&format!("vote {} {votes}", shard.0));
         }
         if next - first > KEPT + 100 {
             let last = next - KEPT;
             // Write the mark first, as a Raft log does, because the removal may be interrupted.
             let record = Bytes::copy_from_slice(&(last + 1).to_le_bytes());
-            let mark = Change::Mark { shard, mark: Mark::Purged, record };
-            let purge = vec![mark, Change::Remove { shard, first, last }];
-            store.write(purge, Urgency::Ordinary).await.unwrap();
+            let mark = LogChange::Mark { shard, mark: Mark::Purged, record };
+            let purge = vec![mark, LogChange::Remove { shard, first, last }];
+            store.write(purge, WriteMode::Normal).await.unwrap();
             first = last + 1;
         }
     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::{
-    BackendKind, Change, Durability, FjallBackend, LogBackend, LogError, SledBackend,
+    BackendKind, Durability, FjallBackend, LogBackend, LogChange, LogError, SledBackend,
 };
 use std::path::Path;
 use std::sync::Arc;
@@ -36,8 +36,8 @@ pub(crate) fn record(shard: ShardId, index: u64, bytes: usize) -> Bytes {
     words.flatten().take(bytes).collect()
 }
 
-pub(crate) fn append(shard: ShardId, index: u64, bytes: usize) -> Change {
-    Change::Append { shard, index, record: record(shard, index, bytes) }
+pub(crate) fn append(shard: ShardId, index: u64, bytes: usize) -> LogChange {
+    LogChange::Append { shard, index, record: record(shard, index, bytes) }
 }
 
 /// Returns the number of entries in a shard's log from index 0 on. Returns an error if one is wrong or missing.

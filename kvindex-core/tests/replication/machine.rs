@@ -1,7 +1,7 @@
 //! State machine for the tests: an index, and for each shard a counter of host commands.
 
 use bytes::Bytes;
-use kvindex_core::replication::{LogPosition, Machine, ShardCommand, ShardId};
+use kvindex_core::replication::{LogPosition, ShardCommand, ShardId, StateMachine};
 use kvindex_core::{Command, Index};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ pub(crate) struct Counting {
     applied: Mutex<BTreeMap<ShardId, u64>>,
 }
 
-impl Machine for Counting {
+impl StateMachine for Counting {
     fn apply(&self, shard: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String> {
         let before = self.applied.lock().insert(shard, at.index);
         assert!(before.is_none_or(|before| before < at.index), "{shard}: {before:?} before {}", at.index);

@@ -29,7 +29,7 @@ async fn new_node_receives_a_snapshot_and_can_be_promoted() {
     rig.replica(1).promote(ShardId(0), NodeId(2)).await.unwrap();
     rig.until("node 2 votes", |rig| role(rig, 2) == Role::Follower).await;
 
-    rig.replica(1).hand_over(ShardId(0), NodeId(2)).await.unwrap();
+    rig.replica(1).transfer_leadership(ShardId(0), NodeId(2)).await.unwrap();
     rig.until("node 2 leads", |rig| rig.leader(0) == Some(2)).await;
     rig.replica(2).remove(ShardId(0), NodeId(1)).await.unwrap();
     rig.stop(1).await;
@@ -129,7 +129,7 @@ async fn next_leader_can_finish_a_voter_change() {
     }
     let promoting = std::sync::Arc::clone(rig.replica(leader));
     let promotion = tokio::spawn(async move { promoting.promote(shard, NodeId(4)).await });
-    let changing = |rig: &Rig| rig.replica(next).shard_status(shard).unwrap().changing;
+    let changing = |rig: &Rig| rig.replica(next).shard_status(shard).unwrap().changing_voters;
     rig.until("the first step is replicated", changing).await;
     rig.stop(leader).await;
     promotion.abort();

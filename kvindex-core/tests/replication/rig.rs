@@ -2,7 +2,8 @@
 
 use kvindex_core::replication::log_store::{Durability, LogBackend, LogStore, MemoryBackend};
 use kvindex_core::replication::{
-    ClusterId, Identity, NodeAddress, NodeId, Replica, ReplicaDeps, Role, Settings, ShardId, SnapshotMemory,
+    ClusterId, MemorySnapshotStore, NodeAddress, NodeId, NodeIdentity, RaftSettings, Replica, ReplicaDeps,
+    Role, ShardId,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) backend: Arc<MemoryBackend>,
-    pub(crate) snapshots: Arc<SnapshotMemory>,
+    pub(crate) snapshots: Arc<MemorySnapshotStore>,
 }
 
 #[derive(Debug)]
@@ -38,8 +39,8 @@ pub(crate) fn address(node: u64) -> NodeAddress {
     NodeAddress { peer: format!("node-{node}:1"), public: format!("node-{node}:2") }
 }
 
-pub(crate) fn settings(node: u64) -> Settings {
-    Settings { seed: node, keep_entries: 3, ..Settings::default() }
+pub(crate) fn settings(node: u64) -> RaftSettings {
+    RaftSettings { seed: node, keep_entries: 3, ..RaftSettings::default() }
 }
 
 impl Rig {
@@ -51,7 +52,7 @@ impl Rig {
         }
         let voters: BTreeMap<NodeId, NodeAddress> =
             (1..=nodes).map(|node| (NodeId(node), address(node))).collect();
-        rig.nodes[&1].replica.found(&voters).await.unwrap();
+        rig.nodes[&1].replica.initialize(&voters).await.unwrap();
         rig.until("every shard has a leader", |rig| (0..shards).all(|shard| rig.leader(shard).is_some()))
             .await;
         rig
@@ -71,7 +72,7 @@ impl Rig {
             machine: Arc::clone(&machine) as _,
             transport: Arc::new(Wire { wires: Arc::clone(&self.wires), own: own.clone() }),
         };
-        let identity = Identity { cluster: ClusterId(7), node: NodeId(node), shards: self.shards };
+        let identity = NodeIdentity { cluster: ClusterId(7), node: NodeId(node), shards: self.shards };
         let replica = Arc::new(Replica::start(identity, settings(node), deps).await.unwrap());
         self.wires.join(&own, &replica);
         self.nodes.insert(node, RunningNode { replica, machine });

@@ -1,6 +1,6 @@
 //! Proposals and reads.
 
-use kvindex_core::replication::log_store::{Change, LogBackend, Mark};
+use kvindex_core::replication::log_store::{LogBackend, LogChange, Mark};
 use kvindex_core::replication::{ProposeError, ReadLevel, ShardId, encode};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -29,12 +29,13 @@ async fn follower_error_names_the_leader() {
     let leader = rig.leader(0).unwrap();
     let follower = (1..=3).find(|node| *node != leader).unwrap();
     let entry = encode(&unregister("a")).unwrap();
-    let refused = rig.replica(follower).propose_here(ShardId(0), entry.clone(), PATIENCE).await.unwrap_err();
+    let refused =
+        rig.replica(follower).propose_as_leader(ShardId(0), entry.clone(), PATIENCE).await.unwrap_err();
     assert!(
         matches!(&refused, ProposeError::NotLeader { leader: Some(node), .. } if node.0 == leader),
         "{refused}"
     );
-    rig.replica(leader).propose_here(ShardId(0), entry, PATIENCE).await.unwrap();
+    rig.replica(leader).propose_as_leader(ShardId(0), entry, PATIENCE).await.unwrap();
 }
 
 #[tokio::test]
@@ -49,7 +50,10 @@ async fn only_the_majority_accepts_writes_during_a_partition() {
 
     let short = Duration::from_millis(1500);
     let refused = rig.replica(old).propose(ShardId(0), &word("lost"), short).await.unwrap_err();
-    assert!(matches!(refused, ProposeError::Unsure { .. } | ProposeError::NotLeader { .. }), "{refused}");
+    assert!(
+        matches!(refused, ProposeError::UnknownOutcome { .. } | ProposeError::NotLeader { .. }),
+        "{refused}"
+    );
     for level in [ReadLevel::Lease, ReadLevel::Linearizable] {
         let late = rig.replica(old).barrier([ShardId(0)], level, short).await.unwrap_err();
         assert_eq!(late.shard, ShardId(0));
@@ -145,7 +149,7 @@ async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
         rig.stop(node).await;
     }
     for (node, record) in known {
-        let change = Change::Mark { shard: ShardId(0), mark: Mark::Committed, record };
+        let change = LogChange::Mark { shard: ShardId(0), mark: Mark::Committed, record };
         rig.disks[&node].backend.commit(vec![change], true).await.unwrap();
         rig.start(node).await;
     }

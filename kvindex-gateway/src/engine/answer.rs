@@ -16,7 +16,7 @@ pub(super) struct Usage {
 }
 
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct Completion {
     pub(super) id: String,
     pub(super) model: String,
     pub(super) is_chat: bool,
@@ -25,7 +25,7 @@ pub(super) struct Answer {
     pub(super) step: Duration,
     pub(super) usage: Usage,
     /// Whether a stream ends with a usage chunk.
-    pub(super) tells_usage: bool,
+    pub(super) include_usage: bool,
     /// `kv_transfer_params`: where the prompt's blocks can be read.
     pub(super) transfer: Option<Value>,
 }
@@ -34,7 +34,7 @@ fn word(number: u64) -> String {
     format!("word{number} ")
 }
 
-impl Answer {
+impl Completion {
     fn usage(&self) -> Value {
         let Usage { prompt, cached } = self.usage;
         json!({
@@ -45,11 +45,11 @@ impl Answer {
         })
     }
 
-    fn named(&self, object: &str, choices: &Value) -> Value {
+    fn envelope(&self, object: &str, choices: &Value) -> Value {
         json!({"id": self.id, "object": object, "created": 0, "model": self.model, "choices": choices})
     }
 
-    pub(super) async fn whole(self) -> Response {
+    pub(super) async fn into_json(self) -> Response {
         tokio::time::sleep(self.step.saturating_mul(u32::try_from(self.tokens).unwrap_or(u32::MAX))).await;
         let text: String = (0..self.tokens).map(word).collect();
         let (object, choice) = if self.is_chat {
@@ -58,7 +58,7 @@ impl Answer {
         } else {
             ("text_completion", json!({"index": 0, "text": text, "finish_reason": "length"}))
         };
-        let mut answer = self.named(object, &json!([choice]));
+        let mut answer = self.envelope(object, &json!([choice]));
         if let Some(fields) = answer.as_object_mut() {
             fields.insert("usage".into(), self.usage());
             fields.insert("kv_transfer_params".into(), self.transfer.unwrap_or(Value::Null));
@@ -67,39 +67,39 @@ impl Answer {
     }
 
     /// Returns the chunk with this number, or `None` after the last one.
-    fn piece(&self, number: u64) -> Option<String> {
-        let last = self.tokens + u64::from(self.tells_usage);
-        let piece = match number {
+    fn chunk(&self, number: u64) -> Option<String> {
+        let last = self.tokens + u64::from(self.include_usage);
+        let chunk = match number {
             number if number < self.tokens => {
                 let finish = (number + 1 == self.tokens).then_some("length");
                 if self.is_chat {
                     let delta = json!({"role": "assistant", "content": word(number)});
                     let choice = json!([{"index": 0, "delta": delta, "finish_reason": finish}]);
-                    self.named("chat.completion.chunk", &choice)
+                    self.envelope("chat.completion.chunk", &choice)
                 } else {
                     let choice = json!([{"index": 0, "text": word(number), "finish_reason": finish}]);
-                    self.named("text_completion", &choice)
+                    self.envelope("text_completion", &choice)
                 }
             }
             number if number < last => {
-                let mut piece = self.named("chat.completion.chunk", &json!([]));
-                if let Some(fields) = piece.as_object_mut() {
+                let mut chunk = self.envelope("chat.completion.chunk", &json!([]));
+                if let Some(fields) = chunk.as_object_mut() {
                     fields.insert("usage".into(), self.usage());
                 }
-                piece
+                chunk
             }
             number if number == last => return Some("data: [DONE]\n\n".into()),
             _ => return None,
         };
-        Some(format!("data: {piece}\n\n"))
+        Some(format!("data: {chunk}\n\n"))
     }
 
-    pub(super) fn streamed(self) -> Response {
-        let pieces = futures_util::stream::unfold((self, 0), |(answer, number)| async move {
+    pub(super) fn into_stream(self) -> Response {
+        let chunks = futures_util::stream::unfold((self, 0), |(answer, number)| async move {
             tokio::time::sleep(answer.step).await;
-            let piece = answer.piece(number)?;
-            Some((Ok::<_, Infallible>(Bytes::from(piece)), (answer, number + 1)))
+            let chunk = answer.chunk(number)?;
+            Some((Ok::<_, Infallible>(Bytes::from(chunk)), (answer, number + 1)))
         });
-        ([(header::CONTENT_TYPE, "text/event-stream")], Body::from_stream(pieces)).into_response()
+        ([(header::CONTENT_TYPE, "text/event-stream")], Body::from_stream(chunks)).into_response()
     }
 }

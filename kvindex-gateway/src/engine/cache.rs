@@ -30,22 +30,22 @@ const DEVICE: &str = "GPU";
 struct Block {
     parent: Option<u64>,
     children: usize,
-    used: u64,
+    last_used: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct Cache {
     block_size: usize,
-    room: usize,
+    capacity: usize,
     blocks: HashMap<u64, Block>,
     /// Blocks without successors, by last use.
-    ends: BTreeSet<(u64, u64)>,
+    leaves: BTreeSet<(u64, u64)>,
     now: u64,
 }
 
 /// The result of computing a prompt.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Used {
+pub(super) struct ComputeResult {
     /// Tokens that were already cached.
     pub(super) cached: usize,
     pub(super) events: Vec<Event>,
@@ -61,13 +61,13 @@ fn hash(parent: Option<u64>, tokens: &[u32]) -> u64 {
 }
 
 impl Cache {
-    pub(super) fn new(block_size: usize, room: usize) -> Self {
-        let (blocks, ends) = (HashMap::new(), BTreeSet::new());
-        Self { block_size: block_size.max(1), room, blocks, ends, now: 0 }
+    pub(super) fn new(block_size: usize, capacity: usize) -> Self {
+        let (blocks, leaves) = (HashMap::new(), BTreeSet::new());
+        Self { block_size: block_size.max(1), capacity, blocks, leaves, now: 0 }
     }
 
     /// Computes a prompt: uses the cached blocks, and stores the other full blocks as far as the cache has capacity.
-    pub(super) fn compute(&mut self, tokens: &[u32]) -> Used {
+    pub(super) fn compute(&mut self, tokens: &[u32]) -> ComputeResult {
         self.now += 1;
         let mut chain: Vec<(u64, Option<u64>, &[u32])> = Vec::new();
         let mut parent = None;
@@ -76,16 +76,16 @@ impl Cache {
             chain.push((hash, parent, block));
             parent = Some(hash);
         }
-        let known = chain.iter().take_while(|(hash, ..)| self.blocks.contains_key(hash)).count();
-        for (hash, ..) in chain.iter().take(known) {
+        let hits = chain.iter().take_while(|(hash, ..)| self.blocks.contains_key(hash)).count();
+        for (hash, ..) in chain.iter().take(hits) {
             self.touch(*hash);
         }
-        let new = chain.get(known..).unwrap_or_default();
+        let new = chain.get(hits..).unwrap_or_default();
         let mut events = Vec::new();
         let mut stored = 0;
         for (hash, parent, _) in new {
-            if self.blocks.len() >= self.room {
-                match self.give_up() {
+            if self.blocks.len() >= self.capacity {
+                match self.evict() {
                     Some(removed) => events.push(removed),
                     None => break,
                 }
@@ -105,16 +105,16 @@ impl Cache {
                 lora_name: None,
             });
         }
-        Used { cached: known * self.block_size, events }
+        ComputeResult { cached: hits * self.block_size, events }
     }
 
     fn touch(&mut self, hash: u64) {
         let now = self.now;
         if let Some(block) = self.blocks.get_mut(&hash) {
-            if self.ends.remove(&(block.used, hash)) {
-                self.ends.insert((now, hash));
+            if self.leaves.remove(&(block.last_used, hash)) {
+                self.leaves.insert((now, hash));
             }
-            block.used = now;
+            block.last_used = now;
         }
     }
 
@@ -122,25 +122,25 @@ impl Cache {
         if let Some((parent, block)) = parent.and_then(|parent| Some((parent, self.blocks.get_mut(&parent)?)))
         {
             block.children += 1;
-            self.ends.remove(&(block.used, parent));
+            self.leaves.remove(&(block.last_used, parent));
         }
-        self.blocks.insert(hash, Block { parent, children: 0, used: self.now });
-        self.ends.insert((self.now, hash));
+        self.blocks.insert(hash, Block { parent, children: 0, last_used: self.now });
+        self.leaves.insert((self.now, hash));
     }
 
     /// Evicts the least recently used block without successors, unless it belongs to the current prompt.
-    fn give_up(&mut self) -> Option<Event> {
-        let (used, hash) = *self.ends.first()?;
+    fn evict(&mut self) -> Option<Event> {
+        let (used, hash) = *self.leaves.first()?;
         if used == self.now {
             return None;
         }
-        self.ends.pop_first();
+        self.leaves.pop_first();
         let parent = self.blocks.remove(&hash)?.parent;
         if let Some((parent, block)) = parent.and_then(|parent| Some((parent, self.blocks.get_mut(&parent)?)))
         {
             block.children -= 1;
             if block.children == 0 {
-                self.ends.insert((block.used, parent));
+                self.leaves.insert((block.last_used, parent));
             }
         }
         Some(Event::BlockRemoved { block_hashes: vec![hash], medium: DEVICE })
@@ -155,7 +155,7 @@ mod tests {
         (0..tokens).map(|token| first * 1000 + token).collect()
     }
 
-    fn removed(used: &Used) -> usize {
+    fn removed(used: &ComputeResult) -> usize {
         used.events.iter().filter(|event| matches!(event, Event::BlockRemoved { .. })).count()
     }
 
@@ -164,7 +164,7 @@ mod tests {
         let mut cache = Cache::new(4, 100);
         let used = cache.compute(&prompt(1, 10));
         assert_eq!((used.cached, used.events.len()), (0, 1));
-        assert_eq!(cache.compute(&prompt(1, 10)), Used { cached: 8, events: vec![] });
+        assert_eq!(cache.compute(&prompt(1, 10)), ComputeResult { cached: 8, events: vec![] });
         let longer = cache.compute(&prompt(1, 13));
         let [Event::BlockStored { parent_block_hash, token_ids, block_hashes, .. }] = &longer.events[..]
         else {

@@ -10,13 +10,13 @@ use std::time::{Duration, SystemTime};
 use super::cache::Event;
 
 /// Number of batches kept for replay: vLLM's default.
-const KEPT: usize = 10_000;
+const REPLAY_BUFFER_LEN: usize = 10_000;
 
 /// Capacity of the channel to the publisher thread.
-const WAITING: usize = 1024;
+const QUEUE_LEN: usize = 1024;
 
 /// Maximum delay of a replay request when no events are published, in milliseconds.
-const TICK: i64 = 5;
+const TICK_MS: i64 = 5;
 
 const END_SEQ: [u8; 8] = [0xff; 8];
 
@@ -37,10 +37,10 @@ impl Events {
     pub(super) fn start(rank: u32) -> anyhow::Result<Self> {
         let context = zmq::Context::new();
         let (publish, replay) = (context.socket(zmq::PUB)?, context.socket(zmq::ROUTER)?);
-        let (endpoint, replay_endpoint) = (bound(&publish)?, bound(&replay)?);
-        let (sender, batches) = sync_channel(WAITING);
+        let (endpoint, replay_endpoint) = (bind(&publish)?, bind(&replay)?);
+        let (sender, batches) = sync_channel(QUEUE_LEN);
         let thread = std::thread::Builder::new().name("kv-events".into()).spawn(move || {
-            Publisher { publish, replay, rank, kept: VecDeque::new(), seq: 0 }.run(&batches);
+            Publisher { publish, replay, rank, replay_buffer: VecDeque::new(), seq: 0 }.run(&batches);
         })?;
         Ok(Self { endpoint, replay_endpoint, sender: Some(sender), thread: Some(thread) })
     }
@@ -71,7 +71,7 @@ impl Drop for Events {
     }
 }
 
-fn bound(socket: &zmq::Socket) -> anyhow::Result<String> {
+fn bind(socket: &zmq::Socket) -> anyhow::Result<String> {
     socket.set_linger(0)?;
     socket.bind("tcp://127.0.0.1:*")?;
     let endpoint = socket.get_last_endpoint()?;
@@ -83,20 +83,20 @@ struct Publisher {
     replay: zmq::Socket,
     /// The data-parallel rank of the events.
     rank: u32,
-    kept: VecDeque<(u64, Vec<u8>)>,
+    replay_buffer: VecDeque<(u64, Vec<u8>)>,
     seq: u64,
 }
 
 impl Publisher {
     fn run(mut self, batches: &Receiver<Vec<Event>>) {
         loop {
-            match batches.recv_timeout(Duration::from_millis(TICK.unsigned_abs())) {
+            match batches.recv_timeout(Duration::from_millis(TICK_MS.unsigned_abs())) {
                 Ok(events) => self.send(events),
                 Err(std::sync::mpsc::RecvTimeoutError::Timeout) => {}
                 Err(std::sync::mpsc::RecvTimeoutError::Disconnected) => return,
             }
             while let Ok(request) = self.replay.recv_multipart(zmq::DONTWAIT) {
-                self.answer(&request);
+                self.serve_replay(&request);
             }
         }
     }
@@ -110,17 +110,17 @@ impl Publisher {
         self.seq += 1;
         // A slow subscriber loses the batch and requests a replay.
         let _ = self.publish.send_multipart([&b""[..], &seq.to_be_bytes(), &payload], zmq::DONTWAIT);
-        self.kept.push_back((seq, payload));
-        if self.kept.len() > KEPT {
-            self.kept.pop_front();
+        self.replay_buffer.push_back((seq, payload));
+        if self.replay_buffer.len() > REPLAY_BUFFER_LEN {
+            self.replay_buffer.pop_front();
         }
     }
 
-    fn answer(&self, request: &[Vec<u8>]) {
+    fn serve_replay(&self, request: &[Vec<u8>]) {
         let [peer, _, start] = request else { return };
         let Ok(start) = <[u8; 8]>::try_from(start.as_slice()) else { return };
         let start = u64::from_be_bytes(start);
-        for (seq, payload) in self.kept.iter().filter(|(seq, _)| *seq >= start) {
+        for (seq, payload) in self.replay_buffer.iter().filter(|(seq, _)| *seq >= start) {
             let frames = [&peer[..], b"", b"", &seq.to_be_bytes(), payload];
             let _ = self.replay.send_multipart(frames, zmq::DONTWAIT);
         }

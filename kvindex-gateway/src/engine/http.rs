@@ -13,21 +13,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::EngineOptions;
-use super::answer::{Answer, Usage};
+use super::answer::{Completion, Usage};
 use super::cache::Cache;
 use super::events::Events;
 use crate::forward;
 
 /// Token id of byte 0. Many vocabularies start with special tokens.
-const BYTES: u32 = 3;
+const BYTE_TOKEN_OFFSET: u32 = 3;
 
 /// Maximum length of an answer in tokens.
 const MAX_TOKENS: u64 = 4096;
 
 /// Length of an answer if the request does not limit it.
-const USUAL_TOKENS: u64 = 16;
+const DEFAULT_TOKENS: u64 = 16;
 
-struct Simulated {
+struct EngineState {
     options: EngineOptions,
     ranks: Vec<Rank>,
     address: SocketAddr,
@@ -49,7 +49,7 @@ pub(super) fn routes(options: EngineOptions, events: &[Arc<Events>], address: So
         events: Arc::clone(events),
     };
     let ranks = events.iter().map(rank).collect();
-    let engine = Simulated { options, ranks, address, requests: AtomicU64::new(0) };
+    let engine = EngineState { options, ranks, address, requests: AtomicU64::new(0) };
     Router::new()
         .route("/tokenize", post(tokenize))
         .route("/v1/{*call}", post(complete))
@@ -57,14 +57,15 @@ pub(super) fn routes(options: EngineOptions, events: &[Arc<Events>], address: So
         .with_state(Arc::new(engine))
 }
 
-fn refuse(message: &str) -> Response {
+fn bad_request(message: &str) -> Response {
     let error = json!({"error": {"message": message, "type": "BadRequestError", "code": 400}});
     (StatusCode::BAD_REQUEST, Json(error)).into_response()
 }
 
 /// Returns one token per byte. Chat messages are joined with role markers, like a chat template does.
 fn tokens_of(request: &Value) -> Option<Vec<u32>> {
-    let of_text = |text: &str| text.bytes().map(|byte| u32::from(byte) + BYTES).collect::<Vec<u32>>();
+    let of_text =
+        |text: &str| text.bytes().map(|byte| u32::from(byte) + BYTE_TOKEN_OFFSET).collect::<Vec<u32>>();
     match (request.get("prompt"), request.get("messages")) {
         (Some(Value::String(text)), _) => Some(of_text(text)),
         (Some(Value::Array(ids)), _) => ids.iter().map(|id| u32::try_from(id.as_u64()?).ok()).collect(),
@@ -81,12 +82,12 @@ fn tokens_of(request: &Value) -> Option<Vec<u32>> {
 }
 
 async fn tokenize(Json(request): Json<Value>) -> Response {
-    let Some(tokens) = tokens_of(&request) else { return refuse("prompt or messages is required") };
+    let Some(tokens) = tokens_of(&request) else { return bad_request("prompt or messages is required") };
     Json(json!({"count": tokens.len(), "max_model_len": 1_048_576, "tokens": tokens})).into_response()
 }
 
 async fn complete(
-    State(engine): State<Arc<Simulated>>,
+    State(engine): State<Arc<EngineState>>,
     Path(call): Path<String>,
     headers: HeaderMap,
     Json(request): Json<Value>,
@@ -100,32 +101,36 @@ async fn complete(
     if model != engine.options.model {
         return (StatusCode::NOT_FOUND, Json(json!({"error": {"message": "no such model"}}))).into_response();
     }
-    let Some(tokens) = tokens_of(&request) else { return refuse("prompt or messages is required") };
+    let Some(tokens) = tokens_of(&request) else { return bad_request("prompt or messages is required") };
     let transfer =
         |field: &str| request.get("kv_transfer_params").and_then(|params| params.get(field)).cloned();
-    let is_told = |field: &str| transfer(field).and_then(|value| value.as_bool()).unwrap_or(false);
+    let transfer_flag = |field: &str| transfer(field).and_then(|value| value.as_bool()).unwrap_or(false);
     let number = engine.requests.fetch_add(1, Ordering::Relaxed);
     let Some(rank) = engine.rank_of(&headers, number) else {
-        return refuse("x-data-parallel-rank: must be one of this engine's ranks");
+        return bad_request("x-data-parallel-rank: must be one of this engine's ranks");
     };
-    let cached = engine.compute(rank, &tokens, is_told("do_remote_prefill")).await;
+    let cached = engine.compute(rank, &tokens, transfer_flag("do_remote_prefill")).await;
     let usage = Usage { prompt: tokens.len(), cached };
     let length =
         ["max_completion_tokens", "max_tokens"].iter().find_map(|field| request.get(*field)?.as_u64());
-    let answer = Answer {
+    let answer = Completion {
         id: format!("{}-{number}", engine.address),
         model: model.to_owned(),
         is_chat,
-        tokens: length.unwrap_or(USUAL_TOKENS).min(MAX_TOKENS),
+        tokens: length.unwrap_or(DEFAULT_TOKENS).min(MAX_TOKENS),
         step: engine.options.step,
         usage,
-        tells_usage: request.pointer("/stream_options/include_usage") == Some(&Value::Bool(true)),
-        transfer: is_told("do_remote_decode").then(|| engine.handed_over(number)),
+        include_usage: request.pointer("/stream_options/include_usage") == Some(&Value::Bool(true)),
+        transfer: transfer_flag("do_remote_decode").then(|| engine.transfer_params(number)),
     };
-    if request.get("stream") == Some(&Value::Bool(true)) { answer.streamed() } else { answer.whole().await }
+    if request.get("stream") == Some(&Value::Bool(true)) {
+        answer.into_stream()
+    } else {
+        answer.into_json().await
+    }
 }
 
-impl Simulated {
+impl EngineState {
     /// Returns the rank named by the request, or else the next one in turn, as vLLM does.
     fn rank_of(&self, headers: &HeaderMap, number: u64) -> Option<&Rank> {
         let named = match headers.get(forward::RANK) {
@@ -136,19 +141,19 @@ impl Simulated {
     }
 
     /// Computes a prompt, or loads it from another engine. Returns the number of tokens that were already cached.
-    async fn compute(&self, rank: &Rank, tokens: &[u32], is_elsewhere: bool) -> usize {
-        let _turn = rank.computing.lock().await;
-        let used = rank.cache.lock().compute(tokens);
-        let to_compute = if is_elsewhere { 0 } else { tokens.len().saturating_sub(used.cached) };
+    async fn compute(&self, rank: &Rank, tokens: &[u32], remote_prefill: bool) -> usize {
+        let _guard = rank.computing.lock().await;
+        let result = rank.cache.lock().compute(tokens);
+        let to_compute = if remote_prefill { 0 } else { tokens.len().saturating_sub(result.cached) };
         let took = self.options.prefill.saturating_mul(u32::try_from(to_compute).unwrap_or(u32::MAX));
         // As in vLLM, the events are created at allocation and sent after the step.
         tokio::time::sleep(took).await;
-        rank.events.publish(used.events);
-        used.cached
+        rank.events.publish(result.events);
+        result.cached
     }
 
     /// Returns the `kv_transfer_params` for the decode engine.
-    fn handed_over(&self, number: u64) -> Value {
+    fn transfer_params(&self, number: u64) -> Value {
         json!({
             "do_remote_prefill": true,
             "do_remote_decode": false,

@@ -5,7 +5,7 @@ use axum::http::HeaderMap;
 use axum::{Json, Router};
 use kvindex_gateway::RouterOptions;
 use kvindex_gateway::engine::EngineOptions;
-use kvindex_gateway::stage::Stage;
+use kvindex_gateway::testbed::Testbed;
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -46,7 +46,7 @@ async fn recording_server() -> (String, Requests) {
     (address, requests)
 }
 
-fn ids(stage: &Stage) -> Value {
+fn ids(stage: &Testbed) -> Value {
     let mut request = stage.chat("", false);
     let fields = request.as_object_mut().unwrap();
     fields.remove("messages");
@@ -58,7 +58,7 @@ fn ids(stage: &Stage) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_cannot_select_engines_or_ranks() {
     let (address, requests) = recording_server().await;
-    let stage = Stage::start(&[], EngineOptions::default()).await.unwrap();
+    let stage = Testbed::start(&[], EngineOptions::default()).await.unwrap();
     stage.add("listens", &address).await.unwrap();
     let mut request = ids(&stage);
     request["kv_transfer_params"] = json!({"do_remote_prefill": true, "remote_host": "10.0.0.4"});
@@ -82,7 +82,7 @@ async fn client_cannot_select_engines_or_ranks() {
 async fn proxy_receives_the_pair_chosen_by_the_router() {
     let (address, requests) = recording_server().await;
     let how = RouterOptions { proxy: Some(address), ..RouterOptions::default() };
-    let stage = Stage::with_router(&GROUPS, EngineOptions::default(), how).await.unwrap();
+    let stage = Testbed::with_router(&GROUPS, EngineOptions::default(), how).await.unwrap();
     let reply =
         stage.post_with("/v1/chat/completions", &FORGED, &stage.chat(&story("Hans"), false)).await.unwrap();
     assert_eq!(reply.status, 200, "{}", reply.text());
@@ -117,7 +117,7 @@ async fn request_is_retried_at_one_engine_after_a_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(1);
     let (one, other) = (hangs().await, hangs().await);
     let how = RouterOptions { answer_timeout: TIMEOUT, ..RouterOptions::default() };
-    let stage = Stage::with_router(&ONE_AND_TWO[..1], EngineOptions::default(), how).await.unwrap();
+    let stage = Testbed::with_router(&ONE_AND_TWO[..1], EngineOptions::default(), how).await.unwrap();
     // Listed before the third engine, and so tried first.
     stage.add("hangs", &one.0).await.unwrap();
     stage.add("hangs-too", &other.0).await.unwrap();
@@ -135,13 +135,13 @@ async fn request_leaves_a_hanging_engine_after_the_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(2);
     let (address, held) = hangs().await;
     let how = RouterOptions { answer_timeout: TIMEOUT, ..RouterOptions::default() };
-    let stage = Stage::with_router(&ONE_AND_TWO[..1], EngineOptions::default(), how).await.unwrap();
+    let stage = Testbed::with_router(&ONE_AND_TWO[..1], EngineOptions::default(), how).await.unwrap();
     // Listed before the other engine, and so tried first.
     stage.add("hangs", &address).await.unwrap();
     let post = async |path, body| tokio::time::timeout(SOON, stage.post(path, &body)).await.unwrap().unwrap();
     let first = post("/v1/completions", ids(&stage)).await;
     assert_eq!((first.status, first.header("x-kvindex-worker")), (200, "one"), "{}", first.text());
-    let took = first.pieces.first().unwrap().0;
+    let took = first.chunks.first().unwrap().0;
     assert!(took >= TIMEOUT, "the hanging engine was not tried first: {took:?}");
     // The engine is excluded for a while. After that it is called for token ids, with a timeout too.
     for pause in [Duration::ZERO, TIMEOUT] {

@@ -4,12 +4,12 @@
 mod forwarding;
 
 use kvindex_gateway::engine::EngineOptions;
-use kvindex_gateway::stage::{Part, Reply, Stage};
+use kvindex_gateway::testbed::{EngineSpec, Reply, Testbed};
 use serde_json::{Value, json};
 
-const ONE_AND_TWO: [Part; 2] = [("one", None, None), ("two", None, None)];
+const ONE_AND_TWO: [EngineSpec; 2] = [("one", None, None), ("two", None, None)];
 
-const GROUPS: [Part; 4] = [
+const GROUPS: [EngineSpec; 4] = [
     ("p0", Some("prefill"), Some("a")),
     ("d0", Some("decode"), Some("a")),
     ("p1", Some("prefill"), Some("b")),
@@ -31,7 +31,7 @@ fn cached(usage: &Value) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_prompt_returns_to_its_engine_and_match_is_exact() {
-    let stage = Stage::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
+    let stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
     let mut workers = Vec::new();
     for name in ["Hans", "Grete", "Else"] {
         let chat = stage.chat(&story(name), false);
@@ -39,7 +39,7 @@ async fn repeated_prompt_returns_to_its_engine_and_match_is_exact() {
         let first = stage.post("/v1/chat/completions", &chat).await.unwrap();
         assert_eq!(first.status, 200, "{}", first.text());
         let worker = first.header("x-kvindex-worker").to_owned();
-        let held = stage.holds(&worker, &tokens, whole_blocks(&tokens)).await.unwrap();
+        let held = stage.wait_cached(&worker, &tokens, whole_blocks(&tokens)).await.unwrap();
         // Three times, so that the choice cannot be round robin.
         for _ in 0..3 {
             let again = stage.post("/v1/chat/completions", &chat).await.unwrap();
@@ -55,7 +55,7 @@ async fn repeated_prompt_returns_to_its_engine_and_match_is_exact() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streamed_chat_uses_a_pair_of_the_same_group() {
-    let stage = Stage::start(&GROUPS, EngineOptions::default()).await.unwrap();
+    let stage = Testbed::start(&GROUPS, EngineOptions::default()).await.unwrap();
     let chat = stage.chat(&story("Hans"), true);
     let tokens = stage.tokens(&chat).await.unwrap();
     let first = stage.post("/v1/chat/completions", &chat).await.unwrap();
@@ -64,7 +64,7 @@ async fn streamed_chat_uses_a_pair_of_the_same_group() {
     let words: String =
         events.iter().filter_map(|event| event["choices"][0]["delta"]["content"].as_str()).collect();
     assert_eq!(words, (0..8).map(|word| format!("word{word} ")).collect::<String>());
-    assert!(first.pieces.len() > 4, "the response was not streamed: {:?}", first.pieces);
+    assert!(first.chunks.len() > 4, "the response was not streamed: {:?}", first.chunks);
     let address = |id: &str| stage.engines.iter().find(|(name, _)| *name == id).unwrap().1.address();
     let prefill = first.header("x-openfuyao-prefill-pod-address-port").to_owned();
     let decode = first.header("x-openfuyao-decode-pod-address-port").to_owned();
@@ -72,8 +72,8 @@ async fn streamed_chat_uses_a_pair_of_the_same_group() {
     let other = if worker == "p0" { "d0" } else { "d1" };
     assert_eq!((prefill, decode), (address(&worker), address(other)), "the engines are of different groups");
     // Both engines have the prompt now and report it to the index.
-    let held = stage.holds(&worker, &tokens, whole_blocks(&tokens)).await.unwrap();
-    stage.holds(other, &tokens, whole_blocks(&tokens)).await.unwrap();
+    let held = stage.wait_cached(&worker, &tokens, whole_blocks(&tokens)).await.unwrap();
+    stage.wait_cached(other, &tokens, whole_blocks(&tokens)).await.unwrap();
     let again = stage.post("/v1/chat/completions", &chat).await.unwrap();
     assert_eq!(again.header("x-kvindex-worker"), worker);
     assert_eq!(again.header("x-kvindex-matched-tokens"), held.to_string());
@@ -85,12 +85,12 @@ async fn streamed_chat_uses_a_pair_of_the_same_group() {
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_prompt_returns_to_its_data_parallel_rank() {
     let options = EngineOptions { ranks: 3, ..EngineOptions::default() };
-    let stage = Stage::start(&ONE_AND_TWO[..1], options).await.unwrap();
+    let stage = Testbed::start(&ONE_AND_TWO[..1], options).await.unwrap();
     for name in ["Hans", "Grete"] {
         let chat = stage.chat(&story(name), false);
         let tokens = stage.tokens(&chat).await.unwrap();
         assert_eq!(stage.post("/v1/chat/completions", &chat).await.unwrap().status, 200);
-        let held = stage.holds("one", &tokens, whole_blocks(&tokens)).await.unwrap();
+        let held = stage.wait_cached("one", &tokens, whole_blocks(&tokens)).await.unwrap();
         // Without a rank, the engine would use its ranks in turn.
         for _ in 0..3 {
             let again = stage.post("/v1/chat/completions", &chat).await.unwrap();
@@ -104,7 +104,7 @@ async fn repeated_prompt_returns_to_its_data_parallel_rank() {
 async fn equal_prompts_share_an_engine_before_its_first_event() {
     // The prompt takes about two seconds, so all three requests are routed before any event.
     let options = EngineOptions { prefill: std::time::Duration::from_millis(5), ..EngineOptions::default() };
-    let stage = Stage::start(&ONE_AND_TWO, options).await.unwrap();
+    let stage = Testbed::start(&ONE_AND_TWO, options).await.unwrap();
     let chat = stage.chat(&story("Hans"), false);
     let after = async |milliseconds| {
         tokio::time::sleep(std::time::Duration::from_millis(milliseconds)).await;
@@ -122,7 +122,7 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_are_served_without_the_index() {
-    let mut stage = Stage::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
+    let mut stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
     stage.stop_index().await.unwrap();
     let mut workers = Vec::new();
     for name in ["Hans", "Grete", "Else", "Ilse"] {
@@ -137,12 +137,12 @@ async fn requests_are_served_without_the_index() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_succeed_after_an_engine_stops() {
-    let mut stage = Stage::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
+    let mut stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
     let chat = stage.chat(&story("Hans"), false);
     let tokens = stage.tokens(&chat).await.unwrap();
     let first = stage.post("/v1/chat/completions", &chat).await.unwrap();
     let worker = first.header("x-kvindex-worker").to_owned();
-    stage.holds(&worker, &tokens, whole_blocks(&tokens)).await.unwrap();
+    stage.wait_cached(&worker, &tokens, whole_blocks(&tokens)).await.unwrap();
     stage.engines.retain(|(name, _)| *name != worker);
     let again = stage.post("/v1/chat/completions", &chat).await.unwrap();
     assert_eq!(again.status, 200, "{}", again.text());
@@ -151,13 +151,13 @@ async fn requests_succeed_after_an_engine_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn token_ids_are_accepted_and_invalid_requests_rejected() {
-    let stage = Stage::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
+    let stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
     let ids: Vec<u32> = (100..164).collect();
     let request = json!({"model": "simulated", "prompt": ids, "max_tokens": 2});
     let reply = stage.post("/v1/completions", &request).await.unwrap();
     let body: Value = serde_json::from_str(&reply.text()).unwrap();
     assert_eq!((reply.status, body["usage"]["prompt_tokens"].as_u64()), (200, Some(64)), "{body}");
-    stage.holds(reply.header("x-kvindex-worker"), &ids, 64).await.unwrap();
+    stage.wait_cached(reply.header("x-kvindex-worker"), &ids, 64).await.unwrap();
     for (request, status, word) in [
         (json!({"prompt": "x"}), 400, "model: is required"),
         (json!({"model": "other", "prompt": "x"}), 503, "no engine serves model"),

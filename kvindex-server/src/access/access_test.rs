@@ -76,7 +76,7 @@ fn errors_name_the_invalid_field() {
 
 #[test]
 fn secret_given_as_digest_is_not_in_the_error() {
-    let new = NewToken::draw().unwrap();
+    let new = NewToken::generate().unwrap();
     let error = check_access(&token(&format!("sha256 = {:?}", new.secret()))).unwrap_err().to_string();
     assert!(!error.contains(new.secret()), "{error}");
 }
@@ -87,35 +87,35 @@ fn unchanged_limits_keep_their_usage_after_a_reload() {
     let limited = token("queries_per_s = 1\nburst = 2\ntenants = [\"a\"]");
     let tenants = "[[tenants]]\nname = \"a\"\nmax_streams = 1\n";
     let text = format!("{limited}{tenants}");
-    let before = Table::parse(&text, None).unwrap();
-    let caller = Caller::of(before.find(&digest).unwrap());
+    let before = AccessTable::parse(&text, None).unwrap();
+    let caller = Caller::with_token(before.find(&digest).unwrap());
     caller.charge(2).unwrap();
     let open = caller.open_stream().unwrap();
-    let after = Table::parse(&text, Some(&before)).unwrap();
-    let again = Caller::of(after.find(&digest).unwrap());
+    let after = AccessTable::parse(&text, Some(&before)).unwrap();
+    let again = Caller::with_token(after.find(&digest).unwrap());
     assert!(again.charge(1).is_err());
     assert_eq!(again.open_stream().unwrap_err(), ("a".to_owned(), 1));
     drop(open);
     assert!(again.open_stream().is_ok());
     let other_rate = text.replace("burst = 2", "burst = 3");
-    let changed = Table::parse(&other_rate, Some(&after)).unwrap();
+    let changed = AccessTable::parse(&other_rate, Some(&after)).unwrap();
     assert!(
-        Caller::of(changed.find(&digest).unwrap()).charge(3).is_ok(),
+        Caller::with_token(changed.find(&digest).unwrap()).charge(3).is_ok(),
         "a changed rate starts with a full bucket"
     );
 }
 
 #[test]
 fn worker_ids_must_start_with_their_tenant() {
-    let table = Table::parse(&token("tenants = [\"a\", \"a.b\"]"), None).unwrap();
-    let caller = Caller::of(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
-    assert!(caller.may_name("a/w", "a").is_ok() && caller.may_name("a.b/w/0", "a.b").is_ok());
+    let table = AccessTable::parse(&token("tenants = [\"a\", \"a.b\"]"), None).unwrap();
+    let caller = Caller::with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
+    assert!(caller.check_worker_id("a/w", "a").is_ok() && caller.check_worker_id("a.b/w/0", "a.b").is_ok());
     for (worker, tenant) in
         [("w", "a"), ("a", "a"), ("a/", "a"), ("a.b/w", "a"), ("ab/w", "a"), ("A/w", "a"), ("/w", "a")]
     {
-        assert!(caller.may_name(worker, tenant).is_err(), "{worker} of {tenant}");
+        assert!(caller.check_worker_id(worker, tenant).is_err(), "{worker} of {tenant}");
     }
-    assert!(Caller::anyone().may_name("w", "a").is_ok());
+    assert!(Caller::unrestricted().check_worker_id("w", "a").is_ok());
 }
 
 /// Regression test: the count of open streams was reset when a tenant got or lost its limits.
@@ -123,13 +123,14 @@ fn worker_ids_must_start_with_their_tenant() {
 fn open_streams_stay_counted_when_tenant_limits_change() {
     let limited = format!("[[tenants]]\nname = \"a\"\nmax_streams = 1\n{}", token("tenants = [\"a\"]"));
     let unlimited = token("tenants = [\"a\"]");
-    let caller = |table: &Table| Caller::of(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
-    let first = Table::parse(&unlimited, None).unwrap();
+    let caller =
+        |table: &AccessTable| Caller::with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
+    let first = AccessTable::parse(&unlimited, None).unwrap();
     let open = caller(&first).open_stream().unwrap();
-    let second = Table::parse(&limited, Some(&first)).unwrap();
+    let second = AccessTable::parse(&limited, Some(&first)).unwrap();
     assert!(caller(&second).open_stream().is_err(), "the open stream is counted");
-    let third = Table::parse(&unlimited, Some(&second)).unwrap();
-    let fourth = Table::parse(&limited, Some(&third)).unwrap();
+    let third = AccessTable::parse(&unlimited, Some(&second)).unwrap();
+    let fourth = AccessTable::parse(&limited, Some(&third)).unwrap();
     assert!(caller(&fourth).open_stream().is_err(), "it is still counted");
     drop(open);
     caller(&fourth).open_stream().unwrap();
@@ -138,8 +139,8 @@ fn open_streams_stay_counted_when_tenant_limits_change() {
 /// Regression test: a stream that always has a next query creates a new sleep each time and never polls it twice.
 #[tokio::test]
 async fn expired_token_is_reported_on_the_first_poll() {
-    let table = Table::parse(&token("expires = \"2020-01-31T00:00:00Z\""), None).unwrap();
-    let caller = Caller::of(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
+    let table = AccessTable::parse(&token("expires = \"2020-01-31T00:00:00Z\""), None).unwrap();
+    let caller = Caller::with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
     let access = Access::open(&Config::defaults().access, AccessMetrics::default()).unwrap();
     let mut seen = access.changes();
     assert_eq!(access.changed(&caller, &mut seen).now_or_never(), Some(()));

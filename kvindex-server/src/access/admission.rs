@@ -12,7 +12,7 @@
 //! the new query could wait. A query that finds a free slot always runs.
 //!
 //! Receiving requests needs no slot. Requests that are not received yet wait in sockets, where they cannot be counted.
-//! A query that got its slot therefore first lets all ready tasks run, at most once per [`RECEIVE_EVERY`].
+//! A query that got its slot therefore first lets all ready tasks run, at most once per [`YIELD_INTERVAL`].
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -32,21 +32,21 @@ const ANSWER_SHARE: u32 = 4;
 const UNIT_BYTES: usize = 16 << 10;
 
 /// Seconds that a unit of work holds a slot, until this is measured.
-const FIRST_UNIT_S: f64 = 10e-6;
+const INITIAL_UNIT_S: f64 = 10e-6;
 
 /// Number of queries over which the mean is measured, approximately.
-const MEAN_OF: f64 = 32.0;
+const MEAN_WINDOW: f64 = 32.0;
 
 /// Maximum of a single measurement, as a multiple of the mean. Keeps a thread that was paused from looking like a slow
 /// node.
-const OUTLIER: f64 = 4.0;
+const OUTLIER_FACTOR: f64 = 4.0;
 
 /// Maximum time for which queries must have been waiting before new ones can be refused at once.
-const LONGEST_TRIAL: Duration = Duration::from_secs(1);
+const MAX_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Minimum time between two queries that let other tasks run and sockets be read. Doing this for each query would cost
 /// half as much as the answer.
-const RECEIVE_EVERY: Duration = Duration::from_micros(200);
+const YIELD_INTERVAL: Duration = Duration::from_micros(200);
 
 /// How long refused callers should wait before a retry.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -94,18 +94,18 @@ impl WaitLimit {
 }
 
 /// Returns the units of work of `queries` queries whose prompts have `bytes` in total.
-pub(crate) fn units(questions: usize, bytes: usize) -> u64 {
-    u64::try_from(questions.max(1) + bytes / UNIT_BYTES).unwrap_or(u64::MAX)
+pub(crate) fn units(queries: usize, bytes: usize) -> u64 {
+    u64::try_from(queries.max(1) + bytes / UNIT_BYTES).unwrap_or(u64::MAX)
 }
 
 /// Limits the number of queries running at the same time.
 #[derive(Debug)]
-pub(crate) struct AdmissionQueue(Mutex<Queue>);
+pub(crate) struct AdmissionQueue(Mutex<QueueState>);
 
 impl AdmissionQueue {
     /// Creates a queue that runs up to `slots` queries at the same time.
     pub(crate) fn new(slots: usize) -> Self {
-        Self(Mutex::new(Queue::new(slots)))
+        Self(Mutex::new(QueueState::new(slots)))
     }
 
     /// Checks whether a query that arrives now would be refused. Used before its body is read.
@@ -127,10 +127,10 @@ impl AdmissionQueue {
         limit.check_deadline(now)?;
         let entry = self.0.lock().enter(now, limit.latest_start, units);
         let since = match entry {
-            Entry::Runs => now,
-            Entry::Late => return Err(NotAdmitted::Overloaded),
-            Entry::Waits(place, slot) => {
-                let mut waiting = Waiting { queue: &self.0, place, slot };
+            EnterOutcome::Runs => now,
+            EnterOutcome::Late => return Err(NotAdmitted::Overloaded),
+            EnterOutcome::Waits(key, slot) => {
+                let mut waiting = QueuedQuery { queue: &self.0, key, slot };
                 match timeout_at(limit.latest_start, &mut waiting.slot).await {
                     Ok(Ok(since)) => since,
                     Ok(Err(_)) | Err(_) => return Err(NotAdmitted::Overloaded),
@@ -138,7 +138,7 @@ impl AdmissionQueue {
             }
         };
         let slot = QuerySlot { queue: &self.0, units, since };
-        if self.0.lock().must_receive(since) {
+        if self.0.lock().must_yield(since) {
             yield_now().await;
         }
         limit.check_deadline(Instant::now())?;
@@ -149,7 +149,7 @@ impl AdmissionQueue {
 /// A slot in which a query runs. Released when dropped.
 #[derive(Debug)]
 pub(crate) struct QuerySlot<'a> {
-    queue: &'a Mutex<Queue>,
+    queue: &'a Mutex<QueueState>,
     units: u64,
     since: Instant,
 }
@@ -162,72 +162,72 @@ impl Drop for QuerySlot<'_> {
 }
 
 /// A waiting query. Leaves the queue when dropped, because its caller may disconnect at any time.
-struct Waiting<'a> {
-    queue: &'a Mutex<Queue>,
-    place: Place,
+struct QueuedQuery<'a> {
+    queue: &'a Mutex<QueueState>,
+    key: QueueKey,
     slot: oneshot::Receiver<Instant>,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for QueuedQuery<'_> {
     fn drop(&mut self) {
         let mut queue = self.queue.lock();
         // It may have received a slot after it stopped waiting.
-        if !queue.leave(self.place) && self.slot.try_recv().is_ok() {
-            queue.pass_on(Instant::now());
+        if !queue.leave(self.key) && self.slot.try_recv().is_ok() {
+            queue.release_slot(Instant::now());
         }
     }
 }
 
 /// Order in the queue: latest start, then arrival.
-type Place = (Instant, u64);
+type QueueKey = (Instant, u64);
 
 /// Outcome for a query that enters the queue.
 #[derive(Debug)]
-enum Entry {
+enum EnterOutcome {
     Runs,
     /// The query waits. The receiver returns the time at which it got a slot, or an error if that would be too late.
-    Waits(Place, oneshot::Receiver<Instant>),
+    Waits(QueueKey, oneshot::Receiver<Instant>),
     /// The query would start too late.
     Late,
 }
 
 /// State of the queue. It reads no clock; the caller passes the current time.
 #[derive(Debug)]
-struct Queue {
+struct QueueState {
     slots: usize,
     running: usize,
-    waiting: BTreeMap<Place, (u64, oneshot::Sender<Instant>)>,
+    waiting: BTreeMap<QueueKey, (u64, oneshot::Sender<Instant>)>,
     /// Units of work of all waiting queries.
     units: u64,
     /// Number of queries that have waited so far.
-    count: u64,
+    next_ticket: u64,
     /// Mean time in seconds that a unit of work holds a slot.
     unit_s: f64,
     /// When queries began to wait. Reset when a query ends and none is waiting.
     waiting_since: Option<Instant>,
     /// When a query last let other tasks run.
-    received_at: Option<Instant>,
+    last_yield: Option<Instant>,
 }
 
-impl Queue {
+impl QueueState {
     fn new(slots: usize) -> Self {
         Self {
             slots: slots.max(1),
             running: 0,
             waiting: BTreeMap::new(),
             units: 0,
-            count: 0,
-            unit_s: FIRST_UNIT_S,
+            next_ticket: 0,
+            unit_s: INITIAL_UNIT_S,
             waiting_since: None,
-            received_at: None,
+            last_yield: None,
         }
     }
 
     /// Returns whether a query that starts now must first let other tasks run. Assumes that it then does.
-    fn must_receive(&mut self, now: Instant) -> bool {
-        let is_due = self.received_at.is_none_or(|last| now.saturating_duration_since(last) >= RECEIVE_EVERY);
+    fn must_yield(&mut self, now: Instant) -> bool {
+        let is_due = self.last_yield.is_none_or(|last| now.saturating_duration_since(last) >= YIELD_INTERVAL);
         if is_due {
-            self.received_at = Some(now);
+            self.last_yield = Some(now);
         }
         is_due
     }
@@ -235,9 +235,9 @@ impl Queue {
     /// Returns whether a query that arrives now would start too late. O(waiting queries with a later latest start).
     fn is_late(&self, now: Instant, latest_start: Instant) -> bool {
         let limit = latest_start.saturating_duration_since(now);
-        let lasted = self.waiting_since.map_or(Duration::ZERO, |since| now - since);
+        let queued_for = self.waiting_since.map_or(Duration::ZERO, |since| now - since);
         // The first queries of a burst take longer than the others, because the burst is still being received.
-        if self.running < self.slots || lasted < limit.min(LONGEST_TRIAL) {
+        if self.running < self.slots || queued_for < limit.min(MAX_GRACE_PERIOD) {
             return false;
         }
         let behind: u64 = self.waiting.range((latest_start, u64::MAX)..).map(|(_, (units, _))| units).sum();
@@ -245,26 +245,26 @@ impl Queue {
         wait > limit.as_secs_f64()
     }
 
-    fn enter(&mut self, now: Instant, latest_start: Instant, units: u64) -> Entry {
+    fn enter(&mut self, now: Instant, latest_start: Instant, units: u64) -> EnterOutcome {
         if self.running < self.slots {
             self.running += 1;
-            return Entry::Runs;
+            return EnterOutcome::Runs;
         }
         if self.is_late(now, latest_start) {
-            return Entry::Late;
+            return EnterOutcome::Late;
         }
         let (sender, slot) = oneshot::channel();
-        let place = (latest_start, self.count);
-        self.count += 1;
+        let key = (latest_start, self.next_ticket);
+        self.next_ticket += 1;
         self.units += units;
         self.waiting_since.get_or_insert(now);
-        self.waiting.insert(place, (units, sender));
-        Entry::Waits(place, slot)
+        self.waiting.insert(key, (units, sender));
+        EnterOutcome::Waits(key, slot)
     }
 
     /// Removes a waiting query. Returns whether it was still waiting.
-    fn leave(&mut self, place: Place) -> bool {
-        let left = self.waiting.remove(&place);
+    fn leave(&mut self, key: QueueKey) -> bool {
+        let left = self.waiting.remove(&key);
         self.units -= left.as_ref().map_or(0, |(units, _)| *units);
         left.is_some()
     }
@@ -272,16 +272,17 @@ impl Queue {
     /// Ends a query that held its slot for `took`.
     fn finish(&mut self, now: Instant, took: Duration, units: u64) {
         if self.waiting.is_empty() {
-            (self.unit_s, self.waiting_since) = (FIRST_UNIT_S, None);
+            (self.unit_s, self.waiting_since) = (INITIAL_UNIT_S, None);
         } else {
             let measured = took.as_secs_f64() / units.max(1) as f64;
-            self.unit_s += (measured.min(self.unit_s.max(FIRST_UNIT_S) * OUTLIER) - self.unit_s) / MEAN_OF;
+            self.unit_s +=
+                (measured.min(self.unit_s.max(INITIAL_UNIT_S) * OUTLIER_FACTOR) - self.unit_s) / MEAN_WINDOW;
         }
-        self.pass_on(now);
+        self.release_slot(now);
     }
 
     /// Passes the slot to the next query that is not too late, or releases it.
-    fn pass_on(&mut self, now: Instant) {
+    fn release_slot(&mut self, now: Instant) {
         while let Some(((latest_start, _), (units, slot))) = self.waiting.pop_first() {
             self.units -= units;
             if now <= latest_start && slot.send(now).is_ok() {

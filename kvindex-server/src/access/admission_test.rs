@@ -35,7 +35,7 @@ enum Event {
 }
 
 /// Simulates a load. Returns the outcomes in the order of the queries.
-fn simulate(queue: &mut Queue, load: &[Question]) -> Vec<Outcome> {
+fn simulate(queue: &mut QueueState, load: &[Question]) -> Vec<Outcome> {
     let began = Instant::now();
     let mut events: BTreeSet<(Instant, Event, usize)> =
         load.iter().enumerate().map(|(n, question)| (began + question.at, Event::Comes, n)).collect();
@@ -57,9 +57,9 @@ fn simulate(queue: &mut Queue, load: &[Question]) -> Vec<Outcome> {
                 }
             }
             Event::Comes => match queue.enter(now, now + limit, units) {
-                Entry::Runs => starts = Some(n),
-                Entry::Late => outcomes[n] = Some(Refused(Duration::ZERO)),
-                Entry::Waits(place, slot) => {
+                EnterOutcome::Runs => starts = Some(n),
+                EnterOutcome::Late => outcomes[n] = Some(Refused(Duration::ZERO)),
+                EnterOutcome::Waits(place, slot) => {
                     waiting.insert(place, (n, slot));
                     places[n] = Some(place);
                     events.insert((now + limit, Event::GivesUp, n));
@@ -102,7 +102,7 @@ fn burst_that_fits_the_maximum_wait_is_not_refused() {
         (3000, 20 * MS, 10 * US, 1),
     ];
     for (count, limit, takes, units) in bursts {
-        let mut queue = Queue::new(2);
+        let mut queue = QueueState::new(2);
         let burst = load(count, Duration::ZERO, limit, takes, units);
         assert_eq!(refused(&simulate(&mut queue, &burst)), 0, "{count} on a new node");
         // Queries of one second each, behind which others wait, do not affect the next burst.
@@ -122,7 +122,7 @@ fn slow_first_queries_do_not_cause_refusals() {
     // The first queries hold their slots for longer, while the others are being received.
     let mut burst = load(1536, 100 * US, 750 * MS, 100 * US, 3);
     burst[..100].iter_mut().for_each(|first| first.takes = 4 * MS);
-    assert_eq!(refused(&simulate(&mut Queue::new(1), &burst)), 0);
+    assert_eq!(refused(&simulate(&mut QueueState::new(1), &burst)), 0);
 }
 
 #[test]
@@ -133,7 +133,8 @@ fn overload_keeps_slots_busy_and_refuses_immediately() {
             // Twice as many queries as can be answered, for 20 times the maximum wait. The first half fills the queue.
             let every = takes / slot_count / 2;
             let count = u32::try_from((limit * 10).as_nanos() / every.as_nanos()).unwrap();
-            let mut outcomes = simulate(&mut Queue::new(slots), &load(2 * count, every, limit, takes, units));
+            let mut outcomes =
+                simulate(&mut QueueState::new(slots), &load(2 * count, every, limit, takes, units));
             outcomes.drain(..count as usize);
             let case = format!("{limit:?} {takes:?} {slots}");
             for outcome in &outcomes {
@@ -154,7 +155,7 @@ fn long_deadlines_do_not_delay_short_ones() {
     let mut mixed = load(1536, Duration::ZERO, 750 * MS, 200 * US, 3);
     let patient = mixed.len();
     mixed.extend(load(100, MS, 20 * MS, 100 * US, 1));
-    let outcomes = simulate(&mut Queue::new(1), &mixed);
+    let outcomes = simulate(&mut QueueState::new(1), &mixed);
     assert_eq!(refused(&outcomes), 0);
     for outcome in &outcomes[patient..] {
         assert!(matches!(outcome, Started(after) if *after <= MS), "{outcome:?}");
@@ -164,7 +165,7 @@ fn long_deadlines_do_not_delay_short_ones() {
 #[test]
 fn short_queries_behind_long_prompts_are_not_refused() {
     // 100,000 tokens are 25 units, so a short query behind many such prompts waits long.
-    let mut queue = Queue::new(1);
+    let mut queue = QueueState::new(1);
     let mut mixed = load(2000, Duration::ZERO, 750 * MS, 250 * US, 25);
     mixed.extend(load(10, 400 * MS, 750 * MS, 10 * US, 1));
     let outcomes = simulate(&mut queue, &mixed);

@@ -8,7 +8,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::engines;
 use super::file::{Tenant, Token};
-use super::quota::Limited;
+use super::quota::RateLimited;
 use crate::net::Host;
 
 /// A right. No right includes another.
@@ -37,7 +37,7 @@ impl Right {
 
 /// Authentication failed. The messages contain no information about existing tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Unknown {
+pub(crate) enum AuthError {
     #[error("this node requires a token; send `authorization: Bearer <token>`")]
     NoToken,
     #[error("the authorization header contains no bearer token; send `authorization: Bearer <token>`")]
@@ -60,11 +60,11 @@ pub(crate) enum Denied {
     #[error(
         "{what} requires the right {right} on every tenant (tenants = [\"*\"]), which token {token:?} does not have"
     )]
-    Everywhere { token: String, right: &'static str, what: &'static str },
+    AllTenants { token: String, right: &'static str, what: &'static str },
     #[error("token {token:?} may not register {host:?} as an engine of tenant {tenant:?}: it {reason}")]
     Engine { token: String, tenant: String, host: String, reason: &'static str },
     #[error("ids of workers that token {token:?} registers for tenant {tenant:?} must begin with {tenant}/")]
-    WorkerName { token: String, tenant: String },
+    WorkerIdPrefix { token: String, tenant: String },
 }
 
 /// An authenticated caller. Cheap to clone.
@@ -75,11 +75,11 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    pub(crate) fn anyone() -> Self {
+    pub(crate) fn unrestricted() -> Self {
         Self { token: None }
     }
 
-    pub(super) fn of(token: Arc<Token>) -> Self {
+    pub(super) fn with_token(token: Arc<Token>) -> Self {
         Self { token: Some(token) }
     }
 
@@ -99,12 +99,12 @@ impl Caller {
     }
 
     /// Returns whether the caller may see every tenant. If not, answers must not reveal other tenants.
-    pub(crate) fn sees_all(&self) -> bool {
+    pub(crate) fn has_all_tenants(&self) -> bool {
         self.tenants().is_none()
     }
 
     /// Returns whether the caller may see this tenant.
-    pub(crate) fn sees(&self, tenant: &str) -> bool {
+    pub(crate) fn can_access(&self, tenant: &str) -> bool {
         self.tenants().is_none_or(|mut tenants| tenants.any(|known| known == tenant))
     }
 
@@ -112,7 +112,7 @@ impl Caller {
     ///
     /// # Errors
     /// Returns an error if the caller lacks the right.
-    pub(crate) fn may(&self, right: Right) -> Result<(), Denied> {
+    pub(crate) fn require(&self, right: Right) -> Result<(), Denied> {
         match self.token() {
             Some(token) if !token.rights.contains(&right) => {
                 Err(Denied::Right { token: token.name.clone(), right: right.name() })
@@ -125,11 +125,11 @@ impl Caller {
     ///
     /// # Errors
     /// Returns an error if the caller lacks the right, or has it only on some tenants.
-    pub(crate) fn may_everywhere(&self, right: Right, what: &'static str) -> Result<(), Denied> {
-        self.may(right)?;
+    pub(crate) fn require_global(&self, right: Right, what: &'static str) -> Result<(), Denied> {
+        self.require(right)?;
         match self.token() {
             Some(token) if token.tenants.is_some() => {
-                Err(Denied::Everywhere { token: token.name.clone(), right: right.name(), what })
+                Err(Denied::AllTenants { token: token.name.clone(), right: right.name(), what })
             }
             _ => Ok(()),
         }
@@ -139,14 +139,14 @@ impl Caller {
     ///
     /// # Errors
     /// Returns an error if the caller lacks the right on that tenant, or has several tenants and names none.
-    pub(crate) fn tenant<'a>(&'a self, right: Right, named: &'a str) -> Result<&'a str, Denied> {
-        self.may(right)?;
-        let or_default = if named.is_empty() { DEFAULT_TENANT } else { named };
+    pub(crate) fn tenant<'a>(&'a self, right: Right, requested: &'a str) -> Result<&'a str, Denied> {
+        self.require(right)?;
+        let or_default = if requested.is_empty() { DEFAULT_TENANT } else { requested };
         let Some(token) = self.token() else { return Ok(or_default) };
-        match (token.tenants.as_deref(), named) {
+        match (token.tenants.as_deref(), requested) {
             (None, _) => Ok(or_default),
             (Some([only]), "") => Ok(&only.name),
-            _ if self.sees(or_default) => Ok(or_default),
+            _ if self.can_access(or_default) => Ok(or_default),
             (Some(_), "") => Err(Denied::NoTenant { token: token.name.clone() }),
             (Some(_), tenant) => Err(Denied::Tenant { token: token.name.clone(), tenant: tenant.to_owned() }),
         }
@@ -158,23 +158,23 @@ impl Caller {
     ///
     /// # Errors
     /// Returns an error if the id does not start with the tenant and a slash.
-    pub(crate) fn may_name(&self, worker: &str, tenant: &str) -> Result<(), Denied> {
+    pub(crate) fn check_worker_id(&self, worker: &str, tenant: &str) -> Result<(), Denied> {
         let Some(token) = self.token().filter(|token| token.tenants.is_some()) else { return Ok(()) };
         let rest = worker.strip_prefix(tenant).and_then(|rest| rest.strip_prefix('/'));
         if rest.is_some_and(|rest| !rest.is_empty()) {
             return Ok(());
         }
-        Err(Denied::WorkerName { token: token.name.clone(), tenant: tenant.to_owned() })
+        Err(Denied::WorkerIdPrefix { token: token.name.clone(), tenant: tenant.to_owned() })
     }
 
     /// Checks that the caller may register a worker of `tenant` with an endpoint on this host, see [`engines`].
     ///
     /// # Errors
     /// Returns an error if the host is not allowed.
-    pub(crate) fn may_connect(&self, tenant: &str, host: &Host) -> Result<(), Denied> {
+    pub(crate) fn check_engine_host(&self, tenant: &str, host: &Host) -> Result<(), Denied> {
         let Some(token) = self.token().filter(|token| token.tenants.is_some()) else { return Ok(()) };
         let listed = self.limits_of(tenant).map(|tenant| tenant.engines.as_slice());
-        engines::admit(listed.unwrap_or_default(), host).map_err(|reason| Denied::Engine {
+        engines::check_host(listed.unwrap_or_default(), host).map_err(|reason| Denied::Engine {
             token: token.name.clone(),
             tenant: tenant.to_owned(),
             host: host.to_string(),
@@ -186,11 +186,11 @@ impl Caller {
     ///
     /// # Errors
     /// Returns an error if they exceed the limit.
-    pub(crate) fn charge(&self, questions: usize) -> Result<(), Limited> {
+    pub(crate) fn charge(&self, queries: usize) -> Result<(), RateLimited> {
         let Some(token) = self.token() else { return Ok(()) };
         let Some(bucket) = &token.bucket else { return Ok(()) };
-        let asked = u32::try_from(questions).unwrap_or(u32::MAX);
-        let limited = |retry_after| Limited {
+        let asked = u32::try_from(queries).unwrap_or(u32::MAX);
+        let limited = |retry_after| RateLimited {
             whose: format!("token {:?}", token.name),
             is_tenant: false,
             rate: bucket.rate,
@@ -204,11 +204,11 @@ impl Caller {
     ///
     /// # Errors
     /// Returns an error if they exceed the limit.
-    pub(crate) fn charge_tenant(&self, tenant: &str, questions: usize) -> Result<(), Limited> {
+    pub(crate) fn charge_tenant(&self, tenant: &str, queries: usize) -> Result<(), RateLimited> {
         let Some(tenant) = self.limits_of(tenant) else { return Ok(()) };
         let Some(bucket) = &tenant.bucket else { return Ok(()) };
-        let asked = u32::try_from(questions).unwrap_or(u32::MAX);
-        let limited = |retry_after| Limited {
+        let asked = u32::try_from(queries).unwrap_or(u32::MAX);
+        let limited = |retry_after| RateLimited {
             whose: format!("tenant {:?}", tenant.name),
             is_tenant: true,
             rate: bucket.rate,
@@ -227,15 +227,15 @@ impl Caller {
     /// limited.
     pub(crate) async fn lock_registration(&self, tenant: &str) -> Option<OwnedMutexGuard<()>> {
         let tenant = self.limits_of(tenant).filter(|tenant| tenant.max_workers.is_some())?;
-        Some(Arc::clone(&tenant.registering).lock_owned().await)
+        Some(Arc::clone(&tenant.registration_lock).lock_owned().await)
     }
 
     /// Counts an open stream for each of the caller's tenants.
     ///
     /// # Errors
     /// Returns the tenant whose limit is reached, and the limit.
-    pub(crate) fn open_stream(&self) -> Result<OpenStream, (String, usize)> {
-        let mut open = OpenStream { counts: Vec::new() };
+    pub(crate) fn open_stream(&self) -> Result<TenantStreamGuard, (String, usize)> {
+        let mut open = TenantStreamGuard { counts: Vec::new() };
         for tenant in self.token().and_then(|token| token.tenants.as_deref()).unwrap_or_default() {
             let limit = tenant.max_streams.unwrap_or(usize::MAX);
             let count = Arc::clone(&tenant.streams);
@@ -255,11 +255,11 @@ impl Caller {
 
 /// An open stream. No longer counted when dropped.
 #[derive(Debug)]
-pub(crate) struct OpenStream {
+pub(crate) struct TenantStreamGuard {
     counts: Vec<Arc<AtomicUsize>>,
 }
 
-impl Drop for OpenStream {
+impl Drop for TenantStreamGuard {
     fn drop(&mut self) {
         for count in &self.counts {
             count.fetch_sub(1, Ordering::Relaxed);

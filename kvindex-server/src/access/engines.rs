@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use crate::net::Host;
 
 /// Entry that stands for any host.
-const EVERY: &str = "*";
+const WILDCARD: &str = "*";
 
 /// One entry of `engines`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Engines {
+pub(super) enum HostPattern {
     /// Any host.
     All,
     /// Addresses whose first `bits` bits are those of `start`.
@@ -18,30 +18,30 @@ pub(super) enum Engines {
     /// The host with this name, in lower case.
     Name(String),
     /// Names with this suffix, in lower case and with the leading dot.
-    Within(String),
+    Suffix(String),
 }
 
-impl Engines {
+impl HostPattern {
     /// Parses an entry.
     ///
     /// # Errors
     /// Returns what is wrong with the entry.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        if text == EVERY {
+        if text == WILDCARD {
             return Ok(Self::All);
         }
         if let Some((start, bits)) = text.split_once('/') {
-            return network(text, start, bits);
+            return parse_network(text, start, bits);
         }
-        let (name, within) = match text.strip_prefix("*.") {
+        let (name, is_suffix) = match text.strip_prefix("*.") {
             Some(rest) => (rest, true),
             None => (text, false),
         };
         match Host::parse(name) {
-            Ok(Host::Ip(start)) if !within => Ok(Self::Network { start, bits: width(start) }),
+            Ok(Host::Ip(start)) if !is_suffix => Ok(Self::Network { start, bits: width(start) }),
             Ok(Host::Name(name)) if !is_number(&name) => {
-                let name = plain(&name);
-                Ok(if within { Self::Within(format!(".{name}")) } else { Self::Name(name) })
+                let name = normalize(&name);
+                Ok(if is_suffix { Self::Suffix(format!(".{name}")) } else { Self::Name(name) })
             }
             _ => Err(format!(
                 "{text:?} must be an address, a network such as 10.1.0.0/16, a name, *.suffix, or * for any host"
@@ -49,14 +49,14 @@ impl Engines {
         }
     }
 
-    fn admits(&self, host: &Host) -> bool {
+    fn matches(&self, host: &Host) -> bool {
         match (self, host) {
             (Self::All, _) => true,
             (Self::Network { start, bits }, Host::Ip(ip)) => {
-                width(*start) == width(*ip) && begin(*start, *bits) == begin(*ip, *bits)
+                width(*start) == width(*ip) && prefix_bits(*start, *bits) == prefix_bits(*ip, *bits)
             }
-            (Self::Name(name), Host::Name(asked)) => *name == plain(asked),
-            (Self::Within(suffix), Host::Name(asked)) => plain(asked).ends_with(suffix.as_str()),
+            (Self::Name(name), Host::Name(host_name)) => *name == normalize(host_name),
+            (Self::Suffix(suffix), Host::Name(host_name)) => normalize(host_name).ends_with(suffix.as_str()),
             _ => false,
         }
     }
@@ -66,33 +66,33 @@ impl Engines {
 ///
 /// # Errors
 /// Returns the reason if they do not.
-pub(super) fn admit(engines: &[Engines], host: &Host) -> Result<(), &'static str> {
-    if is_own(host) {
+pub(super) fn check_host(engines: &[HostPattern], host: &Host) -> Result<(), &'static str> {
+    if is_local(host) {
         return Err("is a loopback, link-local or multicast address, which tenants may not register");
     }
-    if engines.iter().any(|entry| entry.admits(host)) {
+    if engines.iter().any(|entry| entry.matches(host)) {
         return Ok(());
     }
     Err("is not among the tenant's engines (`engines` in [[tenants]] of the access file)")
 }
 
 /// Returns whether a host is, or may resolve to, this machine or an address on its link.
-fn is_own(host: &Host) -> bool {
+fn is_local(host: &Host) -> bool {
     match host {
         Host::Ip(IpAddr::V4(ip)) => {
             ip.is_loopback() || ip.is_link_local() || ip.is_unspecified() || ip.is_multicast()
         }
         Host::Ip(IpAddr::V6(ip)) => {
-            let carried = ip.to_ipv4().is_some();
+            let embeds_ipv4 = ip.to_ipv4().is_some();
             ip.is_loopback()
                 || ip.is_unicast_link_local()
                 || ip.is_unspecified()
                 || ip.is_multicast()
-                || carried
+                || embeds_ipv4
         }
         Host::Zoned(..) => true,
         Host::Name(name) => {
-            let name = plain(name);
+            let name = normalize(name);
             name == "localhost" || name.ends_with(".localhost") || is_number(&name)
         }
     }
@@ -108,23 +108,23 @@ fn is_number(name: &str) -> bool {
 }
 
 /// Normalizes a name for comparison: lower case, without a dot at the end.
-fn plain(name: &str) -> String {
+fn normalize(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
-fn network(text: &str, start: &str, bits: &str) -> Result<Engines, String> {
-    let wrong = || format!("{text:?} must be a network such as 10.1.0.0/16 or fd00:1::/32");
-    let start: IpAddr = start.parse().map_err(|_| wrong())?;
+fn parse_network(text: &str, start: &str, bits: &str) -> Result<HostPattern, String> {
+    let invalid = || format!("{text:?} must be a network such as 10.1.0.0/16 or fd00:1::/32");
+    let start: IpAddr = start.parse().map_err(|_| invalid())?;
     if matches!(start, IpAddr::V6(address) if address.to_ipv4_mapped().is_some()) {
         return Err(format!("{text:?} is IPv4 written as IPv6; write it as IPv4, such as 10.1.0.0/16"));
     }
-    let bits = bits.parse().ok().filter(|bits| *bits <= width(start)).ok_or_else(wrong)?;
-    if begin(start, bits) != begin(start, width(start)) {
+    let bits = bits.parse().ok().filter(|bits| *bits <= width(start)).ok_or_else(invalid)?;
+    if prefix_bits(start, bits) != prefix_bits(start, width(start)) {
         return Err(format!(
             "{text:?} has bits set after the first {bits}; write the network's first address"
         ));
     }
-    Ok(Engines::Network { start, bits })
+    Ok(HostPattern::Network { start, bits })
 }
 
 /// Returns the number of bits in an address.
@@ -133,7 +133,7 @@ fn width(ip: IpAddr) -> u32 {
 }
 
 /// Returns the first `bits` bits of an address, with the others set to zero.
-fn begin(ip: IpAddr, bits: u32) -> u128 {
+fn prefix_bits(ip: IpAddr, bits: u32) -> u128 {
     let number = match ip {
         IpAddr::V4(ip) => u128::from(ip.to_bits()) << 96,
         IpAddr::V6(ip) => ip.to_bits(),
@@ -147,9 +147,10 @@ mod tests {
     use super::*;
 
     fn admits(entries: &[&str], host: &str) -> bool {
-        let entries: Vec<Engines> = entries.iter().map(|entry| Engines::parse(entry).unwrap()).collect();
+        let entries: Vec<HostPattern> =
+            entries.iter().map(|entry| HostPattern::parse(entry).unwrap()).collect();
         // An invalid host is refused as part of its endpoint.
-        Host::parse(host).is_ok_and(|host| admit(&entries, &host).is_ok())
+        Host::parse(host).is_ok_and(|host| check_host(&entries, &host).is_ok())
     }
 
     #[test]
@@ -221,7 +222,7 @@ mod tests {
             "tcp://a",
             "127.1",
         ] {
-            assert!(Engines::parse(text).is_err(), "{text}");
+            assert!(HostPattern::parse(text).is_err(), "{text}");
         }
     }
 }

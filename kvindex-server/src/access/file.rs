@@ -16,7 +16,7 @@ use tokio::sync::Mutex;
 use kvindex_core::check_name;
 
 use super::caller::Right;
-use super::engines::Engines;
+use super::engines::HostPattern;
 use super::quota::{Bucket, Rate};
 use super::token::Digest;
 
@@ -33,7 +33,7 @@ const MAX_TENANTS: usize = 4096;
 const MAX_ENGINES: usize = 256;
 
 /// Entry that stands for every tenant.
-const EVERY: &str = "*";
+const WILDCARD: &str = "*";
 
 /// Error in an access file.
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +59,7 @@ pub enum AccessError {
     Malformed(String),
     /// A field has an invalid value.
     #[error("access.file: {at}: {reason}")]
-    Wrong {
+    InvalidField {
         /// Path of the field, such as `tokens[2].rights`.
         at: String,
         /// What is wrong with the value, or which values are valid.
@@ -120,16 +120,16 @@ pub(super) struct Tenant {
     pub(super) max_streams: Option<usize>,
     pub(super) bucket: Option<Arc<Bucket>>,
     /// Hosts that the tenant's callers may register as engines.
-    pub(super) engines: Vec<Engines>,
+    pub(super) engines: Vec<HostPattern>,
     /// Number of open streams. Kept when the file changes.
     pub(super) streams: Arc<AtomicUsize>,
     /// Locked while a worker of the tenant is registered, so that concurrent calls cannot exceed `max_workers`.
-    pub(super) registering: Arc<Mutex<()>>,
+    pub(super) registration_lock: Arc<Mutex<()>>,
 }
 
 /// A validated access file.
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct AccessTable {
     tokens: Vec<Arc<Token>>,
     /// All tenants named in the file, with or without limits, so that open streams stay counted when limits are added
     /// or removed.
@@ -142,7 +142,7 @@ pub(super) struct Table {
 /// # Errors
 /// Returns the first error found, with its location.
 pub fn check_access(text: &str) -> Result<(), AccessError> {
-    Table::parse(text, None).map(|_| ())
+    AccessTable::parse(text, None).map(|_| ())
 }
 
 impl Token {
@@ -156,18 +156,18 @@ impl Token {
     }
 }
 
-impl Table {
+impl AccessTable {
     /// Parses an access file. Limits that are also in `before` keep their current usage.
     pub(super) fn parse(text: &str, before: Option<&Self>) -> Result<Self, AccessError> {
         let raw: RawFile = Figment::from(Toml::string(text)).extract().map_err(malformed)?;
-        too_many("tokens", raw.tokens.len(), MAX_TOKENS)?;
-        too_many("tenants", raw.tenants.len(), MAX_TENANTS)?;
+        check_count("tokens", raw.tokens.len(), MAX_TOKENS)?;
+        check_count("tenants", raw.tenants.len(), MAX_TENANTS)?;
         let mut tenants = BTreeMap::new();
         for (i, raw) in raw.tenants.iter().enumerate() {
             let before = before.and_then(|table| table.tenants.get(&raw.name));
-            let tenant = raw.check(before).map_err(|wrong| wrong.at(&format!("tenants[{i}]")))?;
+            let tenant = raw.check(before).map_err(|invalid| invalid.at(&format!("tenants[{i}]")))?;
             if tenants.insert(raw.name.clone(), Arc::new(tenant)).is_some() {
-                return Err(Wrong::new("name", format!("{:?} is defined twice", raw.name))
+                return Err(InvalidField::new("name", format!("{:?} is defined twice", raw.name))
                     .at(&format!("tenants[{i}]")));
             }
         }
@@ -178,11 +178,11 @@ impl Table {
         for (i, raw) in raw.tokens.iter().enumerate() {
             let token = raw
                 .check(&mut table.tenants, &limits, before)
-                .map_err(|wrong| wrong.at(&format!("tokens[{i}]")))?;
-            let twice = |known: &&Arc<Token>| known.name == token.name || known.digest == token.digest;
-            if let Some(known) = table.tokens.iter().find(twice) {
+                .map_err(|invalid| invalid.at(&format!("tokens[{i}]")))?;
+            let is_duplicate = |known: &&Arc<Token>| known.name == token.name || known.digest == token.digest;
+            if let Some(known) = table.tokens.iter().find(is_duplicate) {
                 let field = if known.name == token.name { "name" } else { "sha256" };
-                return Err(Wrong::new(field, format!("is already used by token {:?}", known.name))
+                return Err(InvalidField::new(field, format!("is already used by token {:?}", known.name))
                     .at(&format!("tokens[{i}]")));
             }
             table.tokens.push(Arc::new(token));
@@ -194,7 +194,7 @@ impl Table {
     pub(super) fn find(&self, digest: &Digest) -> Option<Arc<Token>> {
         let mut found = None;
         for token in &self.tokens {
-            if token.digest.is(digest) {
+            if token.digest.constant_time_eq(digest) {
                 found = Some(token);
             }
         }
@@ -218,18 +218,18 @@ impl Table {
 
 /// An invalid field of one entry.
 #[derive(Debug)]
-struct Wrong {
+struct InvalidField {
     field: &'static str,
     reason: String,
 }
 
-impl Wrong {
+impl InvalidField {
     fn new(field: &'static str, reason: impl Into<String>) -> Self {
         Self { field, reason: reason.into() }
     }
 
     fn at(self, entry: &str) -> AccessError {
-        AccessError::Wrong { at: format!("{entry}.{}", self.field), reason: self.reason }
+        AccessError::InvalidField { at: format!("{entry}.{}", self.field), reason: self.reason }
     }
 }
 
@@ -240,16 +240,16 @@ fn malformed(error: figment::Error) -> AccessError {
     AccessError::Malformed(if at.is_empty() { kind } else { format!("{at}: {kind}") })
 }
 
-fn too_many(at: &str, found: usize, limit: usize) -> Result<(), AccessError> {
+fn check_count(at: &str, found: usize, limit: usize) -> Result<(), AccessError> {
     if found <= limit {
         return Ok(());
     }
-    Err(AccessError::Wrong { at: at.into(), reason: format!("{found} entries, the limit is {limit}") })
+    Err(AccessError::InvalidField { at: at.into(), reason: format!("{found} entries, the limit is {limit}") })
 }
 
 impl RawTenant {
-    fn check(&self, before: Option<&Arc<Tenant>>) -> Result<Tenant, Wrong> {
-        tenant_name("name", &self.name)?;
+    fn check(&self, before: Option<&Arc<Tenant>>) -> Result<Tenant, InvalidField> {
+        check_tenant_name("name", &self.name)?;
         let rate = rate(self.queries_per_s, self.burst)?;
         Ok(Tenant {
             name: self.name.clone(),
@@ -258,7 +258,7 @@ impl RawTenant {
             bucket: bucket(rate, before.and_then(|tenant| tenant.bucket.as_ref())),
             engines: engines(&self.engines)?,
             streams: before.map(|tenant| Arc::clone(&tenant.streams)).unwrap_or_default(),
-            registering: before.map(|tenant| Arc::clone(&tenant.registering)).unwrap_or_default(),
+            registration_lock: before.map(|tenant| Arc::clone(&tenant.registration_lock)).unwrap_or_default(),
         })
     }
 }
@@ -268,11 +268,11 @@ impl RawToken {
         &self,
         tenants: &mut BTreeMap<String, Arc<Tenant>>,
         limits: &Arc<BTreeMap<String, Arc<Tenant>>>,
-        before: Option<&Table>,
-    ) -> Result<Token, Wrong> {
-        check_name("name", &self.name).map_err(|error| Wrong::new("name", error.to_string()))?;
+        before: Option<&AccessTable>,
+    ) -> Result<Token, InvalidField> {
+        check_name("name", &self.name).map_err(|error| InvalidField::new("name", error.to_string()))?;
         let digest = Digest::parse(&self.sha256).ok_or_else(|| {
-            Wrong::new("sha256", "must be the 64 hex digits that `kvindex token new` prints")
+            InvalidField::new("sha256", "must be the 64 hex digits that `kvindex token new` prints")
         })?;
         let table_before = before;
         let before = before.and_then(|table| table.tokens.iter().find(|token| token.name == self.name));
@@ -291,14 +291,15 @@ impl RawToken {
     fn tenants(
         &self,
         known: &mut BTreeMap<String, Arc<Tenant>>,
-        before: Option<&Table>,
-    ) -> Result<Option<Vec<Arc<Tenant>>>, Wrong> {
-        let none = || Wrong::new("tenants", "is required: names of tenants, or [\"*\"] for every tenant");
+        before: Option<&AccessTable>,
+    ) -> Result<Option<Vec<Arc<Tenant>>>, InvalidField> {
+        let none =
+            || InvalidField::new("tenants", "is required: names of tenants, or [\"*\"] for every tenant");
         match self.tenants.as_slice() {
             [] => return Err(none()),
-            [every] if every == EVERY => return Ok(None),
+            [every] if every == WILDCARD => return Ok(None),
             tenants if tenants.len() > MAX_TENANTS => {
-                return Err(Wrong::new(
+                return Err(InvalidField::new(
                     "tenants",
                     format!("{} names, the limit is {MAX_TENANTS}", tenants.len()),
                 ));
@@ -307,18 +308,18 @@ impl RawToken {
         }
         let mut tenants = Vec::new();
         for name in self.tenants.iter().collect::<BTreeSet<_>>() {
-            if name == EVERY {
-                return Err(Wrong::new(
+            if name == WILDCARD {
+                return Err(InvalidField::new(
                     "tenants",
                     "\"*\" must be the only entry, because it stands for every tenant",
                 ));
             }
-            tenant_name("tenants", name)?;
+            check_tenant_name("tenants", name)?;
             let before = before.and_then(|table| table.tenants.get(name));
             let unlimited = || RawTenant { name: name.clone(), ..RawTenant::default() }.check(before);
             let tenant = match known.entry(name.clone()) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(place) => place.insert(Arc::new(unlimited()?)),
+                Entry::Vacant(vacant) => vacant.insert(Arc::new(unlimited()?)),
             };
             tenants.push(Arc::clone(tenant));
         }
@@ -328,10 +329,10 @@ impl RawToken {
 
 /// Checks a tenant's name. It must not contain a slash, which separates the tenant from the rest of a worker id, see
 /// `Caller::check_worker_id`.
-fn tenant_name(field: &'static str, name: &str) -> Result<(), Wrong> {
-    check_name(field, name).map_err(|error| Wrong::new(field, error.to_string()))?;
+fn check_tenant_name(field: &'static str, name: &str) -> Result<(), InvalidField> {
+    check_name(field, name).map_err(|error| InvalidField::new(field, error.to_string()))?;
     if name.contains('/') {
-        return Err(Wrong::new(
+        return Err(InvalidField::new(
             field,
             format!("{name:?} contains a slash, which separates tenant and name in worker ids"),
         ));
@@ -339,34 +340,40 @@ fn tenant_name(field: &'static str, name: &str) -> Result<(), Wrong> {
     Ok(())
 }
 
-fn engines(entries: &[String]) -> Result<Vec<Engines>, Wrong> {
+fn engines(entries: &[String]) -> Result<Vec<HostPattern>, InvalidField> {
     if entries.len() > MAX_ENGINES {
-        return Err(Wrong::new("engines", format!("{} entries, the limit is {MAX_ENGINES}", entries.len())));
+        return Err(InvalidField::new(
+            "engines",
+            format!("{} entries, the limit is {MAX_ENGINES}", entries.len()),
+        ));
     }
-    let entry = |text: &String| Engines::parse(text).map_err(|reason| Wrong::new("engines", reason));
+    let entry =
+        |text: &String| HostPattern::parse(text).map_err(|reason| InvalidField::new("engines", reason));
     entries.iter().map(entry).collect()
 }
 
-fn rights(words: &[String]) -> Result<Vec<Right>, Wrong> {
+fn rights(words: &[String]) -> Result<Vec<Right>, InvalidField> {
     let right = |word: &String| {
         let found = Right::ALL.into_iter().find(|right| right.name() == word);
-        found.ok_or_else(|| Wrong::new("rights", format!("{word:?} is not one of read, publish, admin")))
+        found.ok_or_else(|| {
+            InvalidField::new("rights", format!("{word:?} is not one of read, publish, admin"))
+        })
     };
     let rights: Vec<Right> = words.iter().map(right).collect::<Result<_, _>>()?;
     if rights.is_empty() {
-        return Err(Wrong::new("rights", "is required: one or more of read, publish, admin"));
+        return Err(InvalidField::new("rights", "is required: one or more of read, publish, admin"));
     }
     Ok(rights)
 }
 
-fn rate(per_second: Option<u64>, burst: Option<u64>) -> Result<Option<Rate>, Wrong> {
+fn rate(per_second: Option<u64>, burst: Option<u64>) -> Result<Option<Rate>, InvalidField> {
     let number = |field, value: u64| {
         let number = u32::try_from(value).ok().and_then(NonZeroU32::new);
-        number.ok_or_else(|| Wrong::new(field, format!("is {value}, must be from 1 to {}", u32::MAX)))
+        number.ok_or_else(|| InvalidField::new(field, format!("is {value}, must be from 1 to {}", u32::MAX)))
     };
     match (per_second, burst) {
         (None, None) => Ok(None),
-        (None, Some(_)) => Err(Wrong::new("burst", "needs queries_per_s")),
+        (None, Some(_)) => Err(InvalidField::new("burst", "needs queries_per_s")),
         (Some(rate), burst) => Ok(Some(Rate {
             per_second: number("queries_per_s", rate)?,
             burst: number("burst", burst.unwrap_or(rate))?,
@@ -380,17 +387,18 @@ fn bucket(rate: Option<Rate>, before: Option<&Arc<Bucket>>) -> Option<Arc<Bucket
     Some(kept.map_or_else(|| Arc::new(Bucket::new(rate)), Arc::clone))
 }
 
-fn count(field: &'static str, value: Option<u64>) -> Result<Option<usize>, Wrong> {
+fn count(field: &'static str, value: Option<u64>) -> Result<Option<usize>, InvalidField> {
     let number = |value: u64| {
         let in_range = (1..=65_536).contains(&value).then(|| usize::try_from(value).ok()).flatten();
-        in_range.ok_or_else(|| Wrong::new(field, format!("is {value}, must be from 1 to 65536")))
+        in_range.ok_or_else(|| InvalidField::new(field, format!("is {value}, must be from 1 to 65536")))
     };
     value.map(number).transpose()
 }
 
-fn expiry(text: &str) -> Result<SystemTime, Wrong> {
-    let moment: Result<jiff::Timestamp, _> = text.parse();
-    let wrong =
-        |_| Wrong::new("expires", format!("{text:?} must be a timestamp such as \"2027-01-31T00:00:00Z\""));
-    Ok(SystemTime::from(moment.map_err(wrong)?))
+fn expiry(text: &str) -> Result<SystemTime, InvalidField> {
+    let timestamp: Result<jiff::Timestamp, _> = text.parse();
+    let invalid = |_| {
+        InvalidField::new("expires", format!("{text:?} must be a timestamp such as \"2027-01-31T00:00:00Z\""))
+    };
+    Ok(SystemTime::from(timestamp.map_err(invalid)?))
 }

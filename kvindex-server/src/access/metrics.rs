@@ -17,12 +17,12 @@ struct TokenLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ReasonLabels {
+struct RefusalLabels {
     reason: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ResultLabels {
+struct AccessReloadLabels {
     result: &'static str,
 }
 
@@ -30,8 +30,8 @@ struct ResultLabels {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AccessMetrics {
     calls: Family<TokenLabels, Counter>,
-    refused: Family<ReasonLabels, Counter>,
-    reloads: Family<ResultLabels, Counter>,
+    refused: Family<RefusalLabels, Counter>,
+    reloads: Family<AccessReloadLabels, Counter>,
     in_flight: Gauge,
     /// Names of the tokens in the access file. Only these have series.
     names: Arc<Mutex<BTreeSet<String>>>,
@@ -42,7 +42,7 @@ const OUTCOMES: [&str; 3] = ["answered", "denied", "limited"];
 
 impl AccessMetrics {
     /// Counts a call, if its token is still in the access file.
-    pub(crate) fn called(&self, token: &str, outcome: &'static str) {
+    pub(crate) fn record_call(&self, token: &str, outcome: &'static str) {
         // Locked until the call is counted. Otherwise a call that ends after its token was removed could create the
         // series again.
         let names = self.names.lock();
@@ -53,13 +53,13 @@ impl AccessMetrics {
     }
 
     /// Counts a refused call, or a refused query of a stream.
-    pub(crate) fn refused(&self, reason: &'static str) {
-        self.refused.get_or_create(&ReasonLabels { reason }).inc();
+    pub(crate) fn record_refusal(&self, reason: &'static str) {
+        self.refused.get_or_create(&RefusalLabels { reason }).inc();
     }
 
-    pub(super) fn reloaded(&self, taken: bool) {
-        let result = if taken { "taken" } else { "refused" };
-        self.reloads.get_or_create(&ResultLabels { result }).inc();
+    pub(super) fn record_reload(&self, accepted: bool) {
+        let result = if accepted { "taken" } else { "refused" };
+        self.reloads.get_or_create(&AccessReloadLabels { result }).inc();
     }
 
     /// Returns the gauge of calls in progress, without streams.
@@ -79,7 +79,7 @@ impl AccessMetrics {
     }
 
     /// Registers the metrics.
-    pub(crate) fn describe(&self, registry: &mut Registry) {
+    pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register("access_calls", "Calls by token and outcome", self.calls.clone());
         registry.register(
             "api_refused",
@@ -104,7 +104,7 @@ mod tests {
     fn series_of_a_removed_token_are_not_recreated() {
         let metrics = AccessMetrics::default();
         let mut registry = Registry::default();
-        metrics.describe(&mut registry);
+        metrics.register(&mut registry);
         let series = |token: &str| {
             let mut text = String::new();
             prometheus_client::encoding::text::encode(&mut text, &registry).is_ok()
@@ -112,11 +112,11 @@ mod tests {
         };
         metrics.set_tokens(&BTreeSet::from(["router", "operator"]));
         for token in ["router", "operator"] {
-            metrics.called(token, "answered");
+            metrics.record_call(token, "answered");
             assert!(series(token), "{token}");
         }
         metrics.set_tokens(&BTreeSet::from(["operator"]));
-        metrics.called("router", "answered");
+        metrics.record_call("router", "answered");
         assert!(series("operator") && !series("router"));
     }
 }

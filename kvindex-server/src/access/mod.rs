@@ -19,22 +19,22 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 pub(crate) use admission::{AdmissionQueue, NotAdmitted, QuerySlot, RETRY_AFTER, WaitLimit, units};
-pub(crate) use caller::{Caller, Denied, OpenStream, Right, Unknown};
+pub(crate) use caller::{AuthError, Caller, Denied, Right, TenantStreamGuard};
 pub use file::{AccessError, check_access};
 pub(crate) use metrics::AccessMetrics;
-pub(crate) use quota::Limited;
-pub use token::{NewToken, NoRandom};
+pub(crate) use quota::RateLimited;
+pub use token::{NewToken, RandomError};
 
 use crate::config::AccessConfig;
 use crate::file_watcher::FileWatcher;
-use file::Table;
+use file::AccessTable;
 use token::Digest;
 
 /// The tokens and tenants in effect.
 #[derive(Debug)]
 pub(crate) struct Access {
     /// `None` if there is no access file and every call is allowed.
-    table: Option<ArcSwap<Table>>,
+    table: Option<ArcSwap<AccessTable>>,
     path: PathBuf,
     metrics_open: bool,
     metrics: AccessMetrics,
@@ -51,7 +51,7 @@ impl Access {
         let table = match &config.file {
             None => None,
             Some(path) => {
-                let table = Table::parse(&read(path)?, None)?;
+                let table = AccessTable::parse(&read(path)?, None)?;
                 metrics.set_tokens(&table.names());
                 Some(ArcSwap::from_pointee(table))
             }
@@ -84,25 +84,25 @@ impl Access {
     ///
     /// # Errors
     /// Returns an error if the token is missing, malformed, unknown or expired.
-    pub(crate) fn caller(&self, authorization: Option<&[u8]>) -> Result<Caller, Unknown> {
-        let Some(table) = &self.table else { return Ok(Caller::anyone()) };
-        let header = authorization.ok_or(Unknown::NoToken)?;
-        let token = token::of_header(header).ok_or(Unknown::NoBearer)?;
-        let token = table.load().find(&Digest::of(token)).ok_or(Unknown::NoSuchToken)?;
+    pub(crate) fn authenticate(&self, authorization: Option<&[u8]>) -> Result<Caller, AuthError> {
+        let Some(table) = &self.table else { return Ok(Caller::unrestricted()) };
+        let header = authorization.ok_or(AuthError::NoToken)?;
+        let token = token::parse_bearer(header).ok_or(AuthError::NoBearer)?;
+        let token = table.load().find(&Digest::of(token)).ok_or(AuthError::NoSuchToken)?;
         if token.has_expired() {
-            return Err(Unknown::Expired);
+            return Err(AuthError::Expired);
         }
-        Ok(Caller::of(token))
+        Ok(Caller::with_token(token))
     }
 
     /// Returns the caller with its current rights, for calls that outlive a change of the access file.
     ///
     /// # Errors
     /// Returns an error if the caller's token was removed or has expired.
-    pub(crate) fn again(&self, caller: &Caller) -> Result<Caller, Unknown> {
+    pub(crate) fn reauthenticate(&self, caller: &Caller) -> Result<Caller, AuthError> {
         let (Some(table), Some(token)) = (&self.table, caller.token()) else { return Ok(caller.clone()) };
-        let token = table.load().find(&token.digest).ok_or(Unknown::NoSuchToken)?;
-        if token.has_expired() { Err(Unknown::Expired) } else { Ok(Caller::of(token)) }
+        let token = table.load().find(&token.digest).ok_or(AuthError::NoSuchToken)?;
+        if token.has_expired() { Err(AuthError::Expired) } else { Ok(Caller::with_token(token)) }
     }
 
     /// Waits until the caller's rights may have changed: the access file was changed, or the token expires.
@@ -128,12 +128,12 @@ impl Access {
     }
 
     /// Applies a changed access file. If it is invalid, the previous one stays in effect.
-    fn reload(&self, table: &ArcSwap<Table>, text: Result<String, String>) {
+    fn reload(&self, table: &ArcSwap<AccessTable>, text: Result<String, String>) {
         let parse =
-            |text: String| Table::parse(&text, Some(&table.load())).map_err(|error| error.to_string());
-        let taken = text.and_then(parse);
-        self.metrics.reloaded(taken.is_ok());
-        match taken {
+            |text: String| AccessTable::parse(&text, Some(&table.load())).map_err(|error| error.to_string());
+        let parsed = text.and_then(parse);
+        self.metrics.record_reload(parsed.is_ok());
+        match parsed {
             Ok(new) => {
                 tracing::info!(path = %self.path.display(), tokens = new.len(), "access file reloaded");
                 let new = Arc::new(new);
@@ -148,7 +148,7 @@ impl Access {
     }
 
     /// Applies changes of the access file, until the node stops.
-    pub(crate) async fn follow_file(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
+    pub(crate) async fn watch_file(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
         let Some(table) = &self.table else { return };
         let (in_effect, path) = (table.load().source().to_owned(), self.path.clone());
         // Errors are texts, so that the same one is reported only once.

@@ -23,7 +23,7 @@ pub(super) struct Bucket {
 /// Queries were refused because they exceed a rate limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{whose} is limited to {} queries per second and {} at once (queries_per_s, burst){}", .rate.per_second, .rate.burst, hint(.retry_after.as_ref(), *.asked))]
-pub(crate) struct Limited {
+pub(crate) struct RateLimited {
     /// Owner of the limit: `token "x"` or `tenant "y"`.
     pub(super) whose: String,
     pub(super) is_tenant: bool,
@@ -33,9 +33,9 @@ pub(crate) struct Limited {
     pub(crate) retry_after: Option<Duration>,
 }
 
-impl Limited {
+impl RateLimited {
     /// Returns the reason's name in metrics.
-    pub(crate) fn word(&self) -> &'static str {
+    pub(crate) fn metric_label(&self) -> &'static str {
         if self.is_tenant { "rate_tenant" } else { "rate_token" }
     }
 }
@@ -57,9 +57,9 @@ impl Bucket {
     ///
     /// # Errors
     /// Returns how long to wait until they are allowed, or `None` if they exceed `burst`. Takes nothing then.
-    pub(super) fn take(&self, questions: u32) -> Result<(), Option<Duration>> {
-        let Some(questions) = NonZeroU32::new(questions) else { return Ok(()) };
-        match self.limiter.check_n(questions) {
+    pub(super) fn take(&self, queries: u32) -> Result<(), Option<Duration>> {
+        let Some(queries) = NonZeroU32::new(queries) else { return Ok(()) };
+        match self.limiter.check_n(queries) {
             Ok(Ok(())) => Ok(()),
             Ok(Err(early)) => Err(Some(early.wait_time_from(DefaultClock::default().now()))),
             Err(_never) => Err(None),

@@ -39,7 +39,7 @@ impl Digest {
     }
 
     /// Compares two digests in constant time.
-    pub(super) fn is(&self, other: &Self) -> bool {
+    pub(super) fn constant_time_eq(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
     }
 }
@@ -57,7 +57,7 @@ impl fmt::Debug for Digest {
 }
 
 /// Returns the bearer token in an `authorization` header. The scheme is not case-sensitive.
-pub(super) fn of_header(header: &[u8]) -> Option<&[u8]> {
+pub(super) fn parse_bearer(header: &[u8]) -> Option<&[u8]> {
     let (scheme, token) = header.split_at_checked("bearer ".len())?;
     let token = token.trim_ascii();
     let fits = !token.is_empty() && token.len() <= MAX_TOKEN_BYTES;
@@ -72,16 +72,16 @@ pub struct NewToken {
 /// The operating system returned no random bytes.
 #[derive(Debug, thiserror::Error)]
 #[error("the operating system returned no random bytes: {0}")]
-pub struct NoRandom(String);
+pub struct RandomError(String);
 
 impl NewToken {
     /// Creates a random token.
     ///
     /// # Errors
     /// Returns an error if the operating system returns no random bytes.
-    pub fn draw() -> Result<Self, NoRandom> {
+    pub fn generate() -> Result<Self, RandomError> {
         let mut bytes = [0; RANDOM_BYTES];
-        getrandom::fill(&mut bytes).map_err(|error| NoRandom(error.to_string()))?;
+        getrandom::fill(&mut bytes).map_err(|error| RandomError(error.to_string()))?;
         Ok(Self { secret: format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)) })
     }
 
@@ -114,7 +114,7 @@ mod tests {
         let abc = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         assert_eq!(Digest::of(b"abc").to_string(), abc);
         let read = Digest::parse(&abc.to_uppercase()).unwrap();
-        assert!(read.is(&Digest::of(b"abc")) && !read.is(&Digest::of(b"abd")));
+        assert!(read.constant_time_eq(&Digest::of(b"abc")) && !read.constant_time_eq(&Digest::of(b"abd")));
         for wrong in ["", "ba78", &abc[1..], &format!("{abc}0"), &abc.replace('b', "g"), &"é".repeat(32)] {
             assert_eq!(Digest::parse(wrong), None, "{wrong}");
         }
@@ -122,20 +122,20 @@ mod tests {
 
     #[test]
     fn only_bearer_headers_contain_a_token() {
-        assert_eq!(of_header(b"Bearer abc"), Some(&b"abc"[..]));
-        assert_eq!(of_header(b"bEARER  abc "), Some(&b"abc"[..]));
+        assert_eq!(parse_bearer(b"Bearer abc"), Some(&b"abc"[..]));
+        assert_eq!(parse_bearer(b"bEARER  abc "), Some(&b"abc"[..]));
         let long = format!("Bearer {}", "a".repeat(MAX_TOKEN_BYTES + 1));
         for wrong in [&b""[..], b"Bearer", b"Bearer ", b"Bearer   ", b"Basic abc", b"abc", long.as_bytes()] {
-            assert_eq!(of_header(wrong), None, "{wrong:?}");
+            assert_eq!(parse_bearer(wrong), None, "{wrong:?}");
         }
     }
 
     #[test]
     fn new_tokens_are_unique_and_hidden_in_debug_output() {
-        let (one, other) = (NewToken::draw().unwrap(), NewToken::draw().unwrap());
+        let (one, other) = (NewToken::generate().unwrap(), NewToken::generate().unwrap());
         assert_ne!(one.secret(), other.secret());
         assert!(one.secret().len() >= 46 && one.secret().starts_with(PREFIX), "{}", one.secret());
-        assert!(Digest::parse(&one.sha256()).unwrap().is(&Digest::of(one.secret().as_bytes())));
+        assert!(Digest::parse(&one.sha256()).unwrap().constant_time_eq(&Digest::of(one.secret().as_bytes())));
         assert!(!format!("{one:?}").contains(one.secret()));
     }
 }

@@ -10,13 +10,13 @@ use tokio_stream::StreamExt;
 
 use super::Api;
 use super::arrived::Arrived;
-use super::calls::{LONG_BYTES, run};
-use super::error::{ApiError, Kind};
-use super::message_limits::{check_json, reason, small_body};
+use super::calls::{LONG_BYTES, run_maybe_blocking};
+use super::error::{ApiError, ApiErrorKind};
+use super::message_limits::{check_json, limit_name, small_body_limit};
 use crate::config::ApiLimits;
 
 /// Name of the general size limit, for error messages.
-const LONGEST: &str = "limits.max_body";
+const MAX_BODY_KEY: &str = "limits.max_body";
 
 /// A JSON body without prompts or events. The content type is ignored, because `curl -d` sends that of a form.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl<T: DeserializeOwned> FromRequest<Arc<Api>> for JsonBody<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, api: &Arc<Api>) -> Result<Self, ApiError> {
-        let bytes = small(api, request.into_body()).await?;
+        let bytes = read_small_body(api, request.into_body()).await?;
         parse_bounded(&bytes, &api.limits).map(Self)
     }
 }
@@ -39,8 +39,8 @@ impl<T: DeserializeOwned> FromRequest<Arc<Api>> for JsonEvents<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, api: &Arc<Api>) -> Result<Self, ApiError> {
-        let bytes = read(request.into_body(), api.limits.body_bytes, LONGEST).await?;
-        run(bytes.len() > LONG_BYTES, || parse_bounded(&bytes, &api.limits)).map(Self)
+        let bytes = read(request.into_body(), api.limits.body_bytes, MAX_BODY_KEY).await?;
+        run_maybe_blocking(bytes.len() > LONG_BYTES, || parse_bounded(&bytes, &api.limits)).map(Self)
     }
 }
 
@@ -53,31 +53,31 @@ impl<T: DeserializeOwned> FromRequest<Arc<Api>> for JsonQuery<T> {
 
     async fn from_request(request: Request, api: &Arc<Api>) -> Result<Self, ApiError> {
         let parse = |bytes: &Bytes| parse_bounded(bytes, &api.limits);
-        question(api, request, usize::MAX, parse).await.map(Self)
+        read_query_body(api, request, usize::MAX, parse).await.map(Self)
     }
 }
 
 /// Reads and parses the body of a query. Its size is limited to `call_limit` or `limits.max_body`, whichever is
 /// smaller. Long bodies are parsed in a query slot.
-pub(crate) async fn question<T, E: From<ApiError>>(
+pub(crate) async fn read_query_body<T, E: From<ApiError>>(
     api: &Api,
     request: Request,
-    most: usize,
+    call_limit: usize,
     parse: impl FnOnce(&Bytes) -> Result<T, E>,
 ) -> Result<T, E> {
-    let longest = api.limits.body_bytes;
-    let reason = if most < longest { "for this call" } else { LONGEST };
+    let max_body = api.limits.body_bytes;
+    let reason = if call_limit < max_body { "for this call" } else { MAX_BODY_KEY };
     let arrived = Arrived::of(&request);
-    let bytes = read(request.into_body(), most.min(longest), reason).await?;
+    let bytes = read(request.into_body(), call_limit.min(max_body), reason).await?;
     let long = bytes.len() > LONG_BYTES;
     let _slot = if long { Some(api.query_slot(1, bytes.len(), arrived).await?) } else { None };
-    run(long, || parse(&bytes))
+    run_maybe_blocking(long, || parse(&bytes))
 }
 
 /// Reads the body of a call without prompts or events.
-pub(crate) async fn small(api: &Api, body: Body) -> Result<Bytes, ApiError> {
-    let limit = small_body(&api.limits);
-    read(body, limit, reason(limit)).await
+pub(crate) async fn read_small_body(api: &Api, body: Body) -> Result<Bytes, ApiError> {
+    let limit = small_body_limit(&api.limits);
+    read(body, limit, limit_name(limit)).await
 }
 
 /// Reads a body of up to `limit` bytes; `reason` names the limit in the error. Up to twice as many bytes are read and
@@ -97,7 +97,7 @@ async fn read(body: Body, limit: usize, reason: &str) -> Result<Bytes, ApiError>
     }
     if received > limit {
         let message = format!("the body exceeds the limit of {limit} bytes ({reason})");
-        return Err(ApiError::new(Kind::TooLarge, message));
+        return Err(ApiError::new(ApiErrorKind::TooLarge, message));
     }
     Ok(bytes.freeze())
 }
@@ -112,7 +112,7 @@ fn parse_bounded<T: DeserializeOwned>(bytes: &[u8], limits: &ApiLimits) -> Resul
 pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     // serde accepts an array as the values of a struct's fields.
     if bytes.trim_ascii_start().first() != Some(&b'{') {
-        return Err(ApiError::new(Kind::Invalid, "the body must be a JSON object"));
+        return Err(ApiError::new(ApiErrorKind::Invalid, "the body must be a JSON object"));
     }
     // Tracking the field's path makes parsing about 50% slower, so it is done only after an error.
     serde_json::from_slice(bytes).or_else(|_| parse_with_path(bytes))
@@ -124,11 +124,11 @@ fn parse_with_path<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let path = error.path().to_string();
         match path.as_str() {
-            "." => ApiError::new(Kind::Invalid, error.inner().to_string()),
+            "." => ApiError::new(ApiErrorKind::Invalid, error.inner().to_string()),
             _ => ApiError::invalid(path, error.inner().to_string()),
         }
     })?;
-    json.end().map_err(|error| ApiError::new(Kind::Invalid, error.to_string()))?;
+    json.end().map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.to_string()))?;
     Ok(value)
 }
 

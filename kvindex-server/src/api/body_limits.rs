@@ -16,11 +16,11 @@ use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tonic::Status;
 
-use super::error::{ApiError, Kind};
-use super::frames::Frames;
+use super::error::{ApiError, ApiErrorKind};
+use super::frames::FrameTracker;
 use crate::access::RETRY_AFTER;
 use crate::config::AccessConfig;
-use crate::net::{leaves_room, size_hint_with};
+use crate::net::{is_within_fair_share, size_hint_with};
 
 /// Limits and counters shared by all calls.
 #[derive(Debug)]
@@ -64,21 +64,23 @@ impl BodyLimits {
             let free = self.max_calls.saturating_sub(self.calls.load(Ordering::Relaxed));
             match tokens.get_mut(token) {
                 // If `free` is 0, the total limit below refuses the call.
-                Some(has) if free > 0 && !leaves_room(*has, free) => {
-                    return Err(full(format!(
-                        "this token has {has} open calls, and the last {free} of {} are reserved for other tokens \
+                Some(count) if free > 0 && !is_within_fair_share(*count, free) => {
+                    return Err(exhausted(format!(
+                        "this token has {count} open calls, and the last {free} of {} are reserved for other tokens \
                          (limits.max_open_calls)",
                         self.max_calls
                     )));
                 }
-                Some(has) => *has += 1,
+                Some(count) => *count += 1,
                 None => drop(tokens.insert(token.to_owned(), 1)),
             }
         }
         if self.calls.fetch_add(1, Ordering::Relaxed) >= self.max_calls {
             self.close(token);
             let limit = self.max_calls;
-            return Err(full(format!("{limit} calls are open, which is the limit (limits.max_open_calls)")));
+            return Err(exhausted(format!(
+                "{limit} calls are open, which is the limit (limits.max_open_calls)"
+            )));
         }
         Ok(())
     }
@@ -96,18 +98,18 @@ impl BodyLimits {
     }
 }
 
-fn full(message: String) -> ApiError {
-    ApiError::new(Kind::Exhausted, message).retry_after(Some(RETRY_AFTER))
+fn exhausted(message: String) -> ApiError {
+    ApiError::new(ApiErrorKind::Exhausted, message).retry_after(Some(RETRY_AFTER))
 }
 
 /// The share of [`BodyLimits`] used by one open call. Released when dropped.
 #[derive(Debug)]
 pub(super) struct CallBudget {
-    room: Arc<BodyLimits>,
+    limits: Arc<BodyLimits>,
     token: Option<String>,
     bytes: AtomicUsize,
     answer_bytes: AtomicUsize,
-    open: Gauge,
+    in_flight: Gauge,
 }
 
 impl CallBudget {
@@ -116,26 +118,27 @@ impl CallBudget {
     /// # Errors
     /// Returns an error if `limits.max_open_calls` is reached, or the remaining calls are reserved for other tokens.
     pub(super) fn new(
-        open: Gauge,
-        room: &Arc<BodyLimits>,
+        in_flight: Gauge,
+        limits: &Arc<BodyLimits>,
         token: Option<&str>,
     ) -> Result<Arc<Self>, ApiError> {
-        room.open(token)?;
-        open.inc();
+        limits.open(token)?;
+        in_flight.inc();
         let (bytes, answer_bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
         Ok(Arc::new(Self {
-            room: Arc::clone(room),
+            limits: Arc::clone(limits),
             token: token.map(str::to_owned),
             bytes,
             answer_bytes,
-            open,
+            in_flight,
         }))
     }
 
-    fn take(&self, bytes: usize) -> Result<(), Status> {
-        if self.room.bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes) > self.room.max_bytes {
-            self.room.bytes.fetch_sub(bytes, Ordering::Relaxed);
-            let limit = self.room.max_bytes;
+    fn reserve(&self, bytes: usize) -> Result<(), Status> {
+        if self.limits.bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes) > self.limits.max_bytes
+        {
+            self.limits.bytes.fetch_sub(bytes, Ordering::Relaxed);
+            let limit = self.limits.max_bytes;
             let message = format!(
                 "request bodies in memory exceed {limit} bytes (limits.max_held_bodies); retry later"
             );
@@ -145,18 +148,18 @@ impl CallBudget {
         Ok(())
     }
 
-    fn give_back(&self, bytes: usize) {
+    fn release(&self, bytes: usize) {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.room.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.limits.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    fn take_answer(&self, bytes: usize) -> Result<(), ApiError> {
-        let (held, limit) = (&self.room.answer_bytes, self.room.max_bytes);
+    fn reserve_answer(&self, bytes: usize) -> Result<(), ApiError> {
+        let (held, limit) = (&self.limits.answer_bytes, self.limits.max_bytes);
         if held.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes) > limit {
             held.fetch_sub(bytes, Ordering::Relaxed);
             let message =
                 format!("unread answers exceed {limit} bytes (limits.max_held_bodies); retry later");
-            return Err(full(message));
+            return Err(exhausted(message));
         }
         self.answer_bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(())
@@ -166,72 +169,72 @@ impl CallBudget {
     ///
     /// # Errors
     /// Returns an error if the unread answers of all calls would exceed `limits.max_held_bodies`.
-    pub(super) fn around(self: Arc<Self>, response: Response) -> Result<Response, ApiError> {
+    pub(super) fn wrap_response(self: Arc<Self>, response: Response) -> Result<Response, ApiError> {
         let (head, body) = response.into_parts();
-        let outgoing = Outgoing::begun(body, self);
-        outgoing.held.take_answer(outgoing.first_bytes())?;
+        let outgoing = CountedResponseBody::new(body, self);
+        outgoing.budget.reserve_answer(outgoing.first_bytes())?;
         Ok(Response::from_parts(head, Body::new(outgoing)))
     }
 }
 
 impl Drop for CallBudget {
     fn drop(&mut self) {
-        self.open.dec();
-        self.room.close(self.token.as_deref());
-        self.room.bytes.fetch_sub(*self.bytes.get_mut(), Ordering::Relaxed);
-        self.room.answer_bytes.fetch_sub(*self.answer_bytes.get_mut(), Ordering::Relaxed);
+        self.in_flight.dec();
+        self.limits.close(self.token.as_deref());
+        self.limits.bytes.fetch_sub(*self.bytes.get_mut(), Ordering::Relaxed);
+        self.limits.answer_bytes.fetch_sub(*self.answer_bytes.get_mut(), Ordering::Relaxed);
     }
 }
 
 /// Limits a request body in bytes and time.
 #[derive(Debug)]
-pub(super) struct LimitedBody {
-    held: Arc<CallBudget>,
+pub(super) struct BodyLimiter {
+    budget: Arc<CallBudget>,
     /// Message boundaries of a stream, where each message has its own timeout. `None` if one timeout applies to the
     /// whole body.
-    frames: Option<Frames>,
+    frames: Option<FrameTracker>,
     timeout: Duration,
 }
 
-impl LimitedBody {
-    pub(super) fn new(held: Arc<CallBudget>, is_stream: bool, room: &BodyLimits) -> Self {
-        Self { held, frames: is_stream.then(Frames::default), timeout: room.timeout }
+impl BodyLimiter {
+    pub(super) fn new(budget: Arc<CallBudget>, is_stream: bool, limits: &BodyLimits) -> Self {
+        Self { budget, frames: is_stream.then(FrameTracker::default), timeout: limits.timeout }
     }
 
-    pub(super) fn around(self, body: Body) -> Body {
+    pub(super) fn wrap(self, body: Body) -> Body {
         let deadline = Box::pin(sleep(self.timeout));
-        Body::new(Incoming { body, deadline, limits: self })
+        Body::new(LimitedRequestBody { body, deadline, limits: self })
     }
 
     /// Counts received bytes. Returns whether the timeout restarts, because a message began or ended.
-    fn received(&mut self, chunk: &Bytes) -> Result<Wait, Status> {
-        self.held.take(chunk.len())?;
-        let Some(frames) = &mut self.frames else { return Ok(Wait::Same) };
-        let was_within = frames.is_within();
+    fn received(&mut self, chunk: &Bytes) -> Result<DeadlineUpdate, Status> {
+        self.budget.reserve(chunk.len())?;
+        let Some(frames) = &mut self.frames else { return Ok(DeadlineUpdate::Keep) };
+        let was_mid_message = frames.is_mid_message();
         let done = frames.read(chunk);
-        self.held.give_back(done);
-        Ok(if done > 0 || !was_within { Wait::Anew } else { Wait::Same })
+        self.budget.release(done);
+        Ok(if done > 0 || !was_mid_message { DeadlineUpdate::Reset } else { DeadlineUpdate::Keep })
     }
 
     /// Returns whether no timeout applies now, which is the case between two messages of a stream.
-    fn may_rest(&self) -> bool {
-        self.frames.as_ref().is_some_and(|frames| !frames.is_within())
+    fn is_between_messages(&self) -> bool {
+        self.frames.as_ref().is_some_and(|frames| !frames.is_mid_message())
     }
 }
 
 /// Effect of a received chunk on the deadline of the next one.
-enum Wait {
-    Anew,
-    Same,
+enum DeadlineUpdate {
+    Reset,
+    Keep,
 }
 
-struct Incoming {
+struct LimitedRequestBody {
     body: Body,
     deadline: Pin<Box<Sleep>>,
-    limits: LimitedBody,
+    limits: BodyLimiter,
 }
 
-impl HttpBody for Incoming {
+impl HttpBody for LimitedRequestBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -241,7 +244,7 @@ impl HttpBody for Incoming {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = &mut *self;
         let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) else {
-            if this.limits.may_rest() {
+            if this.limits.is_between_messages() {
                 return Poll::Pending;
             }
             ready!(this.deadline.as_mut().poll(cx));
@@ -255,11 +258,11 @@ impl HttpBody for Incoming {
         if let Some(chunk) = frame.data_ref() {
             match this.limits.received(chunk) {
                 Err(refused) => return Poll::Ready(Some(Err(axum::Error::new(refused)))),
-                Ok(Wait::Anew) => {
+                Ok(DeadlineUpdate::Reset) => {
                     let deadline = Instant::now() + this.limits.timeout;
                     this.deadline.as_mut().reset(deadline);
                 }
-                Ok(Wait::Same) => {}
+                Ok(DeadlineUpdate::Keep) => {}
             }
         }
         Poll::Ready(Some(Ok(frame)))
@@ -277,28 +280,28 @@ impl HttpBody for Incoming {
 /// Result of polling a body for its next frame.
 type PolledFrame = Option<Result<Frame<Bytes>, axum::Error>>;
 
-struct Outgoing {
+struct CountedResponseBody {
     body: Body,
     /// First frame, polled in advance. It contains the whole answer if that is a single message.
     first: Option<PolledFrame>,
     ended: bool,
-    held: Arc<CallBudget>,
+    budget: Arc<CallBudget>,
 }
 
-impl Outgoing {
+impl CountedResponseBody {
     /// Polls the first frame at once. Messages are encoded only when polled, so otherwise the answer of a client that
     /// does not read would never be counted.
-    fn begun(mut body: Body, held: Arc<CallBudget>) -> Self {
+    fn new(mut body: Body, budget: Arc<CallBudget>) -> Self {
         let first = if body.is_end_stream() {
             None
         } else {
             // If pending, the server polls the body again with its own waker.
             match Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(said) => Some(said),
+                Poll::Ready(polled) => Some(polled),
                 Poll::Pending => None,
             }
         };
-        Self { body, first, ended: false, held }
+        Self { body, first, ended: false, budget }
     }
 
     fn first_bytes(&self) -> usize {
@@ -309,7 +312,7 @@ impl Outgoing {
     }
 }
 
-impl HttpBody for Outgoing {
+impl HttpBody for CountedResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -317,13 +320,13 @@ impl HttpBody for Outgoing {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let said = match self.first.take() {
-            Some(said) => said,
+        let polled = match self.first.take() {
+            Some(polled) => polled,
             None if self.ended => None,
             None => ready!(Pin::new(&mut self.body).poll_frame(cx)),
         };
-        self.ended = said.is_none();
-        Poll::Ready(said)
+        self.ended = polled.is_none();
+        Poll::Ready(polled)
     }
 
     fn is_end_stream(&self) -> bool {

@@ -8,12 +8,12 @@ use kvindex_proto::{Encoded, v1};
 
 use super::Api;
 use super::arrived::Arrived;
-use super::convert::{self, Answer, ValidatedQuery};
-use super::error::{ApiError, Kind};
+use super::convert::{self, MatchAnswer, ValidatedQuery};
+use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, QuerySlot, Right, units};
 use crate::net::Endpoint;
 use crate::node::in_place;
-use crate::node::{Origin, PublishError, Registered};
+use crate::node::{PublishError, Registered, WorkerOrigin};
 use crate::workers::WorkerDefinition;
 
 /// Request size in bytes above which parsing JSON, applying events, a batch of queries, or looking up engine hashes
@@ -23,13 +23,13 @@ pub(super) const LONG_BYTES: usize = 256 << 10;
 /// The same threshold for queries whose tokens are hashed. Moving tasks wakes another thread, which can take as long as
 /// the hashing: for a prompt of 100,000 tokens, hashed in 60 µs, it was a third of the p99 latency
 /// (docs/benchmarks/questions.md).
-const LONG_QUESTION: usize = 1 << 20;
+const LONG_QUERY_BYTES: usize = 1 << 20;
 
 /// Number of hot prefixes returned by default.
-const HOT_USUAL: usize = 20;
+const DEFAULT_HOT_PREFIXES: usize = 20;
 
 /// Maximum number of hot prefixes returned. As many are counted per tenant.
-const HOT_MOST: usize = 256;
+const MAX_HOT_PREFIXES: usize = 256;
 
 impl Api {
     /// Answers one query.
@@ -57,10 +57,10 @@ impl Api {
         caller: &Caller,
         request: &v1::MatchRequest,
         arrived: Arrived,
-    ) -> Result<Answer, ApiError> {
+    ) -> Result<MatchAnswer, ApiError> {
         let decode_us = arrived.micros();
         self.wait_fresh(&request.consistency).await?;
-        let bytes = bytes_of(request.prompt.as_ref(), &request.candidates);
+        let bytes = query_bytes(request.prompt.as_ref(), &request.candidates);
         let _slot = self.query_slot(1, bytes, arrived).await?;
         self.find_now(caller, request, decode_us)
     }
@@ -77,13 +77,13 @@ impl Api {
         if found > limit {
             return Err(ApiError::over_limit("requests", "queries", found, limit));
         }
-        caller.may(Right::Read)?;
+        caller.require(Right::Read)?;
         self.charge(caller, found)?;
         self.wait_fresh_batch(request).await?;
-        let bytes = request.requests.iter().map(|r| bytes_of(r.prompt.as_ref(), &r.candidates)).sum();
+        let bytes = request.requests.iter().map(|r| query_bytes(r.prompt.as_ref(), &r.candidates)).sum();
         let _slot = self.query_slot(found, bytes, arrived).await?;
         let find = |request: &v1::MatchRequest| {
-            super::cluster::level(&request.consistency)?;
+            super::cluster::parse_consistency(&request.consistency)?;
             self.find_now(caller, request, decode_us)
         };
         let answer = |request| match find(request) {
@@ -91,7 +91,8 @@ impl Api {
             Err(error) => v1::MatchResult { response: None, error: Some(error.to_message()) },
         };
         // Queries that are long by themselves move other tasks in `find_now`.
-        let results = run(bytes > LONG_BYTES, || request.requests.iter().map(answer).collect());
+        let results =
+            run_maybe_blocking(bytes > LONG_BYTES, || request.requests.iter().map(answer).collect());
         Ok(v1::MatchBatchResponse { results })
     }
 
@@ -105,10 +106,10 @@ impl Api {
         let answer = async {
             // Charged first, because receiving and decoding the query has already taken time.
             self.charge(caller, 1)?;
-            let question = request.request.as_ref();
-            let question = question.ok_or_else(|| ApiError::invalid("request", "is required"))?;
-            super::cluster::only_local(&question.consistency)?;
-            self.find(caller, question, arrived).await
+            let query = request.request.as_ref();
+            let query = query.ok_or_else(|| ApiError::invalid("request", "is required"))?;
+            super::cluster::require_local(&query.consistency)?;
+            self.find(caller, query, arrived).await
         };
         let id = request.id;
         match answer.await {
@@ -123,17 +124,17 @@ impl Api {
         caller: &Caller,
         request: &v1::MatchRequest,
         decode_us: u64,
-    ) -> Result<Answer, ApiError> {
-        let question = ValidatedQuery::of_match(request, &self.limits, caller)?;
-        self.charge_tenant(caller, question.tenant, 1)?;
+    ) -> Result<MatchAnswer, ApiError> {
+        let validated = ValidatedQuery::from_match(request, &self.limits, caller)?;
+        self.charge_tenant(caller, validated.tenant, 1)?;
         if request.report_applied {
-            caller.may_everywhere(Right::Read, "report_applied")?;
+            caller.require_global(Right::Read, "report_applied")?;
         }
         let long = is_long(request.prompt.as_ref(), &request.candidates);
         // Read before the index is queried, so the answer is at least as fresh.
         let freshness = self.freshness(caller, request.report_applied);
-        let found = run(long, || self.node.find(&question.query(), question.group_rollup))?;
-        Ok(Answer { found, freshness, decode_us })
+        let found = run_maybe_blocking(long, || self.node.find(&validated.query(), validated.group_rollup))?;
+        Ok(MatchAnswer { found, freshness, decode_us })
     }
 
     pub(super) async fn explain(
@@ -144,12 +145,12 @@ impl Api {
     ) -> Result<v1::ExplainResponse, ApiError> {
         let decode_us = arrived.micros();
         self.wait_fresh(&request.consistency).await?;
-        let bytes = bytes_of(request.prompt.as_ref(), &request.candidates);
+        let bytes = query_bytes(request.prompt.as_ref(), &request.candidates);
         let _slot = self.query_slot(1, bytes, arrived).await?;
-        let question = ValidatedQuery::of_explain(request, &self.limits, caller)?;
-        self.charge_tenant(caller, question.tenant, 1)?;
+        let validated = ValidatedQuery::from_explain(request, &self.limits, caller)?;
+        self.charge_tenant(caller, validated.tenant, 1)?;
         let long = is_long(request.prompt.as_ref(), &request.candidates);
-        let explained = run(long, || self.node.explain(&question.query()))?;
+        let explained = run_maybe_blocking(long, || self.node.explain(&validated.query()))?;
         Ok(convert::explain_response(explained, decode_us))
     }
 
@@ -159,7 +160,7 @@ impl Api {
         request: &v1::ListWorkersRequest,
         arrived: Arrived,
     ) -> Result<v1::ListWorkersResponse, ApiError> {
-        caller.may(Right::Read)?;
+        caller.require(Right::Read)?;
         let tenant =
             request.tenant.as_deref().map(|tenant| caller.tenant(Right::Read, tenant)).transpose()?;
         let _slot = self.query_slot(1, 0, arrived).await?;
@@ -168,7 +169,7 @@ impl Api {
             let spec = &listed.definition.spec;
             request.model.as_ref().is_none_or(|model| *model == spec.model)
                 && tenant.is_none_or(|tenant| tenant == spec.tenant)
-                && caller.sees(&spec.tenant)
+                && caller.can_access(&spec.tenant)
         });
         Ok(v1::ListWorkersResponse { workers: workers.map(convert::worker).collect() })
     }
@@ -179,27 +180,30 @@ impl Api {
         request: &v1::HotPrefixesRequest,
         arrived: Arrived,
     ) -> Result<v1::HotPrefixesResponse, ApiError> {
-        caller.may(Right::Read)?;
+        caller.require(Right::Read)?;
         let named = request.tenant.as_deref().map(|tenant| caller.tenant(Right::Read, tenant)).transpose()?;
         let limit = match request.limit {
-            None | Some(0) => HOT_USUAL,
-            Some(limit) if limit as usize <= HOT_MOST => limit as usize,
-            Some(limit) => return Err(ApiError::over_limit("limit", "prefixes", limit as usize, HOT_MOST)),
+            None | Some(0) => DEFAULT_HOT_PREFIXES,
+            Some(limit) if limit as usize <= MAX_HOT_PREFIXES => limit as usize,
+            Some(limit) => {
+                return Err(ApiError::over_limit("limit", "prefixes", limit as usize, MAX_HOT_PREFIXES));
+            }
         };
         let _slot = self.query_slot(1, 0, arrived).await?;
-        let tenants =
-            self.node.hot(|tenant| named.is_none_or(|named| named == tenant) && caller.sees(tenant));
+        let tenants = self
+            .node
+            .hot_prefixes(|tenant| named.is_none_or(|named| named == tenant) && caller.can_access(tenant));
         Ok(convert::hot_response(&tenants, request.model.as_deref(), limit))
     }
 
     /// Waits for a query slot, at most as long as the caller waits for the answer.
     pub(crate) async fn query_slot(
         &self,
-        questions: usize,
+        queries: usize,
         bytes: usize,
         arrived: Arrived,
     ) -> Result<QuerySlot<'_>, ApiError> {
-        let entered = self.admission.enter(units(questions, bytes), arrived.wait_limit()).await;
+        let entered = self.admission.enter(units(queries, bytes), arrived.wait_limit()).await;
         entered.map_err(|refused| self.not_admitted(refused))
     }
 
@@ -211,15 +215,15 @@ impl Api {
     ) -> Result<v1::RegisterResponse, ApiError> {
         let replace = request.replace;
         request.tenant = caller.tenant(Right::Admin, &request.tenant)?.to_owned();
-        caller.may_name(&request.worker_id, &request.tenant)?;
+        caller.check_worker_id(&request.worker_id, &request.tenant)?;
         let definition = convert::raw_worker(request).check(self.gap_policy)?;
-        let _turn = caller.lock_registration(&definition.spec.tenant).await;
+        let _guard = caller.lock_registration(&definition.spec.tenant).await;
         self.check_registration(caller, &definition)?;
         let registered = match &self.cluster {
-            Some(cluster) => cluster.register(definition, Origin::Registered, replace).await?,
+            Some(cluster) => cluster.register(definition, WorkerOrigin::Registered, replace).await?,
             None => {
                 let api = Arc::clone(self);
-                blocking(move || api.node.register(&definition, Origin::Registered, replace)).await??
+                blocking(move || api.node.register(&definition, WorkerOrigin::Registered, replace)).await??
             }
         };
         let outcome = match registered {
@@ -234,26 +238,26 @@ impl Api {
     fn check_registration(&self, caller: &Caller, definition: &WorkerDefinition) -> Result<(), ApiError> {
         let spec = &definition.spec;
         let known = self.node.tenant_of(&spec.id);
-        if known.as_ref().is_some_and(|tenant| !caller.sees(tenant)) {
+        if known.as_ref().is_some_and(|tenant| !caller.can_access(tenant)) {
             // Only possible if an operator registered the worker under an id reserved for another tenant.
-            return Err(ApiError::of_field(Kind::Exists, "worker_id", "is in use"));
+            return Err(ApiError::for_field(ApiErrorKind::Exists, "worker_id", "is in use"));
         }
         let endpoints =
             definition.streams.iter().flat_map(|s| [Some(&s.endpoint), s.replay_endpoint.as_ref()]);
-        for endpoint in endpoints.flatten().filter(|_| !caller.sees_all()) {
+        for endpoint in endpoints.flatten().filter(|_| !caller.has_all_tenants()) {
             match Endpoint::host_of(endpoint) {
-                Some(host) => caller.may_connect(&spec.tenant, &host)?,
+                Some(host) => caller.check_engine_host(&spec.tenant, &host)?,
                 // A port or path of this machine. Binding it would reveal whether it is in use, or take it from another
                 // worker.
-                None => caller.may_everywhere(Right::Admin, "an endpoint on the node's own machine")?,
+                None => caller.require_global(Right::Admin, "an endpoint on the node's own machine")?,
             }
         }
         let Some(limit) = caller.max_workers(&spec.tenant).filter(|_| known.is_none()) else { return Ok(()) };
-        let found = self.node.workers_of(&spec.tenant);
+        let found = self.node.tenant_worker_count(&spec.tenant);
         if found >= limit {
             let message =
                 format!("tenant {:?} has {found} workers, the limit is {limit} (max_workers)", spec.tenant);
-            return Err(ApiError::of_field(Kind::Exhausted, "worker_id", message));
+            return Err(ApiError::for_field(ApiErrorKind::Exhausted, "worker_id", message));
         }
         Ok(())
     }
@@ -263,7 +267,7 @@ impl Api {
         caller: &Caller,
         request: v1::UnregisterRequest,
     ) -> Result<v1::UnregisterResponse, ApiError> {
-        caller.may(Right::Admin)?;
+        caller.require(Right::Admin)?;
         let worker = WorkerId::new(request.worker_id)
             .map_err(|error| ApiError::invalid("worker_id", error.to_string()))?;
         if !self.is_visible_worker(caller, &worker).await? {
@@ -283,15 +287,15 @@ impl Api {
     /// Returns whether the worker is registered and visible to the caller. Takes the same time for another tenant's
     /// worker as for an unknown one.
     async fn is_visible_worker(&self, caller: &Caller, worker: &WorkerId) -> Result<bool, ApiError> {
-        let sees = || self.node.tenant_of(worker).is_some_and(|tenant| caller.sees(&tenant));
-        if caller.sees_all() || sees() {
+        let is_visible = || self.node.tenant_of(worker).is_some_and(|tenant| caller.can_access(&tenant));
+        if caller.has_all_tenants() || is_visible() {
             return Ok(true);
         }
         if let Some(cluster) = &self.cluster {
             // It may just have been registered through another node.
             self.catch_up_on(cluster, worker).await?;
         }
-        Ok(sees())
+        Ok(is_visible())
     }
 
     pub(super) async fn publish(
@@ -299,30 +303,30 @@ impl Api {
         caller: &Caller,
         request: v1::PublishRequest,
     ) -> Result<v1::PublishResponse, ApiError> {
-        caller.may(Right::Publish)?;
+        caller.require(Right::Publish)?;
         let long = events_bytes(&request) > LONG_BYTES;
-        let publication = run(long, || convert::publication(request))?;
+        let publication = run_maybe_blocking(long, || convert::publication(request))?;
         let worker = &publication.stream.worker;
         if !self.is_visible_worker(caller, worker).await? {
             return Err(PublishError::UnknownWorker(worker.clone()).into());
         }
         let published = match &self.cluster {
             Some(cluster) => {
-                if !self.node.knows(worker) {
+                if !self.node.is_registered(worker) {
                     // It may just have been registered through another node.
                     self.catch_up_on(cluster, worker).await?;
                 }
-                let events = run(long, || self.node.seal(publication))?;
+                let events = run_maybe_blocking(long, || self.node.seal(publication))?;
                 cluster.publish(events).await?
             }
-            None => run(long, || self.node.publish(publication))?,
+            None => run_maybe_blocking(long, || self.node.publish(publication))?,
         };
         Ok(v1::PublishResponse { applied_seq: published.applied.0, duplicate: published.duplicate })
     }
 }
 
 /// Returns the size of a query's input to hash or look up, in bytes.
-fn bytes_of(prompt: Option<&v1::Prompt>, candidates: &[String]) -> usize {
+fn query_bytes(prompt: Option<&v1::Prompt>, candidates: &[String]) -> usize {
     let tokens = |p: &v1::Prompt| p.token_ids_le.len() + p.token_ids.len().saturating_mul(4);
     let hashes = |p: &v1::Prompt| (p.sequence_hashes.len() + p.engine_block_hashes.len()).saturating_mul(8);
     let items = |p: &v1::Prompt| p.items.iter().map(|item| item.identifier.len() + 16).sum::<usize>();
@@ -335,7 +339,7 @@ fn bytes_of(prompt: Option<&v1::Prompt>, candidates: &[String]) -> usize {
 fn is_long(prompt: Option<&v1::Prompt>, candidates: &[String]) -> bool {
     // Engine hashes are looked up one by one for each worker.
     let is_looked_up = prompt.is_some_and(|prompt| !prompt.engine_block_hashes.is_empty());
-    bytes_of(prompt, candidates) > if is_looked_up { LONG_BYTES } else { LONG_QUESTION }
+    query_bytes(prompt, candidates) > if is_looked_up { LONG_BYTES } else { LONG_QUERY_BYTES }
 }
 
 /// Returns the size of a publish request's input to decode and hash, in bytes.
@@ -346,7 +350,7 @@ fn events_bytes(request: &v1::PublishRequest) -> usize {
 }
 
 /// Runs a call. If it is long, the runtime first moves this thread's other tasks to another thread, if it can.
-pub(super) fn run<T>(long: bool, call: impl FnOnce() -> T) -> T {
+pub(super) fn run_maybe_blocking<T>(long: bool, call: impl FnOnce() -> T) -> T {
     if long { in_place(call) } else { call() }
 }
 
@@ -355,5 +359,5 @@ pub(crate) async fn blocking<T: Send + 'static>(
     call: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     let done = tokio::task::spawn_blocking(call).await;
-    done.map_err(|error| ApiError::new(Kind::Internal, format!("the call did not finish: {error}")))
+    done.map_err(|error| ApiError::new(ApiErrorKind::Internal, format!("the call did not finish: {error}")))
 }

@@ -8,18 +8,18 @@ use kvindex_core::replication::{NodeId, ReadLevel, Role, ShardId, ShardStatus, s
 use kvindex_proto::v1;
 
 use super::Api;
-use super::error::{ApiError, Kind};
+use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
 use crate::cluster::{Cluster, ClusterError, DirectoryAnswer, DirectoryChange};
 
 /// How long to wait for the requested consistency: enough for a leader to fail and another to be elected.
-const FRESH: Duration = Duration::from_secs(3);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the caller lacks access to, for error messages.
-const THE_CLUSTER: &str = "the cluster";
+const CLUSTER_RESOURCE: &str = "the cluster";
 
 /// Parses a request's `consistency`.
-pub(super) fn level(consistency: &str) -> Result<ReadLevel, ApiError> {
+pub(super) fn parse_consistency(consistency: &str) -> Result<ReadLevel, ApiError> {
     match consistency {
         "" | "local" => Ok(ReadLevel::Local),
         "lease" => Ok(ReadLevel::Lease),
@@ -29,8 +29,8 @@ pub(super) fn level(consistency: &str) -> Result<ReadLevel, ApiError> {
 }
 
 /// Refuses any consistency but `local`, for queries that cannot wait.
-pub(super) fn only_local(consistency: &str) -> Result<(), ApiError> {
-    match level(consistency)? {
+pub(super) fn require_local(consistency: &str) -> Result<(), ApiError> {
+    match parse_consistency(consistency)? {
         ReadLevel::Local => Ok(()),
         _ => Err(ApiError::invalid("consistency", "must be local on a match stream; use a separate call")),
     }
@@ -44,24 +44,24 @@ impl Api {
     /// Waits until this node's answers have the requested consistency. Returns at once if the node is not part of a
     /// cluster.
     pub(super) async fn wait_fresh(&self, consistency: &str) -> Result<(), ApiError> {
-        let level = level(consistency)?;
+        let level = parse_consistency(consistency)?;
         let Some(cluster) = self.cluster.as_ref().filter(|_| level != ReadLevel::Local) else {
             return Ok(());
         };
-        let fresh = cluster.barrier(level, FRESH).await;
-        fresh.map_err(|error| ApiError::new(Kind::Unavailable, error.to_string()))
+        let fresh = cluster.barrier(level, BARRIER_TIMEOUT).await;
+        fresh.map_err(|error| ApiError::new(ApiErrorKind::Unavailable, error.to_string()))
     }
 
     /// Waits until this node has applied every acknowledged change of a worker.
     pub(super) async fn catch_up_on(&self, cluster: &Cluster, worker: &WorkerId) -> Result<(), ApiError> {
-        let caught_up = cluster.barrier_of(worker, FRESH).await;
-        caught_up.map_err(|error| ApiError::new(Kind::Unavailable, error.to_string()))
+        let caught_up = cluster.barrier_of(worker, BARRIER_TIMEOUT).await;
+        caught_up.map_err(|error| ApiError::new(ApiErrorKind::Unavailable, error.to_string()))
     }
 
     /// Waits for the strictest consistency requested by a query of the batch.
     pub(super) async fn wait_fresh_batch(&self, request: &v1::MatchBatchRequest) -> Result<(), ApiError> {
         for wanted in ["linearizable", "lease"] {
-            if request.requests.iter().any(|question| question.consistency == wanted) {
+            if request.requests.iter().any(|query| query.consistency == wanted) {
                 return self.wait_fresh(wanted).await;
             }
         }
@@ -78,7 +78,7 @@ impl Api {
         };
         for lag in replica.lags() {
             freshness.age_ms = freshness.age_ms.zip(lag.age.map(millis)).map(|(worst, age)| worst.max(age));
-            if caller.sees_all() {
+            if caller.has_all_tenants() {
                 // The log contains the changes of all tenants, so its length is shown only to callers that may see them
                 // all.
                 freshness.entries_behind += lag.entries;
@@ -90,14 +90,14 @@ impl Api {
         Some(freshness)
     }
 
-    fn in_cluster(&self) -> Result<&Arc<Cluster>, ApiError> {
-        let alone = || {
+    fn require_cluster(&self) -> Result<&Arc<Cluster>, ApiError> {
+        let not_clustered = || {
             ApiError::new(
-                Kind::Precondition,
+                ApiErrorKind::Precondition,
                 "this node is not part of a cluster; set cluster.listen to form or join one",
             )
         };
-        self.cluster.as_ref().ok_or_else(alone)
+        self.cluster.as_ref().ok_or_else(not_clustered)
     }
 
     pub(super) fn cluster_status(
@@ -105,8 +105,8 @@ impl Api {
         caller: &Caller,
         request: v1::ClusterStatusRequest,
     ) -> Result<v1::ClusterStatusResponse, ApiError> {
-        caller.may_everywhere(Right::Admin, THE_CLUSTER)?;
-        let cluster = self.in_cluster()?;
+        caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
+        let cluster = self.require_cluster()?;
         let identity = cluster.replica().map(|replica| replica.identity());
         let directory = cluster.directory();
         let nodes = directory.nodes().map(|(id, known)| v1::ClusterNode {
@@ -120,7 +120,7 @@ impl Api {
         // Reads the whole index.
         let digest = |shard: ShardId| {
             let walk = || self.node.digest_of(|worker| shard_of(worker, count) == shard);
-            request.digests.then(|| super::calls::run(true, walk))
+            request.digests.then(|| super::calls::run_maybe_blocking(true, walk))
         };
         Ok(v1::ClusterStatusResponse {
             cluster_id: identity.map(|identity| identity.cluster.to_string()).unwrap_or_default(),
@@ -130,16 +130,16 @@ impl Api {
                 .into_iter()
                 .map(|shard| {
                     let digest = digest(shard.shard);
-                    state(shard, digest)
+                    shard_state(shard, digest)
                 })
                 .collect(),
-            waits_for: cluster.waits_for(),
+            waits_for: cluster.not_joined_reason(),
         })
     }
 
     /// Returns what the node is waiting for before it is ready; empty if there is nothing to report.
     pub(super) fn waits_for(&self) -> String {
-        self.cluster.as_ref().map(|cluster| cluster.waits_for()).unwrap_or_default()
+        self.cluster.as_ref().map(|cluster| cluster.not_joined_reason()).unwrap_or_default()
     }
 
     pub(super) async fn remove_node(
@@ -147,14 +147,14 @@ impl Api {
         caller: &Caller,
         request: v1::RemoveNodeRequest,
     ) -> Result<v1::ClusterChangeResponse, ApiError> {
-        caller.may_everywhere(Right::Admin, THE_CLUSTER)?;
-        let cluster = self.in_cluster()?;
+        caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
+        let cluster = self.require_cluster()?;
         let node = NodeId(request.node_id);
         let directory = cluster.directory();
         let left = directory.nodes().filter(|(id, known)| known.voter && *id != node).count();
         if left == 0 && directory.get(node).is_some() {
-            return Err(ApiError::of_field(
-                Kind::Precondition,
+            return Err(ApiError::for_field(
+                ApiErrorKind::Precondition,
                 "node_id",
                 "is the last voter; promote another node first",
             ));
@@ -162,8 +162,9 @@ impl Api {
         // For an unknown node, `change_directory` returns the error.
         if !request.force && directory.get(node).is_some() {
             let refused = |reason| format!("{reason}; set force to remove it anyway");
-            let can = cluster.can_lose(node).await.map_err(refused);
-            can.map_err(|reason| ApiError::of_field(Kind::Precondition, "node_id", reason))?;
+            let quorum_check = cluster.check_quorum_without(node).await.map_err(refused);
+            quorum_check
+                .map_err(|reason| ApiError::for_field(ApiErrorKind::Precondition, "node_id", reason))?;
         }
         self.change_directory(DirectoryChange::Dismiss(node)).await
     }
@@ -173,34 +174,36 @@ impl Api {
         caller: &Caller,
         request: v1::SetVoterRequest,
     ) -> Result<v1::ClusterChangeResponse, ApiError> {
-        caller.may_everywhere(Right::Admin, THE_CLUSTER)?;
+        caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
         let (node, voter) = (NodeId(request.node_id), request.voter);
-        let cluster = self.in_cluster()?;
+        let cluster = self.require_cluster()?;
         let directory = cluster.directory();
         let voters = directory.nodes().filter(|(id, known)| known.voter && *id != node).count();
         if !voter && voters == 0 && directory.get(node).is_some() {
-            return Err(ApiError::of_field(
-                Kind::Precondition,
+            return Err(ApiError::for_field(
+                ApiErrorKind::Precondition,
                 "node_id",
                 "is the last voter; promote another node first",
             ));
         }
         if !voter && directory.get(node).is_some_and(|known| known.voter) {
             let refused = |reason| format!("{reason}; first remove the nodes that do not respond");
-            let can = cluster.can_lose(node).await.map_err(refused);
-            can.map_err(|reason| ApiError::of_field(Kind::Precondition, "node_id", reason))?;
+            let quorum_check = cluster.check_quorum_without(node).await.map_err(refused);
+            quorum_check
+                .map_err(|reason| ApiError::for_field(ApiErrorKind::Precondition, "node_id", reason))?;
         }
         self.change_directory(DirectoryChange::Vote { node, voter }).await
     }
 
     async fn change_directory(&self, change: DirectoryChange) -> Result<v1::ClusterChangeResponse, ApiError> {
-        match self.in_cluster()?.change_directory(change).await? {
+        match self.require_cluster()?.change_directory(change).await? {
             DirectoryAnswer::Done | DirectoryAnswer::Admitted(_) => Ok(v1::ClusterChangeResponse {}),
-            DirectoryAnswer::NotFounded => {
-                Err(ApiError::new(Kind::Unavailable, "the cluster is still being created; retry later"))
-            }
+            DirectoryAnswer::NotFounded => Err(ApiError::new(
+                ApiErrorKind::Unavailable,
+                "the cluster is still being created; retry later",
+            )),
             DirectoryAnswer::Unknown => {
-                Err(ApiError::of_field(Kind::NotFound, "node_id", "is not a node of this cluster"))
+                Err(ApiError::for_field(ApiErrorKind::NotFound, "node_id", "is not a node of this cluster"))
             }
         }
     }
@@ -210,15 +213,15 @@ impl Api {
         caller: &Caller,
         request: v1::HandOverRequest,
     ) -> Result<v1::ClusterChangeResponse, ApiError> {
-        caller.may_everywhere(Right::Admin, THE_CLUSTER)?;
+        caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
         let shard = u16::try_from(request.shard)
             .map_err(|_| ApiError::invalid("shard", "must be from 0 to 65535"))?;
-        self.in_cluster()?.hand_over(ShardId(shard), NodeId(request.node_id)).await?;
+        self.require_cluster()?.transfer_leadership(ShardId(shard), NodeId(request.node_id)).await?;
         Ok(v1::ClusterChangeResponse {})
     }
 }
 
-fn state(shard: ShardStatus, digest: Option<u64>) -> v1::ShardState {
+fn shard_state(shard: ShardStatus, digest: Option<u64>) -> v1::ShardState {
     let role = match shard.role {
         Role::Leader => "leader",
         Role::Follower => "follower",
@@ -226,7 +229,7 @@ fn state(shard: ShardStatus, digest: Option<u64>) -> v1::ShardState {
         Role::Learner => "learner",
         Role::Stopped => "stopped",
     };
-    let member = |(node, member): (NodeId, kvindex_core::replication::Member)| v1::ShardMember {
+    let member = |(node, member): (NodeId, kvindex_core::replication::MemberStatus)| v1::ShardMember {
         node_id: node.0,
         voter: member.voter,
         matched: member.matched,
@@ -242,7 +245,7 @@ fn state(shard: ShardStatus, digest: Option<u64>) -> v1::ShardState {
         last: shard.last,
         snapshot: shard.snapshot,
         members: shard.members.into_iter().map(member).collect(),
-        changing: shard.changing,
+        changing: shard.changing_voters,
         stopped: shard.stopped.unwrap_or_default(),
         digest,
     }
@@ -251,10 +254,10 @@ fn state(shard: ShardStatus, digest: Option<u64>) -> v1::ShardState {
 impl From<ClusterError> for ApiError {
     fn from(error: ClusterError) -> Self {
         let kind = match &error {
-            ClusterError::NotJoined | ClusterError::NoLeader { .. } | ClusterError::Unsure { .. } => {
-                Kind::Unavailable
+            ClusterError::NotJoined | ClusterError::NoLeader { .. } | ClusterError::UnknownOutcome { .. } => {
+                ApiErrorKind::Unavailable
             }
-            ClusterError::Refused(_) => Kind::Precondition,
+            ClusterError::Refused(_) => ApiErrorKind::Precondition,
         };
         Self::new(kind, error.to_string())
     }

@@ -10,14 +10,14 @@ use std::time::Duration;
 use tonic::Code as Grpc;
 use utoipa::ToSchema;
 
-use crate::access::{Denied, Limited, NotAdmitted, RETRY_AFTER, Unknown};
+use crate::access::{AuthError, Denied, NotAdmitted, RETRY_AFTER, RateLimited};
 use crate::cluster::{PushError, WorkerError};
 use crate::node::{PublishError, RegisterError};
 use crate::workers::FieldError;
 
 /// Kind of an API error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum ApiErrorKind {
     Invalid,
     NotFound,
     Exists,
@@ -32,9 +32,9 @@ pub(crate) enum Kind {
     Internal,
 }
 
-impl Kind {
+impl ApiErrorKind {
     /// Returns the gRPC code, HTTP status and name. The names are those of the gRPC codes.
-    fn row(self) -> (Grpc, StatusCode, &'static str) {
+    fn codes(self) -> (Grpc, StatusCode, &'static str) {
         match self {
             Self::Invalid => (Grpc::InvalidArgument, StatusCode::BAD_REQUEST, "invalid_argument"),
             Self::NotFound => (Grpc::NotFound, StatusCode::NOT_FOUND, "not_found"),
@@ -57,7 +57,7 @@ impl Kind {
 /// An error returned to the caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ApiError {
-    kind: Kind,
+    kind: ApiErrorKind,
     message: String,
     field: String,
     /// How long the caller should wait before a retry; `None` if unknown.
@@ -65,7 +65,7 @@ pub(crate) struct ApiError {
 }
 
 impl ApiError {
-    pub(crate) fn new(kind: Kind, message: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: ApiErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), field: String::new(), retry_after: None }
     }
 
@@ -77,28 +77,28 @@ impl ApiError {
 
     /// Creates an error about one field. The message contains the field's name too, because a gRPC status has no field
     /// for it.
-    pub(crate) fn of_field(kind: Kind, field: impl Into<String>, message: impl AsRef<str>) -> Self {
+    pub(crate) fn for_field(kind: ApiErrorKind, field: impl Into<String>, message: impl AsRef<str>) -> Self {
         let field = field.into();
         Self { kind, message: format!("{field}: {}", message.as_ref()), field, retry_after: None }
     }
 
     pub(crate) fn invalid(field: impl Into<String>, message: impl AsRef<str>) -> Self {
-        Self::of_field(Kind::Invalid, field, message)
+        Self::for_field(ApiErrorKind::Invalid, field, message)
     }
 
     /// Creates an error about a count above its limit. `what` is the unit, in plural.
     pub(crate) fn over_limit(field: impl Into<String>, what: &str, found: usize, limit: usize) -> Self {
-        Self::of_field(Kind::TooLarge, field, format!("{found} {what}, the limit is {limit}"))
+        Self::for_field(ApiErrorKind::TooLarge, field, format!("{found} {what}, the limit is {limit}"))
     }
 
     /// Returns whether an authenticated caller lacks a right.
     pub(crate) fn is_denied(&self) -> bool {
-        self.kind == Kind::Denied
+        self.kind == ApiErrorKind::Denied
     }
 
     /// Returns whether the request exceeds a size limit, so that a smaller one may succeed.
     pub(crate) fn is_too_large(&self) -> bool {
-        self.kind == Kind::TooLarge
+        self.kind == ApiErrorKind::TooLarge
     }
 
     /// Prefixes the field with the name of the field that contains it.
@@ -115,14 +115,14 @@ impl ApiError {
 
     /// Converts the error to a protocol message.
     pub(crate) fn to_message(&self) -> v1::Error {
-        let (_, _, word) = self.kind.row();
-        v1::Error { code: word.into(), message: self.message.clone(), field: self.field.clone() }
+        let (_, _, name) = self.kind.codes();
+        v1::Error { code: name.into(), message: self.message.clone(), field: self.field.clone() }
     }
 }
 
 impl From<ApiError> for tonic::Status {
     fn from(error: ApiError) -> Self {
-        let mut status = Self::new(error.kind.row().0, error.message);
+        let mut status = Self::new(error.kind.codes().0, error.message);
         if let Some(after) = error.retry_after {
             // gRPC libraries that retry automatically use the second one.
             status.metadata_mut().insert("retry-after", whole_seconds(after).into());
@@ -146,12 +146,12 @@ pub(crate) struct ErrorBody {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let (_, status, _) = self.kind.row();
+        let (_, status, _) = self.kind.codes();
         let mut response = (status, Json(ErrorBody { error: self.to_message() })).into_response();
         if let Some(after) = self.retry_after {
             response.headers_mut().insert(header::RETRY_AFTER, whole_seconds(after).into());
         }
-        if self.kind == Kind::Unauthenticated {
+        if self.kind == ApiErrorKind::Unauthenticated {
             let scheme = HeaderValue::from_static("Bearer realm=\"kvindex\"");
             response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
         }
@@ -160,30 +160,30 @@ impl IntoResponse for ApiError {
 }
 
 /// Returns the name of an HTTP status, for metrics.
-pub(crate) fn word_of_http(status: StatusCode) -> &'static str {
+pub(crate) fn http_code_name(status: StatusCode) -> &'static str {
     let kinds = [
-        Kind::Invalid,
-        Kind::NotFound,
-        Kind::Exists,
-        Kind::Precondition,
-        Kind::TooLarge,
-        Kind::Exhausted,
-        Kind::Unauthenticated,
-        Kind::Denied,
-        Kind::TimedOut,
-        Kind::MethodNotAllowed,
-        Kind::Unavailable,
+        ApiErrorKind::Invalid,
+        ApiErrorKind::NotFound,
+        ApiErrorKind::Exists,
+        ApiErrorKind::Precondition,
+        ApiErrorKind::TooLarge,
+        ApiErrorKind::Exhausted,
+        ApiErrorKind::Unauthenticated,
+        ApiErrorKind::Denied,
+        ApiErrorKind::TimedOut,
+        ApiErrorKind::MethodNotAllowed,
+        ApiErrorKind::Unavailable,
     ];
-    let rows = kinds.into_iter().map(Kind::row);
+    let rows = kinds.into_iter().map(ApiErrorKind::codes);
     match rows.into_iter().find(|row| row.1 == status) {
-        Some((_, _, word)) => word,
+        Some((_, _, name)) => name,
         None if status.is_success() => "ok",
         None => "internal",
     }
 }
 
 /// Returns the name of a gRPC status, for metrics.
-pub(crate) fn word_of_grpc(code: Grpc) -> &'static str {
+pub(crate) fn grpc_code_name(code: Grpc) -> &'static str {
     match code {
         Grpc::Ok => "ok",
         Grpc::InvalidArgument => "invalid_argument",
@@ -202,21 +202,21 @@ pub(crate) fn word_of_grpc(code: Grpc) -> &'static str {
     }
 }
 
-impl From<Unknown> for ApiError {
-    fn from(error: Unknown) -> Self {
-        Self::new(Kind::Unauthenticated, error.to_string())
+impl From<AuthError> for ApiError {
+    fn from(error: AuthError) -> Self {
+        Self::new(ApiErrorKind::Unauthenticated, error.to_string())
     }
 }
 
 impl From<Denied> for ApiError {
     fn from(error: Denied) -> Self {
-        Self::new(Kind::Denied, error.to_string())
+        Self::new(ApiErrorKind::Denied, error.to_string())
     }
 }
 
-impl From<Limited> for ApiError {
-    fn from(error: Limited) -> Self {
-        Self::new(Kind::Exhausted, error.to_string()).retry_after(error.retry_after)
+impl From<RateLimited> for ApiError {
+    fn from(error: RateLimited) -> Self {
+        Self::new(ApiErrorKind::Exhausted, error.to_string()).retry_after(error.retry_after)
     }
 }
 
@@ -224,9 +224,9 @@ impl From<NotAdmitted> for ApiError {
     fn from(error: NotAdmitted) -> Self {
         match error {
             NotAdmitted::Overloaded => {
-                Self::new(Kind::Exhausted, error.to_string()).retry_after(Some(RETRY_AFTER))
+                Self::new(ApiErrorKind::Exhausted, error.to_string()).retry_after(Some(RETRY_AFTER))
             }
-            NotAdmitted::DeadlinePassed => Self::new(Kind::TimedOut, error.to_string()),
+            NotAdmitted::DeadlinePassed => Self::new(ApiErrorKind::TimedOut, error.to_string()),
         }
     }
 }
@@ -238,13 +238,16 @@ impl From<axum::Error> for ApiError {
         let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
         while let Some(this) = cause {
             if let Some(status) = this.downcast_ref::<tonic::Status>() {
-                let kind =
-                    if status.code() == Grpc::DeadlineExceeded { Kind::TimedOut } else { Kind::Exhausted };
+                let kind = if status.code() == Grpc::DeadlineExceeded {
+                    ApiErrorKind::TimedOut
+                } else {
+                    ApiErrorKind::Exhausted
+                };
                 return Self::new(kind, status.message());
             }
             cause = this.source();
         }
-        Self::new(Kind::Invalid, format!("the body could not be read: {error}"))
+        Self::new(ApiErrorKind::Invalid, format!("the body could not be read: {error}"))
     }
 }
 
@@ -256,19 +259,25 @@ impl From<FieldError> for ApiError {
 
 impl From<QueryError> for ApiError {
     fn from(error: QueryError) -> Self {
-        Self::new(Kind::Invalid, error.to_string())
+        Self::new(ApiErrorKind::Invalid, error.to_string())
     }
 }
 
 impl From<RegisterError> for ApiError {
     fn from(error: RegisterError) -> Self {
         match error {
-            RegisterError::Differs { .. } => Self::of_field(Kind::Exists, "worker_id", error.to_string()),
-            RegisterError::TooMany { .. } => Self::of_field(Kind::Exhausted, "worker_id", error.to_string()),
-            RegisterError::NotFollowed { field: "", message } => Self::new(Kind::Internal, message),
-            RegisterError::NotFollowed { field, message } => {
+            RegisterError::Differs { .. } => {
+                Self::for_field(ApiErrorKind::Exists, "worker_id", error.to_string())
+            }
+            RegisterError::TooMany { .. } => {
+                Self::for_field(ApiErrorKind::Exhausted, "worker_id", error.to_string())
+            }
+            RegisterError::SubscribeFailed { field: "", message } => {
+                Self::new(ApiErrorKind::Internal, message)
+            }
+            RegisterError::SubscribeFailed { field, message } => {
                 // The message already starts with the field.
-                Self { field: field.into(), ..Self::new(Kind::Invalid, message) }
+                Self { field: field.into(), ..Self::new(ApiErrorKind::Invalid, message) }
             }
         }
     }
@@ -277,14 +286,14 @@ impl From<RegisterError> for ApiError {
 impl From<PublishError> for ApiError {
     fn from(error: PublishError) -> Self {
         let (kind, field) = match &error {
-            PublishError::UnknownWorker(_) => (Kind::NotFound, "worker_id"),
-            PublishError::OtherRegistration(_) => (Kind::Precondition, "worker_id"),
-            PublishError::HasPublisher { .. } => (Kind::Precondition, "dp_rank"),
-            PublishError::Gap { .. } => (Kind::Precondition, "seq"),
-            PublishError::OldGeneration { .. } => (Kind::Precondition, "generation"),
-            PublishError::Undecodable(_) => (Kind::Invalid, "payload"),
+            PublishError::UnknownWorker(_) => (ApiErrorKind::NotFound, "worker_id"),
+            PublishError::OtherRegistration(_) => (ApiErrorKind::Precondition, "worker_id"),
+            PublishError::HasPublisher { .. } => (ApiErrorKind::Precondition, "dp_rank"),
+            PublishError::Gap { .. } => (ApiErrorKind::Precondition, "seq"),
+            PublishError::OldGeneration { .. } => (ApiErrorKind::Precondition, "generation"),
+            PublishError::Undecodable(_) => (ApiErrorKind::Invalid, "payload"),
         };
-        Self::of_field(kind, field, error.to_string())
+        Self::for_field(kind, field, error.to_string())
     }
 }
 

@@ -2,12 +2,12 @@
 //! message are in memory. Each message follows a flag byte and four bytes of length.
 
 /// Bytes before each message: a flag and the length.
-const HEAD: usize = 5;
+const HEADER_BYTES: usize = 5;
 
 /// Position in a stream of messages.
 #[derive(Debug, Default)]
-pub(super) struct Frames {
-    head: [u8; HEAD],
+pub(super) struct FrameTracker {
+    head: [u8; HEADER_BYTES],
     /// How many bytes of `head` have arrived for the current message.
     head_len: usize,
     /// Bytes of the message that have not arrived, once `head` is complete.
@@ -16,9 +16,9 @@ pub(super) struct Frames {
     unfinished: usize,
 }
 
-impl Frames {
+impl FrameTracker {
     /// Returns whether a message has begun and not ended.
-    pub(super) fn is_within(&self) -> bool {
+    pub(super) fn is_mid_message(&self) -> bool {
         self.unfinished > 0
     }
 
@@ -26,7 +26,7 @@ impl Frames {
     pub(super) fn read(&mut self, mut bytes: &[u8]) -> usize {
         let mut done = 0;
         while !bytes.is_empty() {
-            let missing = HEAD - self.head_len;
+            let missing = HEADER_BYTES - self.head_len;
             let taken = if missing > 0 { missing.min(bytes.len()) } else { self.left.min(bytes.len()) };
             let (now, rest) = bytes.split_at(taken);
             if missing > 0 {
@@ -40,7 +40,7 @@ impl Frames {
                 self.left -= taken;
             }
             self.unfinished += taken;
-            if self.head_len == HEAD && self.left == 0 {
+            if self.head_len == HEADER_BYTES && self.left == 0 {
                 done += self.unfinished;
                 *self = Self::default();
             }
@@ -68,10 +68,10 @@ mod tests {
             cuts in prop::collection::vec(1usize..9, 1..40),
             rest in 0usize..5,
         ) {
-            let whole: usize = lens.iter().map(|len| len + HEAD).sum();
+            let whole: usize = lens.iter().map(|len| len + HEADER_BYTES).sum();
             let mut bytes: Vec<u8> = lens.iter().flat_map(|len| message(*len)).collect();
             bytes.extend(vec![0; rest]);
-            let (mut frames, mut done, mut at) = (Frames::default(), 0, 0);
+            let (mut frames, mut done, mut at) = (FrameTracker::default(), 0, 0);
             for cut in cuts.iter().cycle() {
                 if at == bytes.len() { break; }
                 let end = (at + cut).min(bytes.len());
@@ -79,7 +79,7 @@ mod tests {
                 at = end;
             }
             prop_assert_eq!(done, whole);
-            prop_assert_eq!(frames.is_within(), rest > 0);
+            prop_assert_eq!(frames.is_mid_message(), rest > 0);
             prop_assert_eq!(frames.unfinished, rest);
         }
     }

@@ -17,8 +17,8 @@ use tonic::{Request, Response as Reply, Status, Streaming};
 
 use super::Api;
 use super::arrived::Arrived;
-use super::error::{ApiError, Kind};
-use super::message_limits::Bounds;
+use super::error::{ApiError, ApiErrorKind};
+use super::message_limits::MessageLimits;
 use super::observe::Method;
 use super::wire_scanner::ScannedBody;
 use crate::access::Caller;
@@ -44,24 +44,27 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
         .add_service(ingest)
         .add_service(cluster)
         .into_axum_router()
-        .layer(axum::middleware::map_request_with_state(api.limits, walk))
+        .layer(axum::middleware::map_request_with_state(api.limits, scan_request))
         .fallback(no_route)
 }
 
 /// Checks messages against the limits before they are decoded.
-async fn walk(State(limits): State<ApiLimits>, request: axum::extract::Request) -> axum::extract::Request {
-    let call = Method::own(&request).name();
-    bounded(request, call, &limits)
+async fn scan_request(
+    State(limits): State<ApiLimits>,
+    request: axum::extract::Request,
+) -> axum::extract::Request {
+    let call = Method::native(&request).name();
+    with_message_limits(request, call, &limits)
 }
 
 /// Makes the body of a request check its messages against the limits of the named call before they are decoded.
-pub(crate) fn bounded(
+pub(crate) fn with_message_limits(
     request: axum::extract::Request,
     call: &str,
     limits: &ApiLimits,
 ) -> axum::extract::Request {
-    let bounds = Bounds::of(call, limits);
-    request.map(|body| ScannedBody::around(body, bounds))
+    let bounds = MessageLimits::of(call, limits);
+    request.map(|body| ScannedBody::wrap(body, bounds))
 }
 
 async fn no_route(headers: HeaderMap, uri: axum::http::Uri) -> Response {
@@ -69,14 +72,15 @@ async fn no_route(headers: HeaderMap, uri: axum::http::Uri) -> Response {
     if content_type.is_some_and(|value| value.starts_with(b"application/grpc")) {
         return Status::unimplemented(format!("no method {}", uri.path())).into_http::<axum::body::Body>();
     }
-    ApiError::new(Kind::NotFound, format!("no route {}; see /openapi.json", uri.path())).into_response()
+    ApiError::new(ApiErrorKind::NotFound, format!("no route {}; see /openapi.json", uri.path()))
+        .into_response()
 }
 
 /// Returns the caller and the arrival time, which the middleware adds to every request.
 ///
 /// # Errors
 /// Returns an error if the request has no caller, because it did not pass the guard.
-pub(crate) fn origin<T>(request: &Request<T>) -> Result<(Caller, Arrived), Status> {
+pub(crate) fn caller_and_arrival<T>(request: &Request<T>) -> Result<(Caller, Arrived), Status> {
     let caller = request.extensions().get::<Caller>().cloned();
     let caller = caller.ok_or_else(|| Status::unauthenticated("request was not authenticated"))?;
     let arrived = request.extensions().get::<Arrived>().copied();
@@ -86,7 +90,7 @@ pub(crate) fn origin<T>(request: &Request<T>) -> Result<(Caller, Arrived), Statu
 #[tonic::async_trait]
 impl QueryService for Grpc {
     async fn r#match(&self, request: Request<v1::MatchRequest>) -> Result<Reply<Encoded>, Status> {
-        let (caller, arrived) = origin(&request)?;
+        let (caller, arrived) = caller_and_arrival(&request)?;
         Ok(Reply::new(self.api.find_encoded(&caller, request.get_ref(), arrived).await?))
     }
 
@@ -94,7 +98,7 @@ impl QueryService for Grpc {
         &self,
         request: Request<v1::MatchBatchRequest>,
     ) -> Result<Reply<v1::MatchBatchResponse>, Status> {
-        let (caller, arrived) = origin(&request)?;
+        let (caller, arrived) = caller_and_arrival(&request)?;
         Ok(Reply::new(self.api.find_batch(&caller, request.get_ref(), arrived).await?))
     }
 
@@ -104,7 +108,7 @@ impl QueryService for Grpc {
         &self,
         request: Request<Streaming<v1::MatchStreamRequest>>,
     ) -> Result<Reply<Self::MatchStreamStream>, Status> {
-        let (caller, _) = origin(&request)?;
+        let (caller, _) = caller_and_arrival(&request)?;
         let answers = self.api.match_stream(caller, request.into_inner())?;
         Ok(Reply::new(Box::pin(answers)))
     }
@@ -113,7 +117,7 @@ impl QueryService for Grpc {
         &self,
         request: Request<v1::ExplainRequest>,
     ) -> Result<Reply<v1::ExplainResponse>, Status> {
-        let (caller, arrived) = origin(&request)?;
+        let (caller, arrived) = caller_and_arrival(&request)?;
         Ok(Reply::new(self.api.explain(&caller, request.get_ref(), arrived).await?))
     }
 
@@ -121,7 +125,7 @@ impl QueryService for Grpc {
         &self,
         request: Request<v1::ListWorkersRequest>,
     ) -> Result<Reply<v1::ListWorkersResponse>, Status> {
-        let (caller, arrived) = origin(&request)?;
+        let (caller, arrived) = caller_and_arrival(&request)?;
         Ok(Reply::new(self.api.list_workers(&caller, request.get_ref(), arrived).await?))
     }
 
@@ -129,14 +133,14 @@ impl QueryService for Grpc {
         &self,
         request: Request<v1::HotPrefixesRequest>,
     ) -> Result<Reply<v1::HotPrefixesResponse>, Status> {
-        let (caller, arrived) = origin(&request)?;
+        let (caller, arrived) = caller_and_arrival(&request)?;
         Ok(Reply::new(self.api.hot_prefixes(&caller, request.get_ref(), arrived).await?))
     }
 
     type WatchStream = BoxStream<v1::WatchEvent>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Reply<Self::WatchStream>, Status> {
-        let (caller, _) = origin(&request)?;
+        let (caller, _) = caller_and_arrival(&request)?;
         let changes = self.api.watch(&caller, request.into_inner())?;
         Ok(Reply::new(Box::pin(changes.map(|change| change.map_err(Status::from)))))
     }
@@ -148,7 +152,7 @@ impl IngestService for Grpc {
         &self,
         request: Request<v1::RegisterRequest>,
     ) -> Result<Reply<v1::RegisterResponse>, Status> {
-        let (caller, _) = origin(&request)?;
+        let (caller, _) = caller_and_arrival(&request)?;
         Ok(Reply::new(self.api.register(&caller, request.into_inner()).await?))
     }
 
@@ -156,7 +160,7 @@ impl IngestService for Grpc {
         &self,
         request: Request<v1::UnregisterRequest>,
     ) -> Result<Reply<v1::UnregisterResponse>, Status> {
-        let (caller, _) = origin(&request)?;
+        let (caller, _) = caller_and_arrival(&request)?;
         Ok(Reply::new(self.api.unregister(&caller, request.into_inner()).await?))
     }
 
@@ -164,7 +168,7 @@ impl IngestService for Grpc {
         &self,
         request: Request<v1::PublishRequest>,
     ) -> Result<Reply<v1::PublishResponse>, Status> {
-        let (caller, _) = origin(&request)?;
+        let (caller, _) = caller_and_arrival(&request)?;
         Ok(Reply::new(self.api.publish(&caller, request.into_inner()).await?))
     }
 }
@@ -175,7 +179,7 @@ impl ClusterService for Grpc {
         &self,
         request: Request<v1::ClusterStatusRequest>,
     ) -> Result<Reply<v1::ClusterStatusResponse>, Status> {
-        let (caller, _) = origin(&request)?;
+        let (caller, _) = caller_and_arrival(&request)?;
         Ok(Reply::new(self.api.cluster_status(&caller, request.into_inner())?))
     }
 
@@ -183,7 +187,7 @@ impl ClusterService for Grpc {
         &self,
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Reply<v1::ClusterChangeResponse>, Status> {
-        let (caller, _) = origin(&request)?;
+        let (caller, _) = caller_and_arrival(&request)?;
         Ok(Reply::new(self.api.remove_node(&caller, request.into_inner()).await?))
     }
 
@@ -191,7 +195,7 @@ impl ClusterService for Grpc {
         &self,
         request: Request<v1::SetVoterRequest>,
     ) -> Result<Reply<v1::ClusterChangeResponse>, Status> {
-        let (caller, _) = origin(&request)?;
+        let (caller, _) = caller_and_arrival(&request)?;
         Ok(Reply::new(self.api.set_voter(&caller, request.into_inner()).await?))
     }
 
@@ -199,7 +203,7 @@ impl ClusterService for Grpc {
         &self,
         request: Request<v1::HandOverRequest>,
     ) -> Result<Reply<v1::ClusterChangeResponse>, Status> {
-        let (caller, _) = origin(&request)?;
+        let (caller, _) = caller_and_arrival(&request)?;
         Ok(Reply::new(self.api.hand_over(&caller, request.into_inner()).await?))
     }
 }

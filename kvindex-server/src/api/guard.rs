@@ -10,10 +10,10 @@ use tonic::Status;
 
 use super::Api;
 use super::arrived::Arrived;
-use super::body_limits::{CallBudget, LimitedBody};
-use super::error::{ApiError, Kind};
+use super::body_limits::{BodyLimiter, CallBudget};
+use super::error::{ApiError, ApiErrorKind};
 use super::observe::Method;
-use crate::access::{Caller, Limited, NotAdmitted, units};
+use crate::access::{Caller, NotAdmitted, RateLimited, units};
 
 /// Adds the caller to the request and passes it on, or refuses the call.
 pub(super) async fn guard(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
@@ -24,43 +24,43 @@ pub(super) async fn guard(State(api): State<Arc<Api>>, mut request: Request, nex
     };
     // tonic accepts any method, but only POST calls are recognized as queries and charged.
     if grpc && request.method() != axum::http::Method::POST {
-        return ApiError::new(Kind::MethodNotAllowed, "gRPC calls must use POST").into_response();
+        return ApiError::new(ApiErrorKind::MethodNotAllowed, "gRPC calls must use POST").into_response();
     }
     // Health checks are answered without a token and under any load.
     if method.is_health() {
         return next.run(request).await;
     }
     if method.is_page() {
-        let held = api.admit_page();
-        return match held {
-            Ok(held) => held.around(next.run(request).await).unwrap_or_else(refuse),
+        let budget = api.admit_page();
+        return match budget {
+            Ok(budget) => budget.wrap_response(next.run(request).await).unwrap_or_else(refuse),
             Err(full) => refuse(full),
         };
     }
     let caller = if method.is_metrics() && api.access.has_open_metrics() {
-        Caller::anyone()
+        Caller::unrestricted()
     } else {
-        match api.access.caller(authorization(request.headers())) {
+        match api.access.authenticate(authorization(request.headers())) {
             Ok(caller) => caller,
-            Err(unknown) => {
-                api.access.metrics().refused("unauthenticated");
-                return refuse(unknown.into());
+            Err(auth_error) => {
+                api.access.metrics().record_refusal("unauthenticated");
+                return refuse(auth_error.into());
             }
         }
     };
     let admitted = api.admit(&caller, method, Arrived::of(&request));
-    let held = match admitted {
-        Ok(held) => held,
+    let budget = match admitted {
+        Ok(budget) => budget,
         Err(error) => {
             let outcome = if error.is_denied() { "denied" } else { "limited" };
             if error.is_denied() {
-                api.access.metrics().refused("denied");
+                api.access.metrics().record_refusal("denied");
             } else {
                 // The caller is authorized, even though this call is refused for now.
                 crate::net::mark_authorized(request.extensions());
             }
             if let Some(name) = caller.name() {
-                api.access.metrics().called(name, outcome);
+                api.access.metrics().record_call(name, outcome);
             }
             api.body_limits.discard(request.into_body());
             return refuse(error);
@@ -68,19 +68,19 @@ pub(super) async fn guard(State(api): State<Arc<Api>>, mut request: Request, nex
     };
     crate::net::mark_authorized(request.extensions());
     request.extensions_mut().insert(caller.clone());
-    let intake = LimitedBody::new(Arc::clone(&held), method.is_stream(), &api.body_limits);
-    let request = request.map(|body| intake.around(body));
+    let limiter = BodyLimiter::new(Arc::clone(&budget), method.is_stream(), &api.body_limits);
+    let request = request.map(|body| limiter.wrap(body));
     let response = next.run(request).await;
     let response = if method.is_stream() {
         // Streams have their own limit, and their buffered bytes belong to the request's body.
         response
     } else {
-        held.around(response).unwrap_or_else(|full| {
-            api.access.metrics().refused("overload");
+        budget.wrap_response(response).unwrap_or_else(|full| {
+            api.access.metrics().record_refusal("overload");
             refuse(full)
         })
     };
-    api.count(&caller, &response);
+    api.record_outcome(&caller, &response);
     response
 }
 
@@ -92,7 +92,7 @@ impl Api {
     /// Checks rights, rate limits, overload and the number of open calls.
     fn admit(&self, caller: &Caller, method: Method, arrived: Arrived) -> Result<Arc<CallBudget>, ApiError> {
         if let Some(right) = method.right() {
-            caller.may(right)?;
+            caller.require(right)?;
         }
         if method.is_query() {
             if !method.is_batch() {
@@ -101,20 +101,20 @@ impl Api {
             self.admission.check(arrived.wait_limit()).map_err(|refused| self.not_admitted(refused))?;
         }
         let open = self.access.metrics().in_flight().clone();
-        let held = CallBudget::new(open, &self.body_limits, caller.name());
-        held.inspect_err(|_| self.access.metrics().refused("overload"))
+        let budget = CallBudget::new(open, &self.body_limits, caller.name());
+        budget.inspect_err(|_| self.access.metrics().record_refusal("overload"))
     }
 
     /// Counts a request for the status page as an open call. The page needs no token, so it does not mark the
     /// connection as authorized.
     fn admit_page(&self) -> Result<Arc<CallBudget>, ApiError> {
-        let held = CallBudget::new(self.access.metrics().in_flight().clone(), &self.body_limits, None);
-        held.inspect_err(|_| self.access.metrics().refused("overload"))
+        let budget = CallBudget::new(self.access.metrics().in_flight().clone(), &self.body_limits, None);
+        budget.inspect_err(|_| self.access.metrics().record_refusal("overload"))
     }
 
     /// Charges queries to the rate limit of the caller's token.
-    pub(super) fn charge(&self, caller: &Caller, questions: usize) -> Result<(), ApiError> {
-        caller.charge(questions).map_err(|limited| self.limited(limited))
+    pub(super) fn charge(&self, caller: &Caller, queries: usize) -> Result<(), ApiError> {
+        caller.charge(queries).map_err(|limited| self.rate_limited(limited))
     }
 
     /// Charges queries to the tenant's rate limit.
@@ -122,44 +122,44 @@ impl Api {
         &self,
         caller: &Caller,
         tenant: &str,
-        questions: usize,
+        queries: usize,
     ) -> Result<(), ApiError> {
-        caller.charge_tenant(tenant, questions).map_err(|limited| self.limited(limited))
+        caller.charge_tenant(tenant, queries).map_err(|limited| self.rate_limited(limited))
     }
 
     /// Charges the cost of tokenizing a text, before that is done: one query for each unit of work in the admission
     /// queue. The query with the resulting token ids is charged separately.
     pub(crate) fn charge_text(&self, caller: &Caller, tenant: &str, bytes: usize) -> Result<(), ApiError> {
-        let questions = usize::try_from(units(1, bytes)).unwrap_or(usize::MAX);
-        self.charge_tenant(caller, tenant, questions)?;
-        self.charge(caller, questions)
+        let queries = usize::try_from(units(1, bytes)).unwrap_or(usize::MAX);
+        self.charge_tenant(caller, tenant, queries)?;
+        self.charge(caller, queries)
     }
 
     /// Counts a call that was refused because of overload.
-    pub(crate) fn overloaded(&self) {
-        self.access.metrics().refused("overload");
+    pub(crate) fn record_overload(&self) {
+        self.access.metrics().record_refusal("overload");
     }
 
     /// Counts a query that got no slot, and returns the error for its caller.
     pub(super) fn not_admitted(&self, refused: NotAdmitted) -> ApiError {
-        self.access.metrics().refused(match refused {
+        self.access.metrics().record_refusal(match refused {
             NotAdmitted::Overloaded => "overload",
             NotAdmitted::DeadlinePassed => "deadline",
         });
         refused.into()
     }
 
-    fn limited(&self, limited: Limited) -> ApiError {
-        self.access.metrics().refused(limited.word());
+    fn rate_limited(&self, limited: RateLimited) -> ApiError {
+        self.access.metrics().record_refusal(limited.metric_label());
         limited.into()
     }
 
-    fn count(&self, caller: &Caller, response: &Response) {
+    fn record_outcome(&self, caller: &Caller, response: &Response) {
         let code =
             response.headers().get("grpc-status").map(|value| tonic::Code::from_bytes(value.as_bytes()));
         let is = |grpc: tonic::Code, http: u16| code == Some(grpc) || response.status().as_u16() == http;
         let outcome = if is(tonic::Code::PermissionDenied, 403) {
-            self.access.metrics().refused("denied");
+            self.access.metrics().record_refusal("denied");
             "denied"
         } else if response.headers().contains_key(header::RETRY_AFTER) {
             "limited"
@@ -167,7 +167,7 @@ impl Api {
             "answered"
         };
         if let Some(name) = caller.name() {
-            self.access.metrics().called(name, outcome);
+            self.access.metrics().record_call(name, outcome);
         }
     }
 }

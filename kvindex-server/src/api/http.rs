@@ -16,11 +16,11 @@ use tokio_stream::{Stream, StreamExt};
 use super::Api;
 use super::arrived::Arrived;
 use super::body::{JsonBody, JsonEvents, JsonQuery};
-use super::error::{ApiError, ErrorBody, Kind};
+use super::error::{ApiError, ApiErrorKind, ErrorBody};
 use super::openapi;
 use crate::access::{Caller, Right};
 
-type Answer<T> = Result<Json<T>, ApiError>;
+type JsonResult<T> = Result<Json<T>, ApiError>;
 
 /// Returns the routes of all calls. New routes must be added to `openapi.rs` too, which a test checks.
 pub(super) fn router(api: &Arc<Api>) -> Router {
@@ -63,7 +63,7 @@ pub(super) fn page_router() -> Router {
 
 async fn method_not_allowed(method: axum::http::Method, uri: axum::http::Uri) -> ApiError {
     ApiError::new(
-        Kind::MethodNotAllowed,
+        ApiErrorKind::MethodNotAllowed,
         format!("{} does not support {method}; see /openapi.json", uri.path()),
     )
 }
@@ -81,7 +81,7 @@ pub(super) async fn find(
     Extension(caller): Extension<Caller>,
     Extension(arrived): Extension<Arrived>,
     JsonQuery(request): JsonQuery<v1::MatchRequest>,
-) -> Answer<v1::MatchResponse> {
+) -> JsonResult<v1::MatchResponse> {
     api.find(&caller, &request, arrived).await.map(Json)
 }
 
@@ -98,7 +98,7 @@ pub(super) async fn find_batch(
     Extension(caller): Extension<Caller>,
     Extension(arrived): Extension<Arrived>,
     JsonQuery(request): JsonQuery<v1::MatchBatchRequest>,
-) -> Answer<v1::MatchBatchResponse> {
+) -> JsonResult<v1::MatchBatchResponse> {
     api.find_batch(&caller, &request, arrived).await.map(Json)
 }
 
@@ -115,7 +115,7 @@ pub(super) async fn explain(
     Extension(caller): Extension<Caller>,
     Extension(arrived): Extension<Arrived>,
     JsonQuery(request): JsonQuery<v1::ExplainRequest>,
-) -> Answer<v1::ExplainResponse> {
+) -> JsonResult<v1::ExplainResponse> {
     api.explain(&caller, &request, arrived).await.map(Json)
 }
 
@@ -133,8 +133,8 @@ pub(super) async fn list_workers(
     Extension(caller): Extension<Caller>,
     Extension(arrived): Extension<Arrived>,
     request: Result<Query<v1::ListWorkersRequest>, axum::extract::rejection::QueryRejection>,
-) -> Answer<v1::ListWorkersResponse> {
-    let Query(request) = request.map_err(|error| ApiError::new(Kind::Invalid, error.body_text()))?;
+) -> JsonResult<v1::ListWorkersResponse> {
+    let Query(request) = request.map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.body_text()))?;
     api.list_workers(&caller, &request, arrived).await.map(Json)
 }
 
@@ -154,8 +154,8 @@ pub(super) async fn hot_prefixes(
     Extension(caller): Extension<Caller>,
     Extension(arrived): Extension<Arrived>,
     request: Result<Query<v1::HotPrefixesRequest>, axum::extract::rejection::QueryRejection>,
-) -> Answer<v1::HotPrefixesResponse> {
-    let Query(request) = request.map_err(|error| ApiError::new(Kind::Invalid, error.body_text()))?;
+) -> JsonResult<v1::HotPrefixesResponse> {
+    let Query(request) = request.map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.body_text()))?;
     api.hot_prefixes(&caller, &request, arrived).await.map(Json)
 }
 
@@ -171,7 +171,7 @@ pub(super) async fn register(
     State(api): State<Arc<Api>>,
     Extension(caller): Extension<Caller>,
     JsonBody(request): JsonBody<v1::RegisterRequest>,
-) -> Answer<v1::RegisterResponse> {
+) -> JsonResult<v1::RegisterResponse> {
     api.register(&caller, request).await.map(Json)
 }
 
@@ -186,7 +186,7 @@ pub(super) async fn unregister(
     State(api): State<Arc<Api>>,
     Extension(caller): Extension<Caller>,
     Path(worker_id): Path<String>,
-) -> Answer<v1::UnregisterResponse> {
+) -> JsonResult<v1::UnregisterResponse> {
     api.unregister(&caller, v1::UnregisterRequest { worker_id }).await.map(Json)
 }
 
@@ -202,7 +202,7 @@ pub(super) async fn publish(
     State(api): State<Arc<Api>>,
     Extension(caller): Extension<Caller>,
     JsonEvents(request): JsonEvents<v1::PublishRequest>,
-) -> Answer<v1::PublishResponse> {
+) -> JsonResult<v1::PublishResponse> {
     api.publish(&caller, request).await.map(Json)
 }
 
@@ -228,7 +228,7 @@ pub(super) async fn watch(
     Extension(caller): Extension<Caller>,
     params: Result<Query<WatchParams>, axum::extract::rejection::QueryRejection>,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, ApiError> {
-    let Query(params) = params.map_err(|error| ApiError::new(Kind::Invalid, error.body_text()))?;
+    let Query(params) = params.map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.body_text()))?;
     let worker_ids = params.worker_ids.split(',').filter(|id| !id.is_empty()).map(str::to_owned).collect();
     let changes = api.watch(&caller, v1::WatchRequest { worker_ids, model: params.model })?;
     let events = changes.map(|change| {
@@ -259,8 +259,8 @@ pub(super) async fn cluster_status(
     State(api): State<Arc<Api>>,
     Extension(caller): Extension<Caller>,
     request: Result<Query<v1::ClusterStatusRequest>, axum::extract::rejection::QueryRejection>,
-) -> Answer<v1::ClusterStatusResponse> {
-    let Query(request) = request.map_err(|error| ApiError::new(Kind::Invalid, error.body_text()))?;
+) -> JsonResult<v1::ClusterStatusResponse> {
+    let Query(request) = request.map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.body_text()))?;
     api.cluster_status(&caller, request).map(Json)
 }
 
@@ -275,7 +275,7 @@ pub(super) async fn remove_node(
     State(api): State<Arc<Api>>,
     Extension(caller): Extension<Caller>,
     JsonBody(request): JsonBody<v1::RemoveNodeRequest>,
-) -> Answer<v1::ClusterChangeResponse> {
+) -> JsonResult<v1::ClusterChangeResponse> {
     api.remove_node(&caller, request).await.map(Json)
 }
 
@@ -290,7 +290,7 @@ pub(super) async fn set_voter(
     State(api): State<Arc<Api>>,
     Extension(caller): Extension<Caller>,
     JsonBody(request): JsonBody<v1::SetVoterRequest>,
-) -> Answer<v1::ClusterChangeResponse> {
+) -> JsonResult<v1::ClusterChangeResponse> {
     api.set_voter(&caller, request).await.map(Json)
 }
 
@@ -304,7 +304,7 @@ pub(super) async fn hand_over(
     State(api): State<Arc<Api>>,
     Extension(caller): Extension<Caller>,
     JsonBody(request): JsonBody<v1::HandOverRequest>,
-) -> Answer<v1::ClusterChangeResponse> {
+) -> JsonResult<v1::ClusterChangeResponse> {
     api.hand_over(&caller, request).await.map(Json)
 }
 
@@ -318,7 +318,7 @@ pub(super) async fn metrics(
     State(api): State<Arc<Api>>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Response, ApiError> {
-    caller.may_everywhere(Right::Admin, "/metrics")?;
+    caller.require_global(Right::Admin, "/metrics")?;
     let text = api.render_metrics().await;
     let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     Ok(([(header::CONTENT_TYPE, content_type)], text).into_response())

@@ -31,13 +31,13 @@ use crate::config::{ApiLimits, Config, DialectsConfig};
 use crate::node::{Node, metrics};
 use crate::workers::WorkerDefinition;
 pub(crate) use arrived::Arrived;
-pub(crate) use body::{parse as parse_json, question, small};
+pub(crate) use body::{parse as parse_json, read_query_body, read_small_body};
 pub(crate) use calls::blocking;
 pub(crate) use convert::{ValidatedQuery, publication, raw_worker};
-pub(crate) use error::{ApiError, Kind};
-pub(crate) use grpc::{bounded, origin};
+pub(crate) use error::{ApiError, ApiErrorKind};
+pub(crate) use grpc::{caller_and_arrival, with_message_limits};
 pub(crate) use message_limits::check_json;
-pub(crate) use observe::{Call, CalledAs, DialectCall};
+pub(crate) use observe::{CallName, CallSpec, DialectCall};
 pub use trace::CALL_TARGET;
 pub(crate) use wire_scanner::walk as walk_message;
 
@@ -52,7 +52,7 @@ pub(crate) struct Api {
     admission: AdmissionQueue,
     /// Held while metrics are rendered, so that concurrent scrapes use one thread at a time.
     scrape: tokio::sync::Mutex<()>,
-    descriptions: convert::Descriptions,
+    descriptions: convert::DescriptionCache,
     /// Limits on open calls, request bodies and unread answers.
     body_limits: Arc<body_limits::BodyLimits>,
     limits: ApiLimits,
@@ -66,9 +66,9 @@ pub(crate) struct Api {
     stopping: watch::Receiver<bool>,
     ready: AtomicBool,
     /// Whether the status page is served.
-    has_page: bool,
+    serves_ui: bool,
     /// The node's data directory; `None` if it stores nothing.
-    data: Option<PathBuf>,
+    data_dir: Option<PathBuf>,
 }
 
 impl Api {
@@ -86,7 +86,7 @@ impl Api {
             access,
             admission: AdmissionQueue::new(config.access.slots()),
             scrape: tokio::sync::Mutex::default(),
-            descriptions: convert::Descriptions::default(),
+            descriptions: convert::DescriptionCache::default(),
             body_limits: body_limits::BodyLimits::new(&config.access),
             limits: config.limits,
             dialects: config.dialects.clone(),
@@ -95,8 +95,8 @@ impl Api {
             streams: Arc::new(Semaphore::new(config.limits.streams)),
             stopping,
             ready: AtomicBool::new(false),
-            has_page: config.net.ui,
-            data: data_of(config),
+            serves_ui: config.net.ui,
+            data_dir: data_dir_of(config),
         }
     }
 
@@ -110,10 +110,10 @@ impl Api {
     }
 
     /// Calls `visit` for each registered worker that the caller may see. Takes no query slot.
-    pub(crate) fn each_worker(&self, caller: &Caller, mut look: impl FnMut(&WorkerDefinition)) {
-        self.node.each_worker(|worker| {
-            if caller.sees(&worker.spec.tenant) {
-                look(worker);
+    pub(crate) fn for_each_worker(&self, caller: &Caller, mut visit: impl FnMut(&WorkerDefinition)) {
+        self.node.for_each_worker(|worker| {
+            if caller.can_access(&worker.spec.tenant) {
+                visit(worker);
             }
         });
     }
@@ -121,7 +121,7 @@ impl Api {
     /// Returns a registered worker of any tenant. Answers must not depend on workers that the caller may not see.
     pub(crate) fn definition(&self, worker_id: &str) -> Option<WorkerDefinition> {
         let id = WorkerId::new(worker_id).ok()?;
-        self.node.known_worker(&id).map(|known| known.definition)
+        self.node.registered_worker(&id).map(|known| known.definition)
     }
 
     /// Returns the distinct block sizes with which a tenant's workers of a model were registered. `None` stands for
@@ -138,7 +138,7 @@ impl Api {
     /// Returns all metrics as text. Concurrent scrapes wait for each other, so they never occupy more than one thread.
     async fn render_metrics(&self) -> String {
         let _one_at_a_time = self.scrape.lock().await;
-        let mut others = vec![metrics::process::registry(self.data.as_deref())];
+        let mut others = vec![metrics::process::registry(self.data_dir.as_deref())];
         others.extend(self.cluster.as_deref().map(crate::cluster::metrics::registry));
         self.node.render_metrics(&others)
     }
@@ -148,17 +148,17 @@ impl Api {
     }
 }
 
-fn data_of(config: &Config) -> Option<PathBuf> {
+fn data_dir_of(config: &Config) -> Option<PathBuf> {
     let folder = config.cluster.as_ref().map(|cluster| cluster.data_dir.clone());
-    let beside = || config.snapshot.as_ref()?.path.parent().map(Path::to_path_buf);
-    folder.filter(|folder| !folder.as_os_str().is_empty()).or_else(beside)
+    let snapshot_dir = || config.snapshot.as_ref()?.path.parent().map(Path::to_path_buf);
+    folder.filter(|folder| !folder.as_os_str().is_empty()).or_else(snapshot_dir)
 }
 
 /// Returns the routes of the public port: the native ones and those of `dialects`. `with_metrics` is false if metrics
 /// have a port of their own.
 pub(crate) fn router(api: &Arc<Api>, dialects: Router, with_metrics: bool) -> Router {
     let metrics = if with_metrics { http::metrics_router(api) } else { Router::new() };
-    let page = if api.has_page { http::page_router() } else { Router::new() };
+    let page = if api.serves_ui { http::page_router() } else { Router::new() };
     let native = grpc::router(api).merge(http::router(api));
     guarded(api, native.merge(dialects).merge(metrics).merge(page))
 }

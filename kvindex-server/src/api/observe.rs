@@ -10,7 +10,7 @@ use tracing::Instrument;
 
 use super::Api;
 use super::arrived::Arrived;
-use super::error::{word_of_grpc, word_of_http};
+use super::error::{grpc_code_name, http_code_name};
 use super::trace;
 use crate::access::Right;
 use crate::node::metrics::CallLabels;
@@ -31,41 +31,41 @@ pub(super) async fn observe(State(api): State<Arc<Api>>, mut request: Request, n
     let (transport, code) = if is_grpc {
         ("grpc", grpc_code(&mut response, method.dialect.is_none()))
     } else {
-        ("http", word_of_http(response.status()))
+        ("http", http_code_name(response.status()))
     };
     span.record("code", code);
     let method = match response.extensions().get() {
-        Some(CalledAs(name)) => {
+        Some(CallName(name)) => {
             span.record("otel.name", name);
             name
         }
         None => method.name,
     };
-    api.node.metrics().called(CallLabels { method, transport, code }, arrived.elapsed());
+    api.node.metrics().record_call(CallLabels { method, transport, code }, arrived.elapsed());
     response
 }
 
 /// Name of a call that was identified only when its body was read. Added to the answer.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct CalledAs(pub(crate) &'static str);
+pub(crate) struct CallName(pub(crate) &'static str);
 
 /// Returns the name of the answer's gRPC code. Answers with a body count as `ok`. tonic reports a message above the
 /// size limit as `OUT_OF_RANGE`; for native calls this is changed to `RESOURCE_EXHAUSTED`, the code of all other
 /// limits.
-fn grpc_code(response: &mut Response, is_own: bool) -> &'static str {
+fn grpc_code(response: &mut Response, is_native: bool) -> &'static str {
     let code = response.headers().get("grpc-status").map(|value| tonic::Code::from_bytes(value.as_bytes()));
-    if is_own && code == Some(tonic::Code::OutOfRange) {
+    if is_native && code == Some(tonic::Code::OutOfRange) {
         response
             .headers_mut()
             .insert("grpc-status", HeaderValue::from(tonic::Code::ResourceExhausted as i32));
-        return word_of_grpc(tonic::Code::ResourceExhausted);
+        return grpc_code_name(tonic::Code::ResourceExhausted);
     }
-    word_of_grpc(code.unwrap_or(tonic::Code::Ok))
+    grpc_code_name(code.unwrap_or(tonic::Code::Ok))
 }
 
 /// Properties of a dialect's call, for access control and metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Call {
+pub(crate) struct CallSpec {
     /// Name in metrics and traces: the dialect and the operation.
     pub(crate) name: &'static str,
     /// Right that the caller must have on at least one tenant; `None` if none is needed.
@@ -78,50 +78,50 @@ pub(crate) struct Call {
     pub(crate) is_health: bool,
 }
 
-impl Call {
+impl CallSpec {
     /// Creates a query about prompts or workers.
-    pub(crate) const fn question(name: &'static str) -> Self {
+    pub(crate) const fn query(name: &'static str) -> Self {
         Self { name, right: Some(Right::Read), is_query: true, is_grpc: false, is_health: false }
     }
 
     /// Creates a query over gRPC.
     pub(crate) const fn grpc(name: &'static str) -> Self {
-        Self { is_grpc: true, ..Self::question(name) }
+        Self { is_grpc: true, ..Self::query(name) }
     }
 
     /// Creates a call that registers or unregisters workers.
     pub(crate) const fn change(name: &'static str) -> Self {
-        Self { right: Some(Right::Admin), is_query: false, ..Self::question(name) }
+        Self { right: Some(Right::Admin), is_query: false, ..Self::query(name) }
     }
 
     /// Creates a health check.
     pub(crate) const fn health(name: &'static str) -> Self {
-        Self { right: None, is_query: false, is_health: true, ..Self::question(name) }
+        Self { right: None, is_query: false, is_health: true, ..Self::query(name) }
     }
 }
 
 /// A dialect's call with its HTTP method and path.
-pub(crate) type DialectCall = (&'static str, String, Call);
+pub(crate) type DialectCall = (&'static str, String, CallSpec);
 
 /// A call, identified by method and path. The set of names is fixed, so that arbitrary paths do not create new metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Method {
     name: &'static str,
     /// The dialect's call; `None` for a native call.
-    dialect: Option<Call>,
+    dialect: Option<CallSpec>,
     is_grpc: bool,
 }
 
 impl Method {
     pub(super) fn of(request: &Request, dialects: &[DialectCall]) -> Self {
-        let method = Self::own(request);
+        let method = Self::native(request);
         if method.name != OTHER {
             return method;
         }
         let (verb, path) = (verb(request), request.uri().path());
         // tonic accepts any method, so the method does not matter here. The guard rejects all but POST.
         let is_called =
-            |(method, place, call): &&DialectCall| (*method == verb || call.is_grpc) && place == path;
+            |(method, call_path, call): &&DialectCall| (*method == verb || call.is_grpc) && call_path == path;
         match dialects.iter().find(is_called) {
             Some((_, _, call)) => Self { name: call.name, dialect: Some(*call), is_grpc: call.is_grpc },
             None => method,
@@ -129,7 +129,7 @@ impl Method {
     }
 
     /// Identifies a native call.
-    pub(super) fn own(request: &Request) -> Self {
+    pub(super) fn native(request: &Request) -> Self {
         let path = request.uri().path();
         Self { name: name(verb(request), path), dialect: None, is_grpc: path.starts_with(GRPC_PREFIX) }
     }

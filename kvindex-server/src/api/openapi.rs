@@ -40,9 +40,9 @@ fn openapi_json() {}
 
 /// Returns the document as JSON. Generated once.
 pub(super) fn document() -> &'static str {
-    static PRINTED: LazyLock<String> = LazyLock::new(|| {
+    static JSON: LazyLock<String> = LazyLock::new(|| {
         // Cannot fail for plain structs. A test reads the document and would detect an empty one.
         Document::openapi().to_json().unwrap_or_default()
     });
-    &PRINTED
+    &JSON
 }

@@ -11,26 +11,26 @@ use tonic::{Status, Streaming};
 
 use super::Api;
 use super::convert;
-use super::error::{ApiError, Kind};
-use crate::access::{Caller, OpenStream, Right};
+use super::error::{ApiError, ApiErrorKind};
+use crate::access::{Caller, Right, TenantStreamGuard};
 use crate::node::FeedEvent;
 use crate::node::Metrics;
 
 /// Number of answers or changes buffered for a client. Small, because buffered data becomes stale.
-const QUEUE: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 
 /// How long to wait until a client reads the error that ends its stream.
 const FINAL_ERROR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An open stream. No longer counted when dropped.
 #[derive(Debug)]
-struct Open {
+struct StreamPermit {
     _permit: OwnedSemaphorePermit,
-    _of_tenants: OpenStream,
+    _tenant_guard: TenantStreamGuard,
     metrics: Metrics,
 }
 
-impl Drop for Open {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
         self.metrics.stream_closed();
     }
@@ -53,26 +53,26 @@ impl StreamCaller {
 
     /// Waits until the caller loses access to the stream: its token, the right, or a tenant. Returns the error for the
     /// caller.
-    async fn lost(&mut self) -> ApiError {
+    async fn access_revoked(&mut self) -> ApiError {
         loop {
             self.api.access.changed(&self.caller, &mut self.changes).await;
-            let now = match self.api.access.again(&self.caller) {
-                Ok(now) => now,
-                Err(unknown) => return unknown.into(),
+            let current = match self.api.access.reauthenticate(&self.caller) {
+                Ok(current) => current,
+                Err(auth_error) => return auth_error.into(),
             };
-            if let Err(denied) = now.may(Right::Read) {
+            if let Err(denied) = current.require(Right::Read) {
                 return denied.into();
             }
             let (mut before, sees_all) =
-                (self.caller.tenants().into_iter().flatten(), self.caller.sees_all());
-            if (sees_all && !now.sees_all()) || before.any(|tenant| !now.sees(tenant)) {
+                (self.caller.tenants().into_iter().flatten(), self.caller.has_all_tenants());
+            if (sees_all && !current.has_all_tenants()) || before.any(|tenant| !current.can_access(tenant)) {
                 return ApiError::new(
-                    Kind::Denied,
+                    ApiErrorKind::Denied,
                     "the token's tenants have changed; open the stream again",
                 );
             }
             drop(before);
-            self.caller = now;
+            self.caller = current;
         }
     }
 }
@@ -84,70 +84,70 @@ impl StreamCaller {
         &mut self,
         to: &mpsc::Sender<T>,
         answer: T,
-        ends: bool,
+        is_final: bool,
         stopping: &mut watch::Receiver<bool>,
     ) -> bool {
-        let over = async {
-            if ends {
+        let aborted = async {
+            if is_final {
                 tokio::time::sleep(FINAL_ERROR_TIMEOUT).await;
             } else {
-                self.lost().await;
+                self.access_revoked().await;
             }
         };
         tokio::select! {
-            sent = to.send(answer) => sent.is_ok() && !ends,
-            () = over => false,
+            sent = to.send(answer) => sent.is_ok() && !is_final,
+            () = aborted => false,
             () = stopped(stopping) => false,
         }
     }
 }
 
 impl Api {
-    fn open_stream(&self, caller: &Caller) -> Result<Open, ApiError> {
-        let of_tenants = caller.open_stream().map_err(|(tenant, limit)| {
+    fn open_stream(&self, caller: &Caller) -> Result<StreamPermit, ApiError> {
+        let tenant_guard = caller.open_stream().map_err(|(tenant, limit)| {
             let message =
                 format!("tenant {tenant:?} has {limit} streams open, which is the limit (max_streams)");
-            ApiError::new(Kind::Exhausted, message)
+            ApiError::new(ApiErrorKind::Exhausted, message)
         })?;
         let permit = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
             let message =
                 format!("{0} streams are open, which is the limit (limits.max_streams)", self.limits.streams);
-            ApiError::new(Kind::Exhausted, message)
+            ApiError::new(ApiErrorKind::Exhausted, message)
         })?;
         let metrics = self.node.metrics().clone();
         metrics.stream_opened();
-        Ok(Open { _permit: permit, _of_tenants: of_tenants, metrics })
+        Ok(StreamPermit { _permit: permit, _tenant_guard: tenant_guard, metrics })
     }
 
     /// Answers queries in the order received, until the client disconnects or the server stops.
     pub(super) fn match_stream(
         self: &Arc<Self>,
         caller: Caller,
-        mut questions: Streaming<v1::MatchStreamRequest>,
+        mut queries: Streaming<v1::MatchStreamRequest>,
     ) -> Result<ReceiverStream<Result<v1::MatchStreamResponse, Status>>, ApiError> {
-        caller.may(Right::Read)?;
+        caller.require(Right::Read)?;
         let open = self.open_stream(&caller)?;
-        let (answers, stream) = mpsc::channel(QUEUE);
-        let mut holder = StreamCaller::new(self, caller);
+        let (answers, stream) = mpsc::channel(QUEUE_CAPACITY);
+        let mut client = StreamCaller::new(self, caller);
         let mut stopping = self.stopping.clone();
         tokio::spawn(async move {
             let _open = open;
             loop {
-                let question = tokio::select! {
+                let query = tokio::select! {
                     // Polled first, so that the stream also ends for a client that sends queries without a pause.
                     biased;
-                    lost = holder.lost() => Err(lost.into()),
-                    question = questions.message() => question,
+                    lost = client.access_revoked() => Err(lost.into()),
+                    query = queries.message() => query,
                     () = answers.closed() => return,
                     () = stopped(&mut stopping) => return,
                 };
-                let answer = match question {
-                    Ok(Some(question)) => Ok(holder.api.find_streamed(&holder.caller, &question).await),
+                let answer = match query {
+                    Ok(Some(query)) => Ok(client.api.find_streamed(&client.caller, &query).await),
                     Ok(None) => return,
                     Err(status) => Err(as_exhausted(status)),
                 };
-                let ends = answer.is_err();
-                if !holder.send(&answers, answer, ends, &mut stopping).await {
+                let is_final = answer.is_err();
+                if !client.send(&answers, answer, is_final, &mut stopping).await {
                     return;
                 }
             }
@@ -161,23 +161,23 @@ impl Api {
         caller: &Caller,
         request: v1::WatchRequest,
     ) -> Result<ReceiverStream<Result<v1::WatchEvent, ApiError>>, ApiError> {
-        caller.may(Right::Read)?;
+        caller.require(Right::Read)?;
         let (found, limit) = (request.worker_ids.len(), self.limits.candidates);
         if found > limit {
             return Err(ApiError::over_limit("worker_ids", "workers", found, limit));
         }
         let open = self.open_stream(caller)?;
-        let (changes, stream) = mpsc::channel(QUEUE);
+        let (changes, stream) = mpsc::channel(QUEUE_CAPACITY);
         // Subscribed before the call is answered, so that every change after the answer is reported.
         let mut watcher = self.node.watch_tenants(caller.tenants());
-        let mut holder = StreamCaller::new(self, caller.clone());
+        let mut client = StreamCaller::new(self, caller.clone());
         let mut stopping = self.stopping.clone();
         tokio::spawn(async move {
             let open = open;
             loop {
                 let next = tokio::select! {
                     biased;
-                    lost = holder.lost() => Some(Err(lost)),
+                    lost = client.access_revoked() => Some(Err(lost)),
                     next = watcher.next() => next.map(Ok),
                     () = changes.closed() => return,
                     () = stopped(&mut stopping) => return,
@@ -196,8 +196,8 @@ impl Api {
                     Some(Err(error)) => Err(error),
                     None => return,
                 };
-                let ends = event.is_err();
-                if !holder.send(&changes, event, ends, &mut stopping).await {
+                let is_final = event.is_err();
+                if !client.send(&changes, event, is_final, &mut stopping).await {
                     return;
                 }
             }

@@ -18,10 +18,13 @@ fn framed(message: &[u8]) -> Vec<u8> {
 
 /// Scans a body in pieces of `cut` bytes. Returns the error's message if the body is refused.
 fn scan_in_pieces(call: &str, bytes: &[u8], cut: usize) -> Result<(), String> {
-    let mut scanner = WireScanner::new(Bounds::of(call, &limits()));
+    let mut scanner = WireScanner::new(MessageLimits::of(call, &limits()));
     let mut pieces = bytes.chunks(cut);
     pieces.try_for_each(|piece| scanner.read(piece)).map_err(|error| error.to_message().message)?;
-    assert!(matches!(scanner.next, Next::Head(0)), "the input ends between two messages: {scanner:?}");
+    assert!(
+        matches!(scanner.state, ScanState::Header(0)),
+        "the input ends between two messages: {scanner:?}"
+    );
     Ok(())
 }
 
@@ -97,7 +100,7 @@ async fn queries_before_an_invalid_message_are_delivered() {
         ([&good[..], &wrong].concat(), good.len()),
         (wrong.clone(), 0),
     ] {
-        let body = ScannedBody::around(Body::from(bytes.clone()), Bounds::of("match_stream", &limits()));
+        let body = ScannedBody::wrap(Body::from(bytes.clone()), MessageLimits::of("match_stream", &limits()));
         let mut pieces = body.into_data_stream();
         let mut came = Vec::new();
         let refused = loop {

@@ -11,25 +11,25 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use kvindex_core::replication::{NodeAddress, Settings};
+use kvindex_core::replication::{NodeAddress, RaftSettings};
 
 use super::{StartError, listeners};
 use crate::cluster::{
-    Cluster, ClusterSettings, DataDirectory, EngineStreams, GrpcTransport, LinkSettings, Parts, PeerHandler,
-    PeerListener, serve_peers,
+    Cluster, ClusterDeps, ClusterSettings, DataDirectory, EngineStreams, GrpcTransport, LinkSettings,
+    PeerHandler, PeerListener, serve_peers,
 };
 use crate::config::{ClusterConfig, Config};
 use crate::net::{HostPort, IpFamily, PeerTls, advertised_address};
 use crate::node::Node;
 
 /// Time limit for a change of a worker or node.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of the readiness check.
-const LOOK: Duration = Duration::from_millis(50);
+const READY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The cluster part of a running node.
 #[derive(Debug)]
-pub(crate) struct Clustered {
+pub(crate) struct ClusterRuntime {
     pub(crate) cluster: Arc<Cluster>,
     tasks: Vec<JoinHandle<()>>,
     peers: JoinHandle<()>,
@@ -52,7 +52,7 @@ pub(crate) async fn start(
     cluster: &ClusterConfig,
     public: SocketAddr,
     node: &Arc<Node>,
-) -> Result<Clustered, StartError> {
+) -> Result<ClusterRuntime, StartError> {
     let wanted = cluster.listen.unwrap_or(public);
     let listener = listeners::bind("cluster.listen", wanted)?;
     let local = listener.local_addr().map_err(StartError::Listener)?;
@@ -62,14 +62,14 @@ pub(crate) async fn start(
     let address = addresses(cluster, (local, public), config.discovery.family)?;
     tracing::info!(peer = address.peer, public = address.public, "advertised addresses");
     let transport = GrpcTransport::with(LinkSettings::default(), tls.clone(), metrics.clone());
-    let cluster = Cluster::new(parts(cluster, address, node, transport)?);
-    cluster.come_back().await?;
+    let cluster = Cluster::new(cluster_deps(cluster, address, node, transport)?);
+    cluster.rejoin().await?;
     let options = PeerListener { tls, metrics };
     let peers = serve_peers(listener, options, Arc::new(PeerAcceptor(Arc::clone(&cluster))), stopping);
     node.start_ingest_for(config.ingest, &cluster.wiring(&Handle::current()))?;
     let tasks = cluster.start();
     tracing::info!(peer_address = %local, "listening for peers");
-    Ok(Clustered { cluster, tasks, peers, stop_peers })
+    Ok(ClusterRuntime { cluster, tasks, peers, stop_peers })
 }
 
 fn peer_tls(
@@ -100,35 +100,35 @@ fn addresses(
     Ok(NodeAddress { peer: peer.to_string(), public: public.to_string() })
 }
 
-fn parts(
+fn cluster_deps(
     config: &ClusterConfig,
     address: NodeAddress,
     node: &Arc<Node>,
     transport: GrpcTransport,
-) -> Result<Parts, StartError> {
+) -> Result<ClusterDeps, StartError> {
     // From the operating system, because two starts must never get the same number.
     let run = getrandom::u64()?;
-    let pace = Settings {
+    let raft = RaftSettings {
         heartbeat: config.heartbeat,
         // The upper bound is also the lease. No node becomes a candidate before the old leader's lease is over, so an
         // election follows after six to eight heartbeats of silence.
         election: (config.heartbeat * 2, config.heartbeat * 4),
         snapshot_after: config.snapshot_after,
         seed: getrandom::u64()?,
-        ..Settings::default()
+        ..RaftSettings::default()
     };
-    Ok(Parts {
+    Ok(ClusterDeps {
         settings: ClusterSettings {
             address,
             peers: config.peers.clone(),
             size: config.size,
             shards: config.shards,
             standby: config.standby,
-            pace,
-            patience: PATIENCE,
+            raft,
+            change_timeout: CHANGE_TIMEOUT,
         },
         node: Arc::clone(node),
-        home: Arc::new(DataDirectory {
+        storage: Arc::new(DataDirectory {
             path: config.data_dir.clone(),
             backend: config.log_store,
             durability: config.durability,
@@ -138,11 +138,11 @@ fn parts(
         transport: Arc::new(transport),
         streams: Arc::new(EngineStreams::new(Arc::clone(node))),
         observer: None,
-        run,
+        process_nonce: run,
     })
 }
 
-impl Clustered {
+impl ClusterRuntime {
     /// Resolves once the cluster is founded and this node has applied everything that was committed before it started.
     pub(crate) fn ready(&self) -> impl Future<Output = ()> + Send + use<> {
         let cluster = Arc::clone(&self.cluster);
@@ -151,14 +151,14 @@ impl Clustered {
             let fresh = || cluster.status().iter().all(|shard| shard.lag.age.is_some());
             // No node can join before the directory lists the founding nodes.
             while cluster.directory().is_empty() || !fresh() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(READY_CHECK_INTERVAL).await;
             }
         }
     }
 
     /// Transfers leadership to other nodes. Ingest still runs, so no event is lost in between.
-    pub(crate) async fn hand_over(&self) {
-        self.cluster.hand_over_all().await;
+    pub(crate) async fn transfer_leadership(&self) {
+        self.cluster.transfer_all_leadership().await;
     }
 
     /// Stops the cluster part. Must be called after ingest has stopped.

@@ -62,7 +62,7 @@ impl From<TcpListener> for Listeners {
 }
 
 /// Loads the certificates of the public listener, if configured.
-pub(crate) fn tls_modes(
+pub(crate) fn load_tls(
     config: &Config,
     metrics: &Metrics,
     stopping: &watch::Receiver<bool>,
@@ -74,7 +74,7 @@ pub(crate) fn tls_modes(
 }
 
 /// Serves clients until `stopping` is true. Aborting the task closes open calls.
-pub(crate) fn open(
+pub(crate) fn serve(
     config: &Config,
     listeners: Listeners,
     tls: Option<&PublicTls>,
@@ -83,17 +83,17 @@ pub(crate) fn open(
     metrics: &Metrics,
     stopping: &watch::Receiver<bool>,
 ) -> JoinHandle<io::Result<()>> {
-    let timeouts = Timeouts { unread: config.access.body_timeout, ..Timeouts::default() };
-    let tls_mode = |of: fn(PublicTls) -> TlsMode| tls.cloned().map_or(TlsMode::Open, of);
+    let timeouts = Timeouts { write: config.access.body_timeout, ..Timeouts::default() };
+    let tls_mode = |of: fn(PublicTls) -> TlsMode| tls.cloned().map_or(TlsMode::Plaintext, of);
     let limiter = |server, limit| ConnectionLimiter::new(server, limit, metrics.net().clone());
-    let apart = listeners.metrics.is_some();
+    let separate_metrics = listeners.metrics.is_some();
     let public = Server {
         listener: listeners.public,
         limiter: limiter("public", config.net.max_connections),
         tls_mode: tls_mode(TlsMode::Public),
         timeouts,
     };
-    let public = net::serve(public, api::router(api, dialects, !apart), stopping.clone());
+    let public = net::serve(public, api::router(api, dialects, !separate_metrics), stopping.clone());
     let for_metrics = listeners.metrics.map(|listener| {
         let limiter = limiter("metrics", METRICS_CONNECTIONS);
         let server = Server { listener, limiter, tls_mode: tls_mode(TlsMode::Metrics), timeouts };

@@ -21,7 +21,7 @@ use crate::discovery::{self, StaticWorkers};
 use crate::ingest::IngestError;
 use crate::net::TlsError;
 use crate::node::{LoadError, Metrics, Node, StoreError, snapshot_file};
-use clustered::Clustered;
+use clustered::ClusterRuntime;
 pub use listeners::{ListenError, Listeners};
 pub use unprotected::{UnprotectedListener, unprotected};
 
@@ -93,7 +93,7 @@ impl App {
         listeners: impl Into<Listeners>,
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), AppError> {
-        Ok(Self::start(config, listeners).await?.until(shutdown).await?)
+        Ok(Self::start(config, listeners).await?.run_until(shutdown).await?)
     }
 
     /// Starts a node on bound listeners; it is serving when this returns. Binds the metrics listener if it is
@@ -101,20 +101,20 @@ impl App {
     ///
     /// # Errors
     /// Returns an error if the snapshot cannot be read, an address cannot be bound, or another part cannot start.
-    pub async fn start(config: Config, listeners: impl Into<Listeners>) -> Result<Running, StartError> {
+    pub async fn start(config: Config, listeners: impl Into<Listeners>) -> Result<RunningApp, StartError> {
         let mut listeners = listeners.into();
         let local_addr = listeners.public.local_addr().map_err(StartError::Listener)?;
         let (stop, stopping) = watch::channel(false);
         let node = Arc::new(Node::new(&config, Metrics::new()));
         let counters = AccessMetrics::default();
-        node.metrics().register_module(|registry| counters.describe(registry));
+        node.metrics().register_module(|registry| counters.register(registry));
         let access = Arc::new(Access::open(&config.access, counters)?);
         let tokenizers = Tokenizers::open(&config.dialects, config.access.slots())?;
         if let (None, Some(wanted)) = (&listeners.metrics, config.net.metrics_listen) {
             listeners.metrics = Some(listeners::bind("server.metrics_listen", wanted)?);
         }
         let metrics_addr = listeners.metrics.as_ref().and_then(|listener| listener.local_addr().ok());
-        let tls = listeners::tls_modes(&config, node.metrics(), &stopping)?;
+        let tls = listeners::load_tls(&config, node.metrics(), &stopping)?;
         if let Some(snapshot) = &config.snapshot {
             snapshot_file::restore(&node, snapshot, &config)?;
         }
@@ -124,24 +124,24 @@ impl App {
         };
         let cluster = clustered.as_ref().map(|clustered| Arc::clone(&clustered.cluster));
         let live = LiveConfig::new(config.clone());
-        let mut listed = StaticWorkers::new(&node, cluster.clone(), live.follow(), stopping.clone());
+        let mut listed = StaticWorkers::new(&node, cluster.clone(), live.subscribe(), stopping.clone());
         if cluster.is_none() {
-            listed.begin().await;
+            listed.apply_once().await;
             node.start_ingest(config.ingest)?;
         }
         unprotected::warn(&config, local_addr, metrics_addr);
-        tokio::spawn(Arc::clone(&access).follow_file(stopping.clone()));
+        tokio::spawn(Arc::clone(&access).watch_file(stopping.clone()));
         let calls = compat::calls(&config.dialects);
         let api = Api::new(&config, Arc::clone(&node), cluster, access, calls, stopping.clone());
         let api = Arc::new(api);
         let dialects = compat::router(&api, tokenizers);
         let server =
-            listeners::open(&config, listeners, tls.as_ref(), &api, dialects, node.metrics(), &stopping);
-        let mut ending = stopping.clone();
-        let timer = snapshot_file::keep_writing(&node, live.follow(), stopping.clone());
-        let looking = clustered.as_ref().map(|clustered| Arc::clone(&clustered.cluster));
-        let discovery = discovery::start(&node, looking, live.follow(), stopping.clone());
-        let static_workers = listed.keep(stopping);
+            listeners::serve(&config, listeners, tls.as_ref(), &api, dialects, node.metrics(), &stopping);
+        let mut stop_signal = stopping.clone();
+        let snapshot_task = snapshot_file::spawn_writer(&node, live.subscribe(), stopping.clone());
+        let discovery_cluster = clustered.as_ref().map(|clustered| Arc::clone(&clustered.cluster));
+        let discovery = discovery::start(&node, discovery_cluster, live.subscribe(), stopping.clone());
+        let static_workers = listed.spawn(stopping);
         match &clustered {
             None => api.set_ready(true),
             Some(clustered) => {
@@ -150,7 +150,7 @@ impl App {
                     tokio::select! {
                         () = ready => {}
                         // This task would otherwise keep the log open until the process ends.
-                        _ = ending.wait_for(|stop| *stop) => return,
+                        _ = stop_signal.wait_for(|stop| *stop) => return,
                     }
                     if let Some(api) = api.upgrade() {
                         api.set_ready(true);
@@ -159,7 +159,7 @@ impl App {
             }
         }
         tracing::info!(%local_addr, workers = node.stats().workers, "serving");
-        Ok(Running {
+        Ok(RunningApp {
             local_addr,
             metrics_addr,
             live,
@@ -167,7 +167,7 @@ impl App {
             api,
             stop,
             server,
-            timer,
+            snapshot_task,
             static_workers,
             discovery,
             clustered,
@@ -188,7 +188,7 @@ pub enum AppError {
 
 /// A running node.
 #[derive(Debug)]
-pub struct Running {
+pub struct RunningApp {
     local_addr: SocketAddr,
     metrics_addr: Option<SocketAddr>,
     live: LiveConfig,
@@ -196,13 +196,13 @@ pub struct Running {
     api: Arc<Api>,
     stop: watch::Sender<bool>,
     server: JoinHandle<std::io::Result<()>>,
-    timer: JoinHandle<()>,
+    snapshot_task: JoinHandle<()>,
     static_workers: JoinHandle<()>,
     discovery: JoinHandle<()>,
-    clustered: Option<Clustered>,
+    clustered: Option<ClusterRuntime>,
 }
 
-impl Running {
+impl RunningApp {
     /// Returns the address of the public listener.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
@@ -237,7 +237,7 @@ impl Running {
     ///
     /// # Errors
     /// Returns an error if the node fails while it runs or stops.
-    pub async fn until(mut self, shutdown: impl Future<Output = ()>) -> Result<(), StopError> {
+    pub async fn run_until(mut self, shutdown: impl Future<Output = ()>) -> Result<(), StopError> {
         let failure = tokio::select! {
             () = shutdown => None,
             failure = self.failed() => failure,
@@ -277,10 +277,10 @@ impl Running {
     pub async fn shutdown(mut self) -> Result<(), StopError> {
         self.api.set_ready(false);
         if let Some(clustered) = &self.clustered {
-            clustered.hand_over().await;
+            clustered.transfer_leadership().await;
         }
         self.stop.send_replace(true);
-        let config = self.live.now();
+        let config = self.live.get();
         let served = match tokio::time::timeout(config.drain, &mut self.server).await {
             Ok(Ok(served)) => served.map_err(StopError::Server),
             Ok(Err(panicked)) => Err(StopError::Server(std::io::Error::other(panicked))),
@@ -291,7 +291,7 @@ impl Running {
             }
         };
         // The stop signal ends all three tasks. A snapshot that is being written is finished first.
-        let _ = self.timer.await;
+        let _ = self.snapshot_task.await;
         let _ = self.static_workers.await;
         let _ = self.discovery.await;
         let node = Arc::clone(&self.node);

@@ -13,11 +13,11 @@ pub struct UnprotectedListener {
     /// Address of the listener.
     pub address: SocketAddr,
     /// True if encryption is missing, false if authentication is missing.
-    pub in_clear: bool,
+    pub unencrypted: bool,
     /// What other machines can do with the listener.
-    pub what: &'static str,
+    pub risk: &'static str,
     /// How to protect it.
-    pub next: &'static str,
+    pub remedy: &'static str,
 }
 
 /// Returns every such listener of a configuration. `public` and `metrics` are the addresses of the bound listeners.
@@ -27,45 +27,45 @@ pub fn unprotected(
     public: SocketAddr,
     metrics: Option<SocketAddr>,
 ) -> Vec<UnprotectedListener> {
-    let is_near = |address: SocketAddr| address.ip().to_canonical().is_loopback();
-    let anyone = config.access.file.is_none();
+    let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
+    let no_auth = config.access.file.is_none();
     let mut open = Vec::new();
-    let mut note = |listener, address, in_clear, what, next| {
-        if !is_near(address) {
-            open.push(UnprotectedListener { listener, address, in_clear, what, next });
+    let mut report = |listener, address, unencrypted, risk, remedy| {
+        if !is_loopback(address) {
+            open.push(UnprotectedListener { listener, address, unencrypted, risk, remedy });
         }
     };
-    if anyone {
-        let what = "every client that can connect can query, publish events and change workers";
-        note("public", public, false, what, "create tokens with `kvindex token new` and set access.file");
+    if no_auth {
+        let risk = "every client that can connect can query, publish events and change workers";
+        report("public", public, false, risk, "create tokens with `kvindex token new` and set access.file");
     }
     if config.tls.public.is_none() {
-        let what = "tokens, queries and answers are sent unencrypted";
-        note("public", public, true, what, "set tls.cert and tls.key (docs/security.md)");
+        let risk = "tokens, queries and answers are sent unencrypted";
+        report("public", public, true, risk, "set tls.cert and tls.key (docs/security.md)");
     }
     match metrics {
-        Some(metrics) if anyone || config.access.metrics_open => {
-            let what = "every client that can connect can read the names of workers and tenants";
-            note("metrics", metrics, false, what, "let only the scraper connect, or require a token");
+        Some(metrics) if no_auth || config.access.metrics_open => {
+            let risk = "every client that can connect can read the names of workers and tenants";
+            report("metrics", metrics, false, risk, "let only the scraper connect, or require a token");
         }
-        None if !anyone && config.access.metrics_open => {
-            let what = "every client that can connect can read the names of workers and tenants in /metrics";
-            note("public", public, false, what, "set server.metrics_listen, or unset access.metrics_open");
+        None if !no_auth && config.access.metrics_open => {
+            let risk = "every client that can connect can read the names of workers and tenants in /metrics";
+            report("public", public, false, risk, "set server.metrics_listen, or unset access.metrics_open");
         }
         _ => {}
     }
     if let Some(cluster) = config.cluster.as_ref().filter(|_| config.tls.peer.is_none()) {
-        let what = "every client that can connect can act as a node and write the log";
-        let next = "set tls.peer_cert, tls.peer_key and tls.peer_ca (docs/security.md)";
-        note("peer", cluster.listen.unwrap_or(public), true, what, next);
+        let risk = "every client that can connect can act as a node and write the log";
+        let remedy = "set tls.peer_cert, tls.peer_key and tls.peer_ca (docs/security.md)";
+        report("peer", cluster.listen.unwrap_or(public), true, risk, remedy);
     }
     open
 }
 
 /// Logs a warning for every unprotected listener.
 pub(crate) fn warn(config: &Config, public: SocketAddr, metrics: Option<SocketAddr>) {
-    for UnprotectedListener { listener, address, what, next, .. } in unprotected(config, public, metrics) {
-        tracing::warn!(listener, %address, "{what}; {next}");
+    for UnprotectedListener { listener, address, risk, remedy, .. } in unprotected(config, public, metrics) {
+        tracing::warn!(listener, %address, "{risk}; {remedy}");
     }
 }
 
@@ -78,10 +78,10 @@ mod tests {
     const FAR: &str = "[::]:1";
 
     fn listeners(lines: &[&str], public: &str, metrics: Option<&str>) -> Vec<(&'static str, bool)> {
-        let config = Config::of_text(&lines.join("\n")).unwrap();
+        let config = Config::from_toml(&lines.join("\n")).unwrap();
         let metrics = metrics.map(|address| address.parse().unwrap());
         let open = unprotected(&config, public.parse().unwrap(), metrics);
-        open.into_iter().map(|open| (open.listener, open.in_clear)).collect()
+        open.into_iter().map(|open| (open.listener, open.unencrypted)).collect()
     }
 
     const TOKENS: &str = "access.file = \"a\"";

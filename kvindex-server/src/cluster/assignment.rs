@@ -17,16 +17,16 @@ use kvindex_core::replication::{Replica, Role, ShardId, encode};
 use kvindex_core::{StreamId, WorkerId};
 
 use super::Cluster;
-use super::catch_up::CAUGHT_UP;
-use super::streams::{Streams, Wanted};
+use super::catch_up::MIN_SUBSCRIPTION_AGE;
+use super::streams::{DesiredStream, Streams};
 use crate::node::Node;
 
 /// Interval of the comparison if there is no notification.
 const PERIOD: Duration = Duration::from_secs(1);
 /// How long a new leader tries to commit its first entry in one round. The streams of other shards wait meanwhile.
-const FIRST_ENTRY: Duration = Duration::from_millis(300);
+const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_millis(300);
 /// Delay before the next round if a shard's first entry is not committed.
-const SOON: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// State of the assignment task, and its inputs from other tasks.
 #[derive(Debug)]
@@ -35,11 +35,11 @@ pub(super) struct StreamAssignment {
     standby: bool,
     assignments: tokio::sync::Mutex<Assignments>,
     /// Workers that are being changed, with the number of running changes.
-    held: Mutex<BTreeMap<WorkerId, usize>>,
+    paused: Mutex<BTreeMap<WorkerId, usize>>,
     /// Streams that ingest has moved to standby.
-    fallen: Mutex<BTreeSet<StreamId>>,
+    fallen_back: Mutex<BTreeSet<StreamId>>,
     /// Start of each stream's subscription on this node.
-    listening: Mutex<BTreeMap<StreamId, Instant>>,
+    subscribed_at: Mutex<BTreeMap<StreamId, Instant>>,
     /// Per shard: read-locked while events are proposed, write-locked while the empty entry is proposed.
     proposing: Mutex<BTreeMap<ShardId, Arc<RwLock<()>>>>,
     wake: Notify,
@@ -47,7 +47,7 @@ pub(super) struct StreamAssignment {
 
 #[derive(Debug, Default)]
 struct Assignments {
-    followed: BTreeMap<StreamId, Followed>,
+    subscribed: BTreeMap<StreamId, SubscribedStream>,
     /// Shards led by this node that have applied all earlier entries, with the term.
     ready: BTreeMap<ShardId, u64>,
 }
@@ -55,40 +55,40 @@ struct Assignments {
 impl Assignments {
     /// Returns the streams that were led in a term that is over, and clears their term. Another node may have led in
     /// between, so their position is outdated.
-    fn overtaken(
+    fn take_outdated(
         &mut self,
         terms: &BTreeMap<ShardId, u64>,
         shard_of: impl Fn(&StreamId) -> ShardId,
     ) -> Vec<StreamId> {
-        let overtaken = self.followed.iter_mut().filter_map(|(stream, followed)| {
-            let over = Some(&followed.led?) != terms.get(&shard_of(stream));
-            over.then(|| followed.led = None).map(|()| stream.clone())
+        let outdated = self.subscribed.iter_mut().filter_map(|(stream, subscribed)| {
+            let over = Some(&subscribed.leader_term?) != terms.get(&shard_of(stream));
+            over.then(|| subscribed.leader_term = None).map(|()| stream.clone())
         });
-        overtaken.collect()
+        outdated.collect()
     }
 }
 
 #[derive(Debug)]
-struct Followed {
-    wanted: Wanted,
+struct SubscribedStream {
+    desired: DesiredStream,
     /// Term in which this node proposes the stream's events; `None` on standby.
-    led: Option<u64>,
+    leader_term: Option<u64>,
 }
 
 /// Guard: while it is alive, this node proposes no events of the worker.
 #[derive(Debug)]
-pub(super) struct Held<'a> {
+pub(super) struct PauseGuard<'a> {
     assignment: &'a StreamAssignment,
     worker: WorkerId,
 }
 
-impl Drop for Held<'_> {
+impl Drop for PauseGuard<'_> {
     fn drop(&mut self) {
-        let mut held = self.assignment.held.lock();
-        if let Some(count) = held.get_mut(&self.worker) {
+        let mut paused = self.assignment.paused.lock();
+        if let Some(count) = paused.get_mut(&self.worker) {
             *count -= 1;
             if *count == 0 {
-                held.remove(&self.worker);
+                paused.remove(&self.worker);
             }
         }
         self.assignment.wake.notify_one();
@@ -98,18 +98,18 @@ impl Drop for Held<'_> {
 /// A stream that is being moved to standby. If the caller is cancelled, open proposals may still be committed. The drop
 /// then reports the stream as fallen back, so that its shard commits another empty entry before the stream is led
 /// again.
-struct Release<'a> {
+struct StandbyGuard<'a> {
     assignment: &'a StreamAssignment,
     stream: Option<StreamId>,
 }
 
-impl Release<'_> {
-    fn end(mut self) {
+impl StandbyGuard<'_> {
+    fn disarm(mut self) {
         self.stream = None;
     }
 }
 
-impl Drop for Release<'_> {
+impl Drop for StandbyGuard<'_> {
     fn drop(&mut self) {
         if let Some(stream) = self.stream.take() {
             self.assignment.fell_back(&[stream]);
@@ -125,13 +125,13 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     loop {
         // Registered before the round, so that no change during the round is missed.
         let leaders = member.replica.watch();
-        let all_ready = cluster.assignment.look(&cluster, &member.replica).await;
+        let all_ready = cluster.assignment.reconcile(&cluster, &member.replica).await;
         tokio::select! {
             biased;
             () = leaders => {}
             _ = workers.changed() => {}
             () = cluster.assignment.wake.notified() => {}
-            () = tokio::time::sleep(if all_ready { PERIOD } else { SOON }) => {}
+            () = tokio::time::sleep(if all_ready { PERIOD } else { RETRY_DELAY }) => {}
         }
     }
 }
@@ -142,16 +142,16 @@ impl StreamAssignment {
             streams,
             standby,
             assignments: tokio::sync::Mutex::default(),
-            held: Mutex::default(),
-            fallen: Mutex::default(),
-            listening: Mutex::default(),
+            paused: Mutex::default(),
+            fallen_back: Mutex::default(),
+            subscribed_at: Mutex::default(),
             proposing: Mutex::default(),
             wake: Notify::new(),
         }
     }
 
     pub(super) fn fell_back(&self, streams: &[StreamId]) {
-        self.fallen.lock().extend(streams.iter().cloned());
+        self.fallen_back.lock().extend(streams.iter().cloned());
         self.wake.notify_one();
     }
 
@@ -163,49 +163,50 @@ impl StreamAssignment {
     /// Returns true if this node has been subscribed to every stream of the shard for long enough; see
     /// [`catch_up`](super::catch_up).
     pub(super) fn is_warm(&self, node: &Node, replica: &Replica, shard: ShardId) -> bool {
-        let listening = self.listening.lock();
-        let warm =
-            |stream: &StreamId| listening.get(stream).is_some_and(|since| since.elapsed() >= CAUGHT_UP);
+        let subscribed_at = self.subscribed_at.lock();
+        let warm = |stream: &StreamId| {
+            subscribed_at.get(stream).is_some_and(|since| since.elapsed() >= MIN_SUBSCRIPTION_AGE)
+        };
         // Without standby, only leaders subscribe.
         !self.standby
             || wanted(node).keys().filter(|stream| replica.shard_of(&stream.worker) == shard).all(warm)
     }
 
     /// Stops proposing the worker's events until the returned guard is dropped.
-    pub(super) async fn hold(&self, worker: &WorkerId) -> Held<'_> {
+    pub(super) async fn pause(&self, worker: &WorkerId) -> PauseGuard<'_> {
         let mut assignments = self.assignments.lock().await;
-        *self.held.lock().entry(worker.clone()).or_default() += 1;
-        let held = Held { assignment: self, worker: worker.clone() };
-        for (stream, followed) in
-            assignments.followed.iter_mut().filter(|(stream, _)| stream.worker == *worker)
+        *self.paused.lock().entry(worker.clone()).or_default() += 1;
+        let paused = PauseGuard { assignment: self, worker: worker.clone() };
+        for (stream, subscribed) in
+            assignments.subscribed.iter_mut().filter(|(stream, _)| stream.worker == *worker)
         {
-            if followed.led.take().is_some() {
+            if subscribed.leader_term.take().is_some() {
                 // The caller may be cancelled during this await.
-                let parting = Release { assignment: self, stream: Some(stream.clone()) };
+                let guard = StandbyGuard { assignment: self, stream: Some(stream.clone()) };
                 self.streams.stand_by(stream).await;
-                parting.end();
+                guard.disarm();
             }
         }
-        held
+        paused
     }
 
     /// Runs one round. Returns true if every shard led by this node is ready for its streams.
-    async fn look(&self, cluster: &Cluster, replica: &Replica) -> bool {
+    async fn reconcile(&self, cluster: &Cluster, replica: &Replica) -> bool {
         let node = &*cluster.node;
         let mut assignments = self.assignments.lock().await;
-        for stream in std::mem::take(&mut *self.fallen.lock()) {
+        for stream in std::mem::take(&mut *self.fallen_back.lock()) {
             // Its proposals may still be committed, so the shard needs another empty entry.
             assignments.ready.remove(&replica.shard_of(&stream.worker));
-            if let Some(followed) = assignments.followed.get_mut(&stream) {
-                followed.led = None;
+            if let Some(subscribed) = assignments.subscribed.get_mut(&stream) {
+                subscribed.leader_term = None;
             }
         }
         let all_ready = self.commit_first_entries(&mut assignments, cluster, replica).await;
         let wanted = wanted(node);
         self.unsubscribe_unwanted(&mut assignments, &wanted, replica).await;
         for (stream, wanted) in wanted {
-            let leads = assignments.ready.get(&replica.shard_of(&wanted.worker)).copied();
-            self.seat(&mut assignments, node, (stream, wanted), leads).await;
+            let leader_term = assignments.ready.get(&replica.shard_of(&wanted.worker)).copied();
+            self.assign(&mut assignments, node, (stream, wanted), leader_term).await;
         }
         all_ready
     }
@@ -217,25 +218,26 @@ impl StreamAssignment {
         cluster: &Cluster,
         replica: &Replica,
     ) -> bool {
-        let Ok(nothing) = encode(&[]) else { return true };
+        let Ok(empty_entry) = encode(&[]) else { return true };
         let led: BTreeMap<ShardId, u64> = (replica.status().into_iter())
             .filter(|status| status.role == Role::Leader)
             .map(|status| (status.shard, status.term))
             .collect();
         assignments.ready.retain(|shard, term| led.get(shard) == Some(term));
         // First, so that the empty entry comes after everything that these streams proposed.
-        for stream in assignments.overtaken(&led, |stream| replica.shard_of(&stream.worker)) {
+        for stream in assignments.take_outdated(&led, |stream| replica.shard_of(&stream.worker)) {
             self.streams.stand_by(&stream).await;
         }
         let new = led.iter().filter(|(shard, _)| !assignments.ready.contains_key(shard));
         let committed = new.map(async |(shard, term)| {
-            if cluster.passes_on(*shard).await {
+            if cluster.transfer_if_cold(*shard).await {
                 return None;
             }
             // Ingest does not wait for the calls of replaced threads and abandoned streams, so this lock does.
             let proposing = self.proposing(*shard);
-            let _none_proposes = timeout(FIRST_ENTRY, proposing.write()).await.ok()?;
-            let done = replica.propose_here(*shard, Bytes::clone(&nothing), FIRST_ENTRY).await;
+            let _guard = timeout(FIRST_ENTRY_TIMEOUT, proposing.write()).await.ok()?;
+            let done =
+                replica.propose_as_leader(*shard, Bytes::clone(&empty_entry), FIRST_ENTRY_TIMEOUT).await;
             done.is_ok_and(|(at, _)| at.term == *term).then_some((*shard, *term))
         });
         let committed = futures_util::future::join_all(committed).await;
@@ -246,49 +248,51 @@ impl StreamAssignment {
     async fn unsubscribe_unwanted(
         &self,
         assignments: &mut Assignments,
-        wanted: &BTreeMap<StreamId, Wanted>,
+        wanted: &BTreeMap<StreamId, DesiredStream>,
         replica: &Replica,
     ) {
-        let stays = |stream: &StreamId, followed: &Followed, ready: &BTreeMap<ShardId, u64>| {
+        let stays = |stream: &StreamId, subscribed: &SubscribedStream, ready: &BTreeMap<ShardId, u64>| {
             let led = ready.contains_key(&replica.shard_of(&stream.worker));
-            wanted.get(stream) == Some(&followed.wanted) && (self.standby || led)
+            wanted.get(stream) == Some(&subscribed.desired) && (self.standby || led)
         };
         let ready = assignments.ready.clone();
-        let gone: Vec<StreamId> = (assignments.followed.iter())
-            .filter(|(stream, followed)| !stays(stream, followed, &ready))
+        let gone: Vec<StreamId> = (assignments.subscribed.iter())
+            .filter(|(stream, subscribed)| !stays(stream, subscribed, &ready))
             .map(|(stream, _)| stream.clone())
             .collect();
         for stream in gone {
-            self.streams.leave(&stream).await;
-            assignments.followed.remove(&stream);
-            self.listening.lock().remove(&stream);
+            self.streams.unsubscribe(&stream).await;
+            assignments.subscribed.remove(&stream);
+            self.subscribed_at.lock().remove(&stream);
         }
     }
 
-    async fn seat(
+    async fn assign(
         &self,
         assignments: &mut Assignments,
         node: &Node,
-        (stream, wanted): (StreamId, Wanted),
-        leads: Option<u64>,
+        (stream, wanted): (StreamId, DesiredStream),
+        leader_term: Option<u64>,
     ) {
-        if !assignments.followed.contains_key(&stream) {
-            if leads.is_none() && !self.standby {
+        if !assignments.subscribed.contains_key(&stream) {
+            if leader_term.is_none() && !self.standby {
                 return;
             }
-            if let Err(error) = self.streams.follow(wanted.source.clone()).await {
+            if let Err(error) = self.streams.subscribe(wanted.source.clone()).await {
                 tracing::warn!(%stream, %error, "subscription failed; retrying");
                 return;
             }
-            self.listening.lock().insert(stream.clone(), Instant::now());
-            assignments.followed.insert(stream.clone(), Followed { wanted, led: None });
+            self.subscribed_at.lock().insert(stream.clone(), Instant::now());
+            assignments
+                .subscribed
+                .insert(stream.clone(), SubscribedStream { desired: wanted, leader_term: None });
         }
-        let Some(followed) = assignments.followed.get_mut(&stream) else { return };
-        let leads = leads.filter(|_| !self.held.lock().contains_key(&stream.worker));
-        if leads != followed.led {
-            followed.led = leads;
-            match leads {
-                Some(_) => self.streams.lead(&stream, node.resume(&stream)).await,
+        let Some(subscribed) = assignments.subscribed.get_mut(&stream) else { return };
+        let leader_term = leader_term.filter(|_| !self.paused.lock().contains_key(&stream.worker));
+        if leader_term != subscribed.leader_term {
+            subscribed.leader_term = leader_term;
+            match leader_term {
+                Some(_) => self.streams.lead(&stream, node.resume_point(&stream)).await,
                 None => self.streams.stand_by(&stream).await,
             }
         }
@@ -296,12 +300,12 @@ impl StreamAssignment {
 }
 
 /// Returns every stream of every registered worker.
-fn wanted(node: &Node) -> BTreeMap<StreamId, Wanted> {
-    let workers = node.known_workers();
+fn wanted(node: &Node) -> BTreeMap<StreamId, DesiredStream> {
+    let workers = node.registered_workers();
     let streams = workers.iter().flat_map(|known| {
         let worker = known.definition.spec.id.clone();
         Node::subscriptions(known).into_iter().map(move |source| {
-            let wanted = Wanted { worker: worker.clone(), since: known.since, source };
+            let wanted = DesiredStream { worker: worker.clone(), since: known.since, source };
             (wanted.source.stream.clone(), wanted)
         })
     });
@@ -321,7 +325,7 @@ mod tests {
         StreamId { worker: WorkerId::new(format!("w{shard}")).unwrap(), dp_rank: DpRank(0) }
     }
 
-    fn followed(stream: &StreamId, led: Option<u64>) -> Followed {
+    fn followed(stream: &StreamId, led: Option<u64>) -> SubscribedStream {
         let source = Subscription {
             stream: stream.clone(),
             registration: Registration(1),
@@ -333,7 +337,10 @@ mod tests {
             hash_profile: None,
             block_size: None,
         };
-        Followed { wanted: Wanted { worker: stream.worker.clone(), since: 0, source }, led }
+        SubscribedStream {
+            desired: DesiredStream { worker: stream.worker.clone(), since: 0, source },
+            leader_term: led,
+        }
     }
 
     /// Ingest whose calls never return.
@@ -341,10 +348,10 @@ mod tests {
     struct Stuck;
 
     impl Streams for Stuck {
-        fn follow(&self, _: Subscription) -> BoxFuture<'_, Result<(), IngestError>> {
+        fn subscribe(&self, _: Subscription) -> BoxFuture<'_, Result<(), IngestError>> {
             pending().boxed()
         }
-        fn leave<'a>(&'a self, _: &'a StreamId) -> BoxFuture<'a, ()> {
+        fn unsubscribe<'a>(&'a self, _: &'a StreamId) -> BoxFuture<'a, ()> {
             pending().boxed()
         }
         fn lead<'a>(&'a self, _: &'a StreamId, _: Option<Resume>) -> BoxFuture<'a, ()> {
@@ -358,10 +365,10 @@ mod tests {
     #[tokio::test]
     async fn cancelled_hold_reports_its_streams_as_fallen_back() {
         let (assignment, one) = (StreamAssignment::new(Arc::new(Stuck), true), stream(0));
-        assignment.assignments.lock().await.followed.insert(one.clone(), followed(&one, Some(3)));
-        let gone = tokio::time::timeout(Duration::from_millis(20), assignment.hold(&one.worker)).await;
-        assert!(gone.is_err() && assignment.held.lock().is_empty());
-        assert!(assignment.fallen.lock().contains(&one));
+        assignment.assignments.lock().await.subscribed.insert(one.clone(), followed(&one, Some(3)));
+        let gone = tokio::time::timeout(Duration::from_millis(20), assignment.pause(&one.worker)).await;
+        assert!(gone.is_err() && assignment.paused.lock().is_empty());
+        assert!(assignment.fallen_back.lock().contains(&one));
     }
 
     /// A round may take seconds, so a node may lose a shard and lead it again between two rounds.
@@ -370,12 +377,13 @@ mod tests {
         let (mut assignments, terms) =
             (Assignments::default(), BTreeMap::from([(ShardId(0), 3), (ShardId(1), 5)]));
         for (shard, led) in [(0, Some(3)), (1, Some(3)), (2, Some(3)), (3, None)] {
-            assignments.followed.insert(stream(shard), followed(&stream(shard), led));
+            assignments.subscribed.insert(stream(shard), followed(&stream(shard), led));
         }
         let shard_of = |of: &StreamId| ShardId(of.worker.as_str()[1..].parse().unwrap());
-        assert_eq!(assignments.overtaken(&terms, shard_of), [stream(1), stream(2)]);
-        let led: Vec<Option<u64>> = assignments.followed.values().map(|followed| followed.led).collect();
+        assert_eq!(assignments.take_outdated(&terms, shard_of), [stream(1), stream(2)]);
+        let led: Vec<Option<u64>> =
+            assignments.subscribed.values().map(|subscribed| subscribed.leader_term).collect();
         assert_eq!(led, [Some(3), None, None, None]);
-        assert_eq!(assignments.overtaken(&terms, shard_of), []);
+        assert_eq!(assignments.take_outdated(&terms, shard_of), []);
     }
 }

@@ -10,56 +10,56 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvindex_core::replication::{ClusterId, Identity, NodeAddress, NodeId, ReadLevel, Replica, ShardId};
+use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, NodeIdentity, ReadLevel, Replica, ShardId};
 
 use super::changes::ClusterError;
 use super::directory::{DirectoryAnswer, DirectoryChange, KnownNode};
-use super::messages::{self, Greeting, NodeRequest, NodeResponse, Plan};
+use super::messages::{self, BootstrapPlan, Greeting, NodeRequest, NodeResponse};
 use super::{Cluster, NodeRecord, discovery};
 use crate::config::DEFAULT_SHARDS;
 
 /// Delay between two rounds.
-pub(super) const PAUSE: Duration = Duration::from_millis(300);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Timeout of a greeting.
-const GREETING: Duration = Duration::from_secs(1);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of the check whether this node still belongs to the cluster.
-const STAYING: Duration = Duration::from_secs(1);
+const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node waits for an up-to-date directory. It then announces its address even if the directory may have it.
-const FRESH: Duration = Duration::from_secs(2);
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(2);
 /// An unchanged reason for waiting is logged again after this number of rounds.
-const TELL_EVERY: u32 = 30;
+const LOG_EVERY_ROUNDS: u32 = 30;
 
 /// Joins or founds a cluster, finishes the bootstrap on the founding node, and then watches this node's membership.
 pub(super) async fn run(cluster: Arc<Cluster>) {
     let mut rounds = 0u32;
     while cluster.replica().is_none() {
-        if let Err(obstacle) = cluster.join_or_found().await {
+        if let Err(obstacle) = cluster.join_or_bootstrap().await {
             rounds += 1;
-            if cluster.set_obstacle(&obstacle) || rounds.is_multiple_of(TELL_EVERY) {
+            if cluster.set_wait_reason(&obstacle) || rounds.is_multiple_of(LOG_EVERY_ROUNDS) {
                 tracing::info!(reason = %obstacle, "not a member of a cluster yet");
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
-    cluster.finish_founding().await;
-    tokio::join!(cluster.send_address(), cluster.watch_membership());
+    cluster.finish_bootstrap().await;
+    tokio::join!(cluster.announce_address(), cluster.watch_membership());
 }
 
 /// Results of greeting the configured peers.
 #[derive(Debug, Default)]
-pub(super) struct Heard {
+pub(super) struct GreetingReplies {
     /// Address and greeting of each peer, by its `run`.
     pub(super) greetings: BTreeMap<u64, (String, Greeting)>,
     /// Address of a member which reports that this node was removed from the cluster.
     pub(super) removed_by: Option<String>,
     /// Errors of the peers that sent no greeting.
-    pub(super) silent: Vec<String>,
+    pub(super) errors: Vec<String>,
 }
 
 impl Cluster {
     /// Records why this node is not a member. Returns true if the reason is new. Does nothing on a member.
-    fn set_obstacle(&self, obstacle: &str) -> bool {
-        let mut last = self.obstacle.lock();
+    fn set_wait_reason(&self, obstacle: &str) -> bool {
+        let mut last = self.wait_reason.lock();
         if self.replica().is_some() || *last == obstacle {
             return false;
         }
@@ -72,18 +72,18 @@ impl Cluster {
         Greeting {
             member: identity.map(|identity| (identity.cluster, identity.node)),
             address: self.settings.address.clone(),
-            run: self.run,
+            run: self.process_nonce,
             shards: identity
                 .map_or(self.settings.shards.unwrap_or(DEFAULT_SHARDS), |identity| identity.shards),
             size: self.settings.size,
             led: self.replica().is_some_and(|replica| {
-                let known = |age: Option<Duration>| age.is_some_and(|age| age <= super::CUT_OFF);
-                replica.lags().all(|lag| known(lag.age))
+                let recent = |age: Option<Duration>| age.is_some_and(|age| age <= super::CUT_OFF_AFTER);
+                replica.lags().all(|lag| recent(lag.age))
             }),
         }
     }
 
-    pub(super) async fn ask(
+    pub(super) async fn call_peer(
         &self,
         address: &str,
         request: &NodeRequest,
@@ -94,29 +94,30 @@ impl Cluster {
     }
 
     /// Greets all configured peers, and ignores this process itself.
-    pub(super) async fn greet(&self, as_whom: Greeting) -> Heard {
+    pub(super) async fn greet(&self, own: Greeting) -> GreetingReplies {
         let addresses = discovery::addresses(&self.settings.peers).await;
-        let request = NodeRequest::Hello(as_whom);
-        let asked =
-            addresses.iter().map(async |address| (address, self.ask(address, &request, GREETING).await));
-        let mut heard = Heard::default();
-        for (address, answer) in futures_util::future::join_all(asked).await {
+        let request = NodeRequest::Hello(own);
+        let calls = addresses
+            .iter()
+            .map(async |address| (address, self.call_peer(address, &request, GREETING_TIMEOUT).await));
+        let mut replies = GreetingReplies::default();
+        for (address, answer) in futures_util::future::join_all(calls).await {
             match answer {
-                Ok(NodeResponse::Hello(greeting)) if greeting.run != self.run => {
-                    heard.greetings.insert(greeting.run, (address.clone(), greeting));
+                Ok(NodeResponse::Hello(greeting)) if greeting.run != self.process_nonce => {
+                    replies.greetings.insert(greeting.run, (address.clone(), greeting));
                 }
                 Ok(NodeResponse::Hello(_)) => {}
-                Ok(NodeResponse::Dismissed) => heard.removed_by = Some(address.clone()),
-                Ok(other) => heard.silent.push(format!("{address}: {}", other.into_reason())),
-                Err(reason) => heard.silent.push(reason),
+                Ok(NodeResponse::Dismissed) => replies.removed_by = Some(address.clone()),
+                Ok(other) => replies.errors.push(format!("{address}: {}", other.into_reason())),
+                Err(reason) => replies.errors.push(reason),
             }
         }
-        heard
+        replies
     }
 
     /// Runs one round of a node without data. The error is the reason why it has to wait.
-    async fn join_or_found(&self) -> Result<(), String> {
-        let Heard { greetings, silent, .. } = self.greet(self.greeting()).await;
+    async fn join_or_bootstrap(&self) -> Result<(), String> {
+        let GreetingReplies { greetings, errors, .. } = self.greet(self.greeting()).await;
         let members: Vec<_> = (greetings.values())
             .filter_map(|(at, greeting)| Some((at, greeting.member?.0, greeting.shards)))
             .collect();
@@ -130,18 +131,18 @@ impl Cluster {
             self.check_shards(*shards)?;
             return self.join(first).await;
         }
-        self.found(greetings, &silent).await
+        self.bootstrap(greetings, &errors).await
     }
 
     async fn join(&self, address: &str) -> Result<(), String> {
-        let request = NodeRequest::Join { address: self.settings.address.clone(), nonce: self.run };
-        let answer = self.ask(address, &request, self.settings.patience).await?;
+        let request = NodeRequest::Join { address: self.settings.address.clone(), nonce: self.process_nonce };
+        let answer = self.call_peer(address, &request, self.settings.change_timeout).await?;
         let NodeResponse::Joined { cluster, node, shards } = answer else {
             return Err(format!("{address} did not admit this node: {}", answer.into_reason()));
         };
         self.check_shards(shards)?;
-        let identity = Identity { cluster, node, shards };
-        self.settle(NodeRecord { identity, founders: BTreeMap::new() }).await
+        let identity = NodeIdentity { cluster, node, shards };
+        self.become_member(NodeRecord { identity, founders: BTreeMap::new() }).await
     }
 
     fn check_shards(&self, shards: u16) -> Result<(), String> {
@@ -155,18 +156,22 @@ impl Cluster {
     }
 
     /// Stores this node's identity and starts its shards.
-    async fn settle(&self, record: NodeRecord) -> Result<(), String> {
-        let _one_at_a_time = self.forming.lock().await;
+    async fn become_member(&self, record: NodeRecord) -> Result<(), String> {
+        let _guard = self.join_lock.lock().await;
         if self.replica().is_some() {
             return Ok(());
         }
-        self.home.keep(&record).map_err(|error| error.to_string())?;
-        self.enter(&record).await.map_err(|error| error.to_string())
+        self.storage.store(&record).map_err(|error| error.to_string())?;
+        self.start_shards(&record).await.map_err(|error| error.to_string())
     }
 
-    async fn found(&self, heard: BTreeMap<u64, (String, Greeting)>, silent: &[String]) -> Result<(), String> {
+    async fn bootstrap(
+        &self,
+        replies: BTreeMap<u64, (String, Greeting)>,
+        errors: &[String],
+    ) -> Result<(), String> {
         let own = self.greeting();
-        let mut greetings: Vec<Greeting> = heard.into_values().map(|(_, greeting)| greeting).collect();
+        let mut greetings: Vec<Greeting> = replies.into_values().map(|(_, greeting)| greeting).collect();
         for other in &greetings {
             if (other.shards, other.size) != (own.shards, own.size) {
                 return Err(format!(
@@ -181,10 +186,10 @@ impl Cluster {
         greetings.dedup_by(|a, b| a.address.peer == b.address.peer);
         let size = usize::from(own.size);
         if greetings.len() < size {
-            let silent = if silent.is_empty() { String::new() } else { format!(" ({})", silent.join("; ")) };
-            return Err(format!("found {} of {size} nodes{silent}", greetings.len()));
+            let errors = if errors.is_empty() { String::new() } else { format!(" ({})", errors.join("; ")) };
+            return Err(format!("found {} of {size} nodes{errors}", greetings.len()));
         }
-        if greetings[0].run != self.run {
+        if greetings[0].run != self.process_nonce {
             return Err(format!("waiting for {} to create the cluster", greetings[0].address));
         }
         let founder = |(id, greeting): (u64, &Greeting)| {
@@ -192,47 +197,47 @@ impl Cluster {
             (NodeId(id), known)
         };
         let founders = (1..).zip(greetings.iter().take(size)).map(founder).collect();
-        let cluster = ClusterId(u128::from(self.run) << 64 | u128::from(fingerprint(&founders)));
-        let identity = Identity { cluster, node: NodeId(1), shards: own.shards };
-        self.settle(NodeRecord { identity, founders }).await
+        let cluster = ClusterId(u128::from(self.process_nonce) << 64 | u128::from(fingerprint(&founders)));
+        let identity = NodeIdentity { cluster, node: NodeId(1), shards: own.shards };
+        self.become_member(NodeRecord { identity, founders }).await
     }
 
     /// Finishes the bootstrap on the founding node: sends the plan to the other founders, starts the shards' first
     /// election, and writes the directory.
-    async fn finish_founding(&self) {
+    async fn finish_bootstrap(&self) {
         let Some(member) = self.member.get().filter(|member| !member.founders.is_empty()) else { return };
         let identity = member.replica.identity();
         let nodes = member.founders.clone();
-        let plan = Plan { cluster: identity.cluster, shards: identity.shards, nodes: nodes.clone() };
+        let plan = BootstrapPlan { cluster: identity.cluster, shards: identity.shards, nodes: nodes.clone() };
         for (_, founder) in nodes.iter().filter(|(id, _)| **id != identity.node) {
             let address = &founder.address.peer;
             while !matches!(
-                self.ask(address, &NodeRequest::Found(plan.clone()), GREETING).await,
+                self.call_peer(address, &NodeRequest::Found(plan.clone()), GREETING_TIMEOUT).await,
                 Ok(NodeResponse::Founding)
             ) {
                 tracing::debug!(address, "founder does not respond; retrying");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
         let voters = nodes.iter().map(|(id, known)| (*id, known.address.clone())).collect();
-        while let Err(error) = member.replica.found(&voters).await {
+        while let Err(error) = member.replica.initialize(&voters).await {
             tracing::warn!(%error, "first election failed; retrying");
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         let change = DirectoryChange::Found { nodes, size: self.settings.size };
         while let Err(error) = self.change_directory(change.clone()).await {
             tracing::debug!(%error, "writing the directory failed; retrying");
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         let record = NodeRecord { identity, founders: BTreeMap::new() };
-        if let Err(error) = self.home.keep(&record) {
+        if let Err(error) = self.storage.store(&record) {
             tracing::warn!(%error, "saving the finished bootstrap failed; the next start repeats it");
         }
         tracing::info!(cluster = %identity.cluster, "cluster created");
     }
 
     /// Announces this node's address until the directory contains it.
-    async fn send_address(&self) {
+    async fn announce_address(&self) {
         let Some(member) = self.member.get() else { return };
         let node = member.replica.identity().node;
         let address = self.settings.address.clone();
@@ -248,15 +253,15 @@ impl Cluster {
                         return;
                     }
                 }
-                None if member.machine.directory().dismissed(node) => return,
+                None if member.machine.directory().was_removed(node) => return,
                 None => {}
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     async fn directory_is_fresh(&self, replica: &Replica) -> bool {
-        replica.barrier([ShardId(0)], ReadLevel::Linearizable, FRESH).await.is_ok()
+        replica.barrier([ShardId(0)], ReadLevel::Linearizable, DIRECTORY_TIMEOUT).await.is_ok()
     }
 
     /// Returns once this node is removed from the cluster. The process must keep running: a service manager would
@@ -265,13 +270,13 @@ impl Cluster {
     async fn watch_membership(&self) {
         let Some(member) = self.member.get() else { return };
         let node = member.replica.identity().node;
-        let mut belonged = false;
+        let mut was_member = false;
         loop {
-            tokio::time::sleep(STAYING).await;
+            tokio::time::sleep(MEMBERSHIP_CHECK_INTERVAL).await;
             let greeting = self.greeting();
-            belonged |= greeting.led;
+            was_member |= greeting.led;
             // A node that was removed while it was down does not learn this from the log.
-            let by = if member.machine.directory().dismissed(node) {
+            let by = if member.machine.directory().was_removed(node) {
                 "the cluster's directory".to_owned()
             } else if greeting.led {
                 continue;
@@ -280,9 +285,9 @@ impl Cluster {
                 address
             };
             let removed = format!("{node} was removed from its cluster (reported by {by})");
-            if belonged {
+            if was_member {
                 tracing::warn!(%removed, "node is no longer ready");
-                *self.obstacle.lock() =
+                *self.wait_reason.lock() =
                     format!("{removed}: stop this process; when it is started again it joins as a new node");
             } else {
                 // Set only here, and once.
@@ -295,37 +300,37 @@ impl Cluster {
     }
 
     /// Handles a request from another node and returns the encoded reply.
-    pub(super) async fn answer_node(self: &Arc<Self>, request: &[u8]) -> Bytes {
+    pub(super) async fn handle_node_request(self: &Arc<Self>, request: &[u8]) -> Bytes {
         let answer = match messages::read(request) {
-            Ok(NodeRequest::Hello(other)) => self.answer_hello(&other),
+            Ok(NodeRequest::Hello(other)) => self.handle_hello(&other),
             Ok(NodeRequest::Found(plan)) => self.accept_plan(&plan).await,
             Ok(NodeRequest::Join { address, nonce }) => self.admit(address, nonce).await,
             Ok(NodeRequest::Change { cluster, shard, command }) => {
-                self.answer_change(cluster, shard, command).await
+                self.handle_change(cluster, shard, command).await
             }
             Ok(NodeRequest::HandOver { cluster, shard, to }) => {
-                self.answer_hand_over(cluster, shard, to).await
+                self.handle_transfer(cluster, shard, to).await
             }
-            Ok(NodeRequest::Warm { cluster, shard }) => self.answer_warm(cluster, shard),
+            Ok(NodeRequest::Warm { cluster, shard }) => self.handle_warm_probe(cluster, shard),
             Ok(NodeRequest::MakeRoom { cluster, node, keep }) => {
-                self.answer_make_room(cluster, node, keep).await
+                self.handle_eviction(cluster, node, keep).await
             }
             Err(reason) => NodeResponse::Refused(reason),
         };
         messages::write(&answer)
     }
 
-    fn answer_hello(&self, other: &Greeting) -> NodeResponse {
+    fn handle_hello(&self, other: &Greeting) -> NodeResponse {
         if let (Some(member), Some((cluster, node))) = (self.member.get(), other.member)
             && cluster == member.replica.identity().cluster
-            && member.machine.directory().dismissed(node)
+            && member.machine.directory().was_removed(node)
         {
             return NodeResponse::Dismissed;
         }
         NodeResponse::Hello(self.greeting())
     }
 
-    async fn accept_plan(&self, plan: &Plan) -> NodeResponse {
+    async fn accept_plan(&self, plan: &BootstrapPlan) -> NodeResponse {
         if let Some(replica) = self.replica() {
             let ours = replica.identity().cluster;
             return if ours == plan.cluster {
@@ -338,8 +343,8 @@ impl Cluster {
         let Some((node, _)) = plan.nodes.iter().find(|(_, known)| known.address.peer == *own) else {
             return NodeResponse::Refused(format!("the bootstrap plan does not contain {own}"));
         };
-        let identity = Identity { cluster: plan.cluster, node: *node, shards: plan.shards };
-        match self.settle(NodeRecord { identity, founders: BTreeMap::new() }).await {
+        let identity = NodeIdentity { cluster: plan.cluster, node: *node, shards: plan.shards };
+        match self.become_member(NodeRecord { identity, founders: BTreeMap::new() }).await {
             Ok(()) => NodeResponse::Founding,
             Err(reason) => NodeResponse::Refused(reason),
         }
@@ -348,12 +353,12 @@ impl Cluster {
     /// Checks that the requesting process still wants to join. A late request may come from a process that has ended,
     /// or that has become a member through the bootstrap plan. Admitting it would remove the node that is now at this
     /// address.
-    async fn still_asks(&self, address: &NodeAddress, nonce: u64) -> Result<(), String> {
+    async fn check_still_joining(&self, address: &NodeAddress, nonce: u64) -> Result<(), String> {
         if self.directory().is_empty() {
             return Err("the cluster is still being created; retry later".into());
         }
         let peer = &address.peer;
-        match self.ask(peer, &NodeRequest::Hello(self.greeting()), GREETING).await {
+        match self.call_peer(peer, &NodeRequest::Hello(self.greeting()), GREETING_TIMEOUT).await {
             Ok(NodeResponse::Hello(other)) if other.run != nonce => {
                 Err(format!("another process runs at {peer}"))
             }
@@ -369,14 +374,14 @@ impl Cluster {
         let Some(replica) = self.replica() else {
             return NodeResponse::Refused("this node has not joined a cluster yet".into());
         };
-        let Identity { cluster, shards, .. } = replica.identity();
-        if let Err(reason) = self.still_asks(&address, nonce).await {
+        let NodeIdentity { cluster, shards, .. } = replica.identity();
+        if let Err(reason) = self.check_still_joining(&address, nonce).await {
             return NodeResponse::Refused(reason);
         }
         match self.change_directory(DirectoryChange::Admit { address, nonce }).await {
             Ok(DirectoryAnswer::Admitted(node)) => NodeResponse::Joined { cluster, node, shards },
             Ok(other) => NodeResponse::Refused(format!("{other:?}")),
-            Err(error @ ClusterError::Unsure { .. }) => NodeResponse::Unsure(error.to_string()),
+            Err(error @ ClusterError::UnknownOutcome { .. }) => NodeResponse::Unsure(error.to_string()),
             Err(error) => NodeResponse::Refused(error.to_string()),
         }
     }

@@ -13,9 +13,9 @@ use super::messages::{NodeRequest, NodeResponse};
 
 /// Minimum age of a subscription. It then covers all events that the index still lacks, because it is longer than an
 /// election and than the time that events are queued on a busy node.
-pub(super) const CAUGHT_UP: Duration = Duration::from_secs(5);
+pub(super) const MIN_SUBSCRIPTION_AGE: Duration = Duration::from_secs(5);
 /// Timeout of the request to another node. The shard's streams wait meanwhile.
-const ASK: Duration = Duration::from_millis(200);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Cluster {
     /// Returns true if this node can continue the shard's streams.
@@ -23,7 +23,7 @@ impl Cluster {
         self.replica().is_some_and(|replica| self.assignment.is_warm(&self.node, replica, shard))
     }
 
-    pub(super) fn answer_warm(&self, cluster: ClusterId, shard: ShardId) -> NodeResponse {
+    pub(super) fn handle_warm_probe(&self, cluster: ClusterId, shard: ShardId) -> NodeResponse {
         if self.replica().is_none_or(|replica| replica.identity().cluster != cluster) {
             return NodeResponse::Refused("this node belongs to another cluster, or to none".into());
         }
@@ -38,27 +38,27 @@ impl Cluster {
     /// Returns true if the node at `address` can continue the shard's streams.
     pub(super) async fn is_warm_at(&self, address: &str, shard: ShardId) -> bool {
         let Some(cluster) = self.replica().map(|replica| replica.identity().cluster) else { return false };
-        let answer = self.ask(address, &NodeRequest::Warm { cluster, shard }, ASK).await;
+        let answer = self.call_peer(address, &NodeRequest::Warm { cluster, shard }, PROBE_TIMEOUT).await;
         matches!(answer, Ok(NodeResponse::Done))
     }
 
     /// Returns the warm voter with the most log entries, except this node.
-    pub(super) async fn warm_heir(&self, status: &ShardStatus) -> Option<NodeId> {
+    pub(super) async fn warm_successor(&self, status: &ShardStatus) -> Option<NodeId> {
         let me = self.replica()?.identity().node;
         let others = status.members.iter().filter(|(node, member)| member.voter && **node != me);
-        let asked = others.map(async |(node, member)| {
+        let probes = others.map(async |(node, member)| {
             let warm = self.is_warm_at(&member.address.peer, status.shard).await;
             warm.then_some((member.matched, *node))
         });
-        join_all(asked).await.into_iter().flatten().max().map(|(_, node)| node)
+        join_all(probes).await.into_iter().flatten().max().map(|(_, node)| node)
     }
 
     /// Transfers a shard that this node newly leads but is not warm for. Returns false if no warm node can take it.
-    pub(super) async fn passes_on(&self, shard: ShardId) -> bool {
+    pub(super) async fn transfer_if_cold(&self, shard: ShardId) -> bool {
         let Some(replica) = self.replica().filter(|_| !self.is_warm(shard)) else { return false };
         let Some(status) = replica.shard_status(shard) else { return false };
-        let Some(heir) = self.warm_heir(&status).await else { return false };
-        tracing::info!(%shard, to = %heir, "transferring leadership to a node with longer engine subscriptions");
-        replica.hand_over(shard, heir).await.is_ok()
+        let Some(successor) = self.warm_successor(&status).await else { return false };
+        tracing::info!(%shard, to = %successor, "transferring leadership to a node with longer engine subscriptions");
+        replica.transfer_leadership(shard, successor).await.is_ok()
     }
 }

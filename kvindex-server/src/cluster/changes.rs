@@ -14,13 +14,15 @@ use super::Cluster;
 use super::directory::{DirectoryAnswer, DirectoryChange};
 use super::messages::{HostCommand, NodeRequest, NodeResponse};
 use super::state_machine::DIRECTORY_SHARD;
-use crate::node::{ChangeAnswer, Origin, PublishError, Published, RegisterError, Registered, WorkerChange};
+use crate::node::{
+    ChangeAnswer, PublishError, Published, RegisterError, Registered, WorkerChange, WorkerOrigin,
+};
 use crate::workers::WorkerDefinition;
 
 /// Delay before the next attempt to reach a leader.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout of the check whether a node responds.
-const THERE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reason why a change failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +40,7 @@ pub enum ClusterError {
     },
     /// The change may or may not have been made.
     #[error("the change may or may not have been made, retry it: {reason}")]
-    Unsure {
+    UnknownOutcome {
         /// Cause of the failure.
         reason: String,
     },
@@ -73,7 +75,7 @@ impl From<ProposeError> for ClusterError {
     fn from(error: ProposeError) -> Self {
         match error {
             ProposeError::NotLeader { shard, .. } => Self::NoLeader { shard, reason: error.to_string() },
-            ProposeError::Unsure { reason, .. } => Self::Unsure { reason },
+            ProposeError::UnknownOutcome { reason, .. } => Self::UnknownOutcome { reason },
             ProposeError::Refused { .. } => Self::Refused(error.to_string()),
         }
     }
@@ -88,7 +90,7 @@ impl Cluster {
         let replica = self.replica().ok_or(ClusterError::NotJoined)?;
         let shard = replica.shard_of(change.worker());
         let answer = self.change_shard(shard, HostCommand::Worker(change)).await?;
-        decoded(&answer)
+        decode_answer(&answer)
     }
 
     /// Registers a worker on every node.
@@ -98,7 +100,7 @@ impl Cluster {
     pub async fn register(
         &self,
         definition: WorkerDefinition,
-        origin: Origin,
+        origin: WorkerOrigin,
         replace: bool,
     ) -> Result<Registered, WorkerError> {
         self.node.check_worker_limit(&definition.spec.id, 0)?;
@@ -132,21 +134,21 @@ impl Cluster {
     /// See [`ClusterError`].
     pub async fn change_directory(&self, change: DirectoryChange) -> Result<DirectoryAnswer, ClusterError> {
         let answer = self.change_shard(DIRECTORY_SHARD, HostCommand::Directory(change)).await?;
-        decoded(&answer)
+        decode_answer(&answer)
     }
 
     async fn change_shard(&self, shard: ShardId, command: HostCommand) -> Result<Bytes, ClusterError> {
         let replica = self.replica().ok_or(ClusterError::NotJoined)?;
-        let deadline = Instant::now() + self.settings.patience;
+        let deadline = Instant::now() + self.settings.change_timeout;
         loop {
             let failed = match self.try_change(replica, shard, &command, deadline).await {
                 Err(error @ ClusterError::NoLeader { .. }) => error,
-                settled => return settled,
+                result => return result,
             };
-            if Instant::now() + RETRY >= deadline {
+            if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(failed);
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -160,7 +162,7 @@ impl Cluster {
         let no_leader = |reason: &str| ClusterError::NoLeader { shard, reason: reason.into() };
         let status = replica.shard_status(shard).ok_or_else(|| no_leader("there is no such shard"))?;
         if status.role == Role::Leader {
-            return self.change_here(replica, shard, command, deadline).await;
+            return self.change_as_leader(replica, shard, command, deadline).await;
         }
         let leader = status.leader.and_then(|leader| status.members.get(&leader));
         let address = &leader.ok_or_else(|| no_leader("no leader is known to this node"))?.address.peer;
@@ -172,18 +174,18 @@ impl Cluster {
         let cluster = replica.identity().cluster;
         let request = NodeRequest::Change { cluster, shard, command: command.clone() };
         let remaining = deadline.saturating_duration_since(Instant::now());
-        match self.ask(address, &request, remaining).await {
+        match self.call_peer(address, &request, remaining).await {
             Ok(NodeResponse::Changed(answer)) => Ok(answer),
             Ok(NodeResponse::NotLeader(_)) => Err(no_leader("leadership is changing")),
             Ok(NodeResponse::Refused(reason)) => Err(ClusterError::Refused(reason)),
-            Ok(other) => Err(ClusterError::Unsure { reason: other.into_reason() }),
-            Err(reason) => Err(ClusterError::Unsure { reason }),
+            Ok(other) => Err(ClusterError::UnknownOutcome { reason: other.into_reason() }),
+            Err(reason) => Err(ClusterError::UnknownOutcome { reason }),
         }
     }
 
     /// Makes a change on this node, the shard's leader. While a worker is replaced or removed, none of its events may
     /// be in flight.
-    async fn change_here(
+    async fn change_as_leader(
         &self,
         replica: &Replica,
         shard: ShardId,
@@ -192,28 +194,28 @@ impl Cluster {
     ) -> Result<Bytes, ClusterError> {
         let entry = encode(&[ShardCommand::Host(command.to_bytes())])
             .map_err(|error| ClusterError::Refused(error.to_string()))?;
-        let _held = match command {
+        let _paused = match command {
             HostCommand::Worker(WorkerChange::Register { .. } | WorkerChange::Unregister { .. }) => {
-                Some(self.hold_for(command).await)
+                Some(self.pause_for(command).await)
             }
             HostCommand::Worker(WorkerChange::Publish { .. }) | HostCommand::Directory(_) => None,
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let (_, answer) = replica.propose_here(shard, entry, remaining).await?;
+        let (_, answer) = replica.propose_as_leader(shard, entry, remaining).await?;
         Ok(answer)
     }
 
-    async fn hold_for(&self, command: &HostCommand) -> Option<super::assignment::Held<'_>> {
+    async fn pause_for(&self, command: &HostCommand) -> Option<super::assignment::PauseGuard<'_>> {
         let HostCommand::Worker(change) = command else { return None };
-        let known = self.node.known_worker(change.worker())?;
+        let known = self.node.registered_worker(change.worker())?;
         let unchanged = matches!(
             change,
             WorkerChange::Register { definition, .. } if known.definition == **definition
         );
-        if unchanged { None } else { Some(self.assignment.hold(change.worker()).await) }
+        if unchanged { None } else { Some(self.assignment.pause(change.worker()).await) }
     }
 
-    pub(super) async fn answer_change(
+    pub(super) async fn handle_change(
         &self,
         cluster: ClusterId,
         shard: ShardId,
@@ -225,11 +227,11 @@ impl Cluster {
         if replica.shard_status(shard).is_none_or(|status| status.role != Role::Leader) {
             return NodeResponse::NotLeader(replica.shard_status(shard).and_then(|status| status.leader));
         }
-        let deadline = Instant::now() + self.settings.patience;
-        match self.change_here(replica, shard, &command, deadline).await {
+        let deadline = Instant::now() + self.settings.change_timeout;
+        match self.change_as_leader(replica, shard, &command, deadline).await {
             Ok(answer) => NodeResponse::Changed(answer),
             Err(ClusterError::NoLeader { .. }) => NodeResponse::NotLeader(None),
-            Err(ClusterError::Unsure { reason }) => NodeResponse::Unsure(reason),
+            Err(ClusterError::UnknownOutcome { reason }) => NodeResponse::Unsure(reason),
             Err(error) => NodeResponse::Refused(error.to_string()),
         }
     }
@@ -238,38 +240,38 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns the reason if too few of the other voters respond or have caught up.
-    pub async fn can_lose(&self, node: NodeId) -> Result<(), String> {
+    pub async fn check_quorum_without(&self, node: NodeId) -> Result<(), String> {
         let directory = self.directory();
         let others: Vec<_> = directory.nodes().filter(|(id, known)| known.voter && *id != node).collect();
-        let asked = others.iter().map(async |(id, known)| self.is_there(*id, &known.address.peer).await);
-        let answering = join_all(asked).await.into_iter().filter(|there| *there).count();
+        let probes = others.iter().map(async |(id, known)| self.responds(*id, &known.address.peer).await);
+        let answering = join_all(probes).await.into_iter().filter(|responds| *responds).count();
         if answering <= others.len() / 2 {
             return Err(format!("only {answering} of the {} other voters respond", others.len()));
         }
-        self.has_close_voters_without(node)
+        self.check_caught_up_without(node)
     }
 
     /// Returns true if a node responds at `address` and has the id `node`.
-    async fn is_there(&self, node: NodeId, address: &str) -> bool {
+    async fn responds(&self, node: NodeId, address: &str) -> bool {
         let Some(me) = self.replica().map(|replica| replica.identity()) else { return false };
         if me.node == node {
             return true;
         }
-        let answer = self.ask(address, &NodeRequest::Hello(self.greeting()), THERE).await;
+        let answer = self.call_peer(address, &NodeRequest::Hello(self.greeting()), PROBE_TIMEOUT).await;
         matches!(answer, Ok(NodeResponse::Hello(other)) if other.member == Some((me.cluster, node)))
     }
 
     /// Checks that a quorum of each shard led by this node has caught up, without counting `node`.
-    fn has_close_voters_without(&self, node: NodeId) -> Result<(), String> {
+    fn check_caught_up_without(&self, node: NodeId) -> Result<(), String> {
         for status in self.status() {
             let Some(last) = status.last.filter(|_| status.role == Role::Leader) else { continue };
             let others: Vec<_> =
                 status.members.iter().filter(|(id, member)| member.voter && **id != node).collect();
             let me = self.replica().map(|replica| replica.identity().node);
-            let close = |(id, member): &&(&NodeId, &kvindex_core::replication::Member)| {
+            let caught_up = |(id, member): &&(&NodeId, &kvindex_core::replication::MemberStatus)| {
                 Some(**id) == me || member.matched.is_some_and(|matched| matched + 1000 >= last)
             };
-            let answering = others.iter().filter(close).count();
+            let answering = others.iter().filter(caught_up).count();
             if answering <= others.len() / 2 {
                 return Err(format!(
                     "only {answering} of the {} other voters have caught up in {}",
@@ -285,7 +287,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns an error if the shard has no leader, or if `to` cannot lead it.
-    pub async fn hand_over(&self, shard: ShardId, to: NodeId) -> Result<(), ClusterError> {
+    pub async fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Result<(), ClusterError> {
         let replica = self.replica().ok_or(ClusterError::NotJoined)?;
         let refused = |text: String| ClusterError::Refused(text);
         let status = replica.shard_status(shard).ok_or_else(|| refused(format!("there is no {shard}")))?;
@@ -298,18 +300,18 @@ impl Cluster {
             return Ok(());
         }
         if status.role == Role::Leader {
-            return Ok(replica.hand_over(shard, to).await?);
+            return Ok(replica.transfer_leadership(shard, to).await?);
         }
         let address = &status.members.get(&leader).ok_or_else(no_leader)?.address.peer;
         let request = NodeRequest::HandOver { cluster: replica.identity().cluster, shard, to };
-        match self.ask(address, &request, self.settings.patience).await {
+        match self.call_peer(address, &request, self.settings.change_timeout).await {
             Ok(NodeResponse::Done) => Ok(()),
             Ok(other) => Err(refused(other.into_reason())),
-            Err(reason) => Err(ClusterError::Unsure { reason }),
+            Err(reason) => Err(ClusterError::UnknownOutcome { reason }),
         }
     }
 
-    pub(super) async fn answer_hand_over(
+    pub(super) async fn handle_transfer(
         &self,
         cluster: ClusterId,
         shard: ShardId,
@@ -318,14 +320,14 @@ impl Cluster {
         let Some(replica) = self.replica().filter(|replica| replica.identity().cluster == cluster) else {
             return NodeResponse::Refused("this node belongs to another cluster, or to none".into());
         };
-        match replica.hand_over(shard, to).await {
+        match replica.transfer_leadership(shard, to).await {
             Ok(()) => NodeResponse::Done,
             Err(error) => NodeResponse::Refused(error.to_string()),
         }
     }
 }
 
-fn decoded<T: serde::de::DeserializeOwned>(answer: &[u8]) -> Result<T, ClusterError> {
+fn decode_answer<T: serde::de::DeserializeOwned>(answer: &[u8]) -> Result<T, ClusterError> {
     rmp_serde::from_slice(answer)
         .map_err(|error| ClusterError::Refused(format!("the answer cannot be read: {error}")))
 }

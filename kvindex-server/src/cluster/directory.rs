@@ -89,7 +89,7 @@ impl Directory {
     /// Returns true if the node was removed from the cluster. Ids are given out in order, so an outdated directory
     /// never reports this for a node that joined later.
     #[must_use]
-    pub fn dismissed(&self, node: NodeId) -> bool {
+    pub fn was_removed(&self, node: NodeId) -> bool {
         node.0 <= self.last_id && !self.nodes.contains_key(&node)
     }
 
@@ -115,8 +115,8 @@ impl Directory {
             DirectoryChange::Admit { address, nonce } => {
                 DirectoryAnswer::Admitted(self.admit(address, nonce))
             }
-            DirectoryChange::Vote { node, voter } => self.alter(node, |known| known.voter = voter),
-            DirectoryChange::Move { node, address } => self.alter(node, |known| known.address = address),
+            DirectoryChange::Vote { node, voter } => self.update(node, |known| known.voter = voter),
+            DirectoryChange::Move { node, address } => self.update(node, |known| known.address = address),
             DirectoryChange::Dismiss(node) => match self.nodes.remove(&node) {
                 None => DirectoryAnswer::Unknown,
                 Some(_) => DirectoryAnswer::Done,
@@ -124,11 +124,11 @@ impl Directory {
         }
     }
 
-    fn alter(&mut self, node: NodeId, alter: impl FnOnce(&mut KnownNode)) -> DirectoryAnswer {
+    fn update(&mut self, node: NodeId, update: impl FnOnce(&mut KnownNode)) -> DirectoryAnswer {
         match self.nodes.get_mut(&node) {
             None => DirectoryAnswer::Unknown,
             Some(known) => {
-                alter(known);
+                update(known);
                 DirectoryAnswer::Done
             }
         }
@@ -177,7 +177,7 @@ mod tests {
         assert_eq!(directory.apply(DirectoryChange::Dismiss(NodeId(3))), DirectoryAnswer::Done);
         assert_eq!(directory.apply(DirectoryChange::Dismiss(NodeId(3))), DirectoryAnswer::Unknown);
         assert_eq!(admit(&mut directory, 3, 8), DirectoryAnswer::Admitted(NodeId(4)));
-        assert!(directory.dismissed(NodeId(3)) && !directory.dismissed(NodeId(5)));
+        assert!(directory.was_removed(NodeId(3)) && !directory.was_removed(NodeId(5)));
         // A second founding has no effect.
         directory.apply(DirectoryChange::Found { nodes: BTreeMap::new(), size: 9 });
         assert!(directory.get(NodeId(4)).is_some());

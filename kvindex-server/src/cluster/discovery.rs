@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use crate::net::canonical;
 
 /// Prefix of an entry whose DNS name resolves to many nodes.
-const MANY: &str = "dns:";
+const DNS_PREFIX: &str = "dns:";
 
 /// Returns every address to greet. Names that cannot be resolved are skipped, and tried again in the next round.
 pub(super) async fn addresses(peers: &[String]) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for peer in peers {
-        let Some(name) = peer.strip_prefix(MANY) else {
+        let Some(name) = peer.strip_prefix(DNS_PREFIX) else {
             found.insert(peer.clone());
             continue;
         };

@@ -21,16 +21,16 @@ use super::state_machine::DIRECTORY_SHARD;
 /// Interval between two checks of the index's memory use.
 const PERIOD: Duration = Duration::from_millis(100);
 /// Time limit for each request, barrier and proposal.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Continuous eviction is logged again after this time.
-const TELL_AGAIN: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Approximate number of blocks in one entry: 128 KiB, applied in about ten milliseconds.
 const BLOCKS_PER_ENTRY: usize = 16_384;
 /// Maximum number of blocks evicted in one round. Memory use is then measured again.
-const BLOCKS_AT_ONCE: usize = 1 << 20;
+const MAX_BLOCKS_PER_ROUND: usize = 1 << 20;
 
 /// Node and time of the last eviction that was logged.
-pub(super) type Told = Option<(NodeId, Instant)>;
+pub(super) type LastEvictionLog = Option<(NodeId, Instant)>;
 
 /// Checks the index's memory use for as long as the node runs.
 pub(super) async fn run(cluster: Arc<Cluster>) {
@@ -38,7 +38,7 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     loop {
         sleep(PERIOD).await;
         let Some(keep) = cluster.node.max_entries() else { continue };
-        if let Err(reason) = cluster.ask_for_room(keep).await {
+        if let Err(reason) = cluster.request_eviction(keep).await {
             tracing::debug!(%reason, "eviction failed; retrying");
         }
     }
@@ -46,7 +46,7 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
 
 impl Cluster {
     /// Asks the leader of shard 0 to evict blocks until `keep` entries are left.
-    async fn ask_for_room(&self, keep: u64) -> Result<(), String> {
+    async fn request_eviction(&self, keep: u64) -> Result<(), String> {
         let replica = self.replica().ok_or("this node has not joined a cluster yet")?;
         let me = replica.identity();
         let status = replica.shard_status(DIRECTORY_SHARD).ok_or("there is no shard 0")?;
@@ -56,13 +56,13 @@ impl Cluster {
         let leader = status.leader.and_then(|leader| status.members.get(&leader));
         let address = &leader.ok_or("shard 0 has no leader")?.address.peer;
         let request = NodeRequest::MakeRoom { cluster: me.cluster, node: me.node, keep };
-        match self.ask(address, &request, PATIENCE).await? {
+        match self.call_peer(address, &request, TIMEOUT).await? {
             NodeResponse::Done => Ok(()),
             other => Err(format!("{address}: {other:?}")),
         }
     }
 
-    pub(super) async fn answer_make_room(&self, cluster: ClusterId, node: NodeId, keep: u64) -> NodeResponse {
+    pub(super) async fn handle_eviction(&self, cluster: ClusterId, node: NodeId, keep: u64) -> NodeResponse {
         let Some(replica) = self.replica().filter(|replica| replica.identity().cluster == cluster) else {
             return NodeResponse::Refused("this node belongs to another cluster, or to none".into());
         };
@@ -83,15 +83,15 @@ impl Cluster {
         // Shards without a leader cannot evict blocks, and do not grow either. The others evict in their place.
         let led: Vec<ShardId> =
             replica.status().iter().filter(|s| s.leader.is_some()).map(|s| s.shard).collect();
-        let barrier = replica.barrier(led.iter().copied(), ReadLevel::Linearizable, PATIENCE).await;
+        let barrier = replica.barrier(led.iter().copied(), ReadLevel::Linearizable, TIMEOUT).await;
         barrier.map_err(|error| error.to_string())?;
-        let of = |worker: &WorkerId| led.contains(&replica.shard_of(worker));
-        let commands = self.node.plan_eviction(keep, BLOCKS_AT_ONCE, of);
+        let has_leader = |worker: &WorkerId| led.contains(&replica.shard_of(worker));
+        let commands = self.node.plan_eviction(keep, MAX_BLOCKS_PER_ROUND, has_leader);
         if commands.is_empty() {
             return Ok(());
         }
         let (blocks, now) = (commands.iter().map(blocks_in).sum::<usize>(), self.node.entry_count());
-        if last_logged.is_none_or(|(last, when)| last != node || when.elapsed() > TELL_AGAIN) {
+        if last_logged.is_none_or(|(last, when)| last != node || when.elapsed() > LOG_INTERVAL) {
             *last_logged = Some((node, Instant::now()));
             tracing::info!(%node, keep, now, blocks, "evicting blocks to keep the node below its memory cap");
         }
@@ -100,7 +100,7 @@ impl Cluster {
                 if !leads_shard_0(replica) {
                     return Err("this node no longer leads shard 0".to_owned());
                 }
-                replica.propose(shard, &entry, PATIENCE).await.map_err(|error| error.to_string())?;
+                replica.propose(shard, &entry, TIMEOUT).await.map_err(|error| error.to_string())?;
             }
             Ok(())
         });
@@ -121,14 +121,14 @@ fn blocks_in(command: &Command) -> usize {
 fn entries(replica: &Replica, commands: Vec<Command>) -> BTreeMap<ShardId, Vec<Vec<ShardCommand>>> {
     let mut shards: BTreeMap<ShardId, (usize, Vec<Vec<ShardCommand>>)> = BTreeMap::new();
     for command in commands {
-        let Command::Forget(named) = &command else { continue };
-        let (room, entries) = shards.entry(replica.shard_of(&named.stream.worker)).or_default();
+        let Command::Forget(forget) = &command else { continue };
+        let (remaining, entries) = shards.entry(replica.shard_of(&forget.stream.worker)).or_default();
         let blocks = blocks_in(&command);
-        if blocks > *room {
-            *room = BLOCKS_PER_ENTRY;
+        if blocks > *remaining {
+            *remaining = BLOCKS_PER_ENTRY;
             entries.push(Vec::new());
         }
-        *room = room.saturating_sub(blocks);
+        *remaining = remaining.saturating_sub(blocks);
         if let Some(entry) = entries.last_mut() {
             entry.push(ShardCommand::Index(command));
         }

@@ -7,7 +7,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use kvindex_core::replication::{ClusterId, Identity, NodeId, replace_file};
+use kvindex_core::replication::{ClusterId, NodeId, NodeIdentity, replace_file};
 
 use super::directory::KnownNode;
 
@@ -30,7 +30,7 @@ pub enum IdentityError {
         "{path} is not a node's identity: {reason}. Set server.data_dir to this node's own directory, or to an \
          empty one to let the node join with a new id"
     )]
-    Foreign {
+    Malformed {
         /// Path of the identity file.
         path: PathBuf,
         /// What is malformed.
@@ -70,7 +70,7 @@ pub enum IdentityError {
 
 /// Content of the identity file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Stored {
+struct IdentityFile {
     version: u32,
     cluster: String,
     node: u64,
@@ -84,7 +84,7 @@ struct Stored {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeRecord {
     /// Cluster, node id and number of shards.
-    pub identity: Identity,
+    pub identity: NodeIdentity,
     /// The founding nodes, while this node bootstraps the cluster; otherwise empty.
     pub founders: BTreeMap<NodeId, KnownNode>,
 }
@@ -97,23 +97,24 @@ pub(crate) fn load(directory: &Path, shards: Option<u16>) -> Result<Option<NodeR
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(IdentityError::Unusable { path, source }),
     };
-    let foreign = |reason: String| IdentityError::Foreign { path: path.clone(), reason };
+    let malformed = |reason: String| IdentityError::Malformed { path: path.clone(), reason };
     let found: serde_json::Value =
-        serde_json::from_slice(&text).map_err(|error| foreign(error.to_string()))?;
+        serde_json::from_slice(&text).map_err(|error| malformed(error.to_string()))?;
     let version = found.get("version").and_then(serde_json::Value::as_u64).unwrap_or(0) as u32;
     if version > VERSION {
         return Err(IdentityError::Newer { path, found: version });
     }
-    let stored: Stored = serde_json::from_value(found).map_err(|error| foreign(error.to_string()))?;
+    let stored: IdentityFile = serde_json::from_value(found).map_err(|error| malformed(error.to_string()))?;
     let cluster =
-        u128::from_str_radix(&stored.cluster, 16).map_err(|error| foreign(format!("cluster: {error}")))?;
+        u128::from_str_radix(&stored.cluster, 16).map_err(|error| malformed(format!("cluster: {error}")))?;
     if stored.shards == 0 || stored.node == 0 {
-        return Err(foreign("node and shards must not be 0".into()));
+        return Err(malformed("node and shards must not be 0".into()));
     }
     if let Some(configured) = shards.filter(|shards| *shards != stored.shards) {
         return Err(IdentityError::Shards { path, stored: stored.shards, configured });
     }
-    let identity = Identity { cluster: ClusterId(cluster), node: NodeId(stored.node), shards: stored.shards };
+    let identity =
+        NodeIdentity { cluster: ClusterId(cluster), node: NodeId(stored.node), shards: stored.shards };
     let founders = stored.founders.into_iter().map(|(id, node)| (NodeId(id), node)).collect();
     Ok(Some(NodeRecord { identity, founders }))
 }
@@ -121,9 +122,10 @@ pub(crate) fn load(directory: &Path, shards: Option<u16>) -> Result<Option<NodeR
 /// Writes the identity. It is durable when this returns.
 pub(crate) fn store(directory: &Path, record: &NodeRecord) -> Result<(), IdentityError> {
     let path = directory.join(FILE);
-    let Identity { cluster, node, shards } = record.identity;
+    let NodeIdentity { cluster, node, shards } = record.identity;
     let founders = record.founders.iter().map(|(id, node)| (id.0, node.clone())).collect();
-    let stored = Stored { version: VERSION, cluster: cluster.to_string(), node: node.0, shards, founders };
+    let stored =
+        IdentityFile { version: VERSION, cluster: cluster.to_string(), node: node.0, shards, founders };
     let write = || {
         fs::create_dir_all(directory)?;
         let mut text = serde_json::to_vec_pretty(&stored)?;

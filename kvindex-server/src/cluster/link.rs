@@ -15,15 +15,15 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 
-use super::link_wire::{CONNECTION_WINDOW, FRAME, MAX_MESSAGE, STREAM_WINDOW, Wire};
-use crate::net::{self, DialError, HostPort, Path, PeerTls};
+use super::link_limits::{CONNECTION_WINDOW, MAX_FRAME, MAX_MESSAGE, PeerIo, STREAM_WINDOW};
+use crate::net::{self, DialError, HostPort, PathHealth, PeerTls};
 
 /// After a failed attempt, calls fail at once for this long. A peer that is down costs ten attempts a second, and a
 /// recovered one is found well within a second.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// A connection that ends sooner than this does not count as a recovery.
-const BRIEF: Duration = Duration::from_secs(1);
+const MIN_STABLE_UPTIME: Duration = Duration::from_secs(1);
 
 /// Timeouts of links to other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,13 +50,13 @@ impl Default for LinkSettings {
 }
 
 /// gRPC client of one connection.
-pub(super) type Client = PeerClient<Sender>;
+pub(super) type LinkClient = PeerClient<Http2Sender>;
 
 /// The sending half of one HTTP/2 connection.
 #[derive(Debug, Clone)]
-pub(super) struct Sender(http2::SendRequest<Body>);
+pub(super) struct Http2Sender(http2::SendRequest<Body>);
 
-impl Service<http::Request<Body>> for Sender {
+impl Service<http::Request<Body>> for Http2Sender {
     type Response = http::Response<Incoming>;
     type Error = hyper::Error;
     type Future = BoxFuture<Self::Response, Self::Error>;
@@ -71,54 +71,54 @@ impl Service<http::Request<Body>> for Sender {
 }
 
 #[derive(Debug, Clone)]
-enum State {
+enum PeerLinkState {
     /// A connection attempt is running.
     Connecting,
     /// Connected. A break may not be detected yet.
-    Up { sender: Sender, client: Client },
+    Up { sender: Http2Sender, client: LinkClient },
     /// Not connected; calls before `retry_at` fail at once.
-    Down { failure: Failure, retry_at: Instant },
+    Down { failure: PeerLinkError, retry_at: Instant },
 }
 
 /// Reason why there is no connection. `silent` is true if the peer did not respond at all.
 #[derive(Debug, Clone)]
-pub(super) struct Failure {
+pub(super) struct PeerLinkError {
     pub(super) reason: Arc<str>,
     pub(super) silent: bool,
 }
 
-impl Failure {
+impl PeerLinkError {
     fn new(reason: impl Into<Arc<str>>) -> Self {
         Self { reason: reason.into(), silent: false }
     }
 
     /// Converts an error of the connection. TLS errors get their own explanation.
-    fn of(error: &(dyn std::error::Error + 'static)) -> Self {
-        let reason = net::explained(error).unwrap_or_else(|| with_causes(error));
-        Self { reason: reason.into(), silent: is_silence(error) }
+    fn from_error(error: &(dyn std::error::Error + 'static)) -> Self {
+        let reason = net::explain_tls_error(error).unwrap_or_else(|| with_causes(error));
+        Self { reason: reason.into(), silent: is_timeout(error) }
     }
 }
 
 /// The link to one address. Dropping it closes the connection.
 #[derive(Debug)]
-pub(super) struct Link {
-    pub(super) path: Path,
-    state: watch::Receiver<State>,
+pub(super) struct PeerLink {
+    pub(super) path: PathHealth,
+    state: watch::Receiver<PeerLinkState>,
     /// Requests a connection attempt. Capacity 1: if it is full, an attempt is already requested.
-    wanted: mpsc::Sender<()>,
+    connect_requests: mpsc::Sender<()>,
     last_used: Mutex<Instant>,
 }
 
-impl Link {
+impl PeerLink {
     /// Starts connecting. `on_idle` is called at intervals to check whether the link has been idle for too long.
     pub(super) fn open(
         address: &str,
         (settings, tls): (LinkSettings, Option<PeerTls>),
         on_idle: impl Fn() + Send + Sync + 'static,
     ) -> Self {
-        let (publish, state) = watch::channel(State::Connecting);
-        let (wanted, calls) = mpsc::channel(1);
-        let keeper = LinkTask {
+        let (publish, state) = watch::channel(PeerLinkState::Connecting);
+        let (connect_requests, calls) = mpsc::channel(1);
+        let task = LinkTask {
             address: address.to_owned(),
             settings,
             tls,
@@ -126,8 +126,8 @@ impl Link {
             calls,
             on_idle: Box::new(on_idle),
         };
-        tokio::spawn(keeper.keep());
-        Self { path: Path::default(), state, wanted, last_used: Mutex::new(Instant::now()) }
+        tokio::spawn(task.run());
+        Self { path: PathHealth::default(), state, connect_requests, last_used: Mutex::new(Instant::now()) }
     }
 
     /// Records that a call begins.
@@ -141,24 +141,24 @@ impl Link {
     }
 
     /// Waits for a connection, or returns the reason why there is none. Calls during an attempt share its result.
-    pub(super) async fn client(&self) -> Result<Client, Failure> {
+    pub(super) async fn client(&self) -> Result<LinkClient, PeerLinkError> {
         let mut state = self.state.clone();
-        let mut asked = false;
+        let mut requested = false;
         loop {
             match &*state.borrow_and_update() {
-                State::Up { sender, client } if !sender.0.is_closed() => return Ok(client.clone()),
+                PeerLinkState::Up { sender, client } if !sender.0.is_closed() => return Ok(client.clone()),
                 // The task has not noticed the break yet, or is connecting.
-                State::Up { .. } | State::Connecting => {}
-                State::Down { failure, retry_at } => {
-                    if asked || Instant::now() < *retry_at {
+                PeerLinkState::Up { .. } | PeerLinkState::Connecting => {}
+                PeerLinkState::Down { failure, retry_at } => {
+                    if requested || Instant::now() < *retry_at {
                         return Err(failure.clone());
                     }
-                    asked = true;
-                    let _ = self.wanted.try_send(());
+                    requested = true;
+                    let _ = self.connect_requests.try_send(());
                 }
             }
             if state.changed().await.is_err() {
-                return Err(Failure::new("this node is stopping"));
+                return Err(PeerLinkError::new("this node is stopping"));
             }
         }
     }
@@ -169,17 +169,17 @@ struct LinkTask {
     address: String,
     settings: LinkSettings,
     tls: Option<PeerTls>,
-    publish: watch::Sender<State>,
+    publish: watch::Sender<PeerLinkState>,
     calls: mpsc::Receiver<()>,
     on_idle: Box<dyn Fn() + Send + Sync>,
 }
 
-type Connection = http2::Connection<TokioIo<Box<dyn Wire>>, Body, TokioExecutor>;
+type Http2Connection = http2::Connection<TokioIo<Box<dyn PeerIo>>, Body, TokioExecutor>;
 
 impl LinkTask {
-    async fn keep(mut self) {
+    async fn run(mut self) {
         // Repeated failures are logged once: a peer that stays unreachable, and one that closes every connection.
-        let (mut away, mut flapping) = (false, false);
+        let (mut unreachable, mut flapping) = (false, false);
         loop {
             match self.connect().await {
                 Ok((up, connection)) => {
@@ -189,54 +189,59 @@ impl LinkTask {
                         tracing::info!(peer = %self.address, "peer link up");
                     }
                     let Some(failure) = self.until_broken(connection).await else { return };
-                    let brief = since.elapsed() < BRIEF;
+                    let brief = since.elapsed() < MIN_STABLE_UPTIME;
                     if !(brief && flapping) {
                         tracing::info!(peer = %self.address, reason = %failure.reason, "peer link lost");
                     }
-                    (away, flapping) = (false, brief);
-                    self.publish.send_replace(State::Down { failure, retry_at: since + RETRY_AFTER });
+                    (unreachable, flapping) = (false, brief);
+                    self.publish.send_replace(PeerLinkState::Down { failure, retry_at: since + RETRY_AFTER });
                 }
                 Err(failure) => {
-                    if !away {
+                    if !unreachable {
                         tracing::info!(peer = %self.address, reason = %failure.reason, "peer cannot be reached");
                     }
-                    (away, flapping) = (true, false);
+                    (unreachable, flapping) = (true, false);
                     // Calls that requested this attempt get its result, not another attempt.
                     let _ = self.calls.try_recv();
                     let retry_at = Instant::now() + RETRY_AFTER;
-                    self.publish.send_replace(State::Down { failure, retry_at });
+                    self.publish.send_replace(PeerLinkState::Down { failure, retry_at });
                 }
             }
             if !self.next_call().await {
                 return;
             }
-            self.publish.send_replace(State::Connecting);
+            self.publish.send_replace(PeerLinkState::Connecting);
         }
     }
 
-    async fn connect(&self) -> Result<(State, Connection), Failure> {
-        let within = self.settings.connect_timeout;
-        let dialled = net::dial(&self.address, within).await;
-        let stream =
-            dialled.map_err(|DialError { reason, silent }| Failure { reason: reason.into(), silent })?;
-        let made = async {
-            let stream: Box<dyn Wire> = match &self.tls {
+    async fn connect(&self) -> Result<(PeerLinkState, Http2Connection), PeerLinkError> {
+        let timeout = self.settings.connect_timeout;
+        let dialled = net::dial(&self.address, timeout).await;
+        let stream = dialled.map_err(|DialError { reason, timed_out: silent }| PeerLinkError {
+            reason: reason.into(),
+            silent,
+        })?;
+        let handshake = async {
+            let stream: Box<dyn PeerIo> = match &self.tls {
                 None => Box::new(stream),
                 Some(tls) => {
                     let secured = tls.connect(&self.address, stream).await;
-                    Box::new(secured.map_err(|error| Failure::of(&error))?)
+                    Box::new(secured.map_err(|error| PeerLinkError::from_error(&error))?)
                 }
             };
-            self.http().handshake(TokioIo::new(stream)).await.map_err(|error| Failure::of(&error))
+            self.http()
+                .handshake(TokioIo::new(stream))
+                .await
+                .map_err(|error| PeerLinkError::from_error(&error))
         };
-        let Ok(made) = tokio::time::timeout(within, made).await else {
-            let reason = format!("no handshake within {} ms", within.as_millis());
-            return Err(Failure { reason: reason.into(), silent: true });
+        let Ok(handshake) = tokio::time::timeout(timeout, handshake).await else {
+            let reason = format!("no handshake within {} ms", timeout.as_millis());
+            return Err(PeerLinkError { reason: reason.into(), silent: true });
         };
-        let (sender, connection) = made?;
-        let sender = Sender(sender);
+        let (sender, connection) = handshake?;
+        let sender = Http2Sender(sender);
         let client = self.client(sender.clone())?;
-        Ok((State::Up { sender, client }, connection))
+        Ok((PeerLinkState::Up { sender, client }, connection))
     }
 
     fn http(&self) -> http2::Builder<TokioExecutor> {
@@ -244,14 +249,14 @@ impl LinkTask {
         http.timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_frame_size(FRAME)
+            .max_frame_size(MAX_FRAME)
             .keep_alive_interval(self.settings.keep_alive_interval)
             .keep_alive_timeout(self.settings.keep_alive_timeout)
             .keep_alive_while_idle(true);
         http
     }
 
-    fn client(&self, sender: Sender) -> Result<Client, Failure> {
+    fn client(&self, sender: Http2Sender) -> Result<LinkClient, PeerLinkError> {
         // Only used as a header: the connection determines the target. The interface name of an IPv6 address must not
         // be in it.
         let authority = HostPort::parse(&self.address).map_or_else(
@@ -265,20 +270,20 @@ impl LinkTask {
         );
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let origin = http::Uri::builder().scheme(scheme).authority(authority).path_and_query("/").build();
-        let origin = origin.map_err(|error| Failure::new(format!("not host:port: {error}")))?;
+        let origin = origin.map_err(|error| PeerLinkError::new(format!("not host:port: {error}")))?;
         Ok(PeerClient::with_origin(sender, origin)
             .max_decoding_message_size(MAX_MESSAGE)
             .max_encoding_message_size(MAX_MESSAGE))
     }
 
     /// Drives a connection until it ends and returns the reason; `None` if the link was dropped.
-    async fn until_broken(&mut self, connection: Connection) -> Option<Failure> {
+    async fn until_broken(&mut self, connection: Http2Connection) -> Option<PeerLinkError> {
         tokio::pin!(connection);
         loop {
             tokio::select! {
                 ended = &mut connection => return Some(match ended {
-                    Ok(()) => Failure::new("closed by the peer"),
-                    Err(error) => Failure::of(&error),
+                    Ok(()) => PeerLinkError::new("closed by the peer"),
+                    Err(error) => PeerLinkError::from_error(&error),
                 }),
                 // A late request for this connection, which exists already.
                 called = self.next_call() => if !called { return None },
@@ -299,7 +304,7 @@ impl LinkTask {
 
 /// Returns true if the connection broke because the peer stopped responding: a keep-alive probe or the kernel timed
 /// out.
-pub(super) fn is_silence(error: &(dyn std::error::Error + 'static)) -> bool {
+pub(super) fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut next = Some(error);
     while let Some(error) = next {
         let timed_out = |error: &std::io::Error| error.kind() == std::io::ErrorKind::TimedOut;
@@ -318,10 +323,10 @@ pub(super) fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
-        let said = inner.to_string();
-        if !text.contains(&said) {
+        let message = inner.to_string();
+        if !text.contains(&message) {
             text.push_str(": ");
-            text.push_str(&said);
+            text.push_str(&message);
         }
         cause = inner.source();
     }

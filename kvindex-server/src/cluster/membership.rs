@@ -13,11 +13,11 @@ use super::{Cluster, Directory};
 /// Interval between two rounds.
 const PERIOD: Duration = Duration::from_millis(500);
 /// A leader that is not the preferred one keeps the leadership for at least this time.
-const SETTLED: Duration = Duration::from_secs(5);
+const MIN_LEADER_TENURE: Duration = Duration::from_secs(5);
 /// A node that lacks at most this number of entries counts as caught up.
-const CLOSE: u64 = 100;
+const MAX_LAG_ENTRIES: u64 = 100;
 /// How long a stopping node waits for other nodes to take over leadership.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Updates the memberships for as long as the node runs.
 pub(super) async fn run(cluster: Arc<Cluster>) {
@@ -52,7 +52,7 @@ async fn step(
     led_since: Instant,
 ) -> Result<(), ProposeError> {
     let (shard, me) = (status.shard, replica.identity().node);
-    if status.changing {
+    if status.changing_voters {
         // This node waits for its own changes, so an earlier leader has started this one.
         tracing::info!(%shard, "finishing a membership change of an earlier leader");
         return replica.finish_change(shard).await;
@@ -63,14 +63,14 @@ async fn step(
             return replica.add(shard, node, known.address.clone()).await;
         }
     }
-    let close = |node: &NodeId| {
+    let caught_up = |node: &NodeId| {
         let matched = status.members.get(node).and_then(|member| member.matched);
-        *node == me || matched.is_some_and(|matched| matched + CLOSE >= status.last.unwrap_or(0))
+        *node == me || matched.is_some_and(|matched| matched + MAX_LAG_ENTRIES >= status.last.unwrap_or(0))
     };
     for (node, member) in &status.members {
         let wanted = directory.get(*node).map(|known| known.voter);
         match (member.voter, wanted) {
-            (false, Some(true)) if close(node) => {
+            (false, Some(true)) if caught_up(node) => {
                 tracing::info!(%shard, %node, "promoting learner to voter");
                 return replica.promote(shard, *node).await;
             }
@@ -88,13 +88,13 @@ async fn step(
     let preferred = preferred_leader(status);
     if let Some(preferred) = preferred
         && preferred != me
-        && close(&preferred)
-        && led_since.elapsed() >= SETTLED
+        && caught_up(&preferred)
+        && led_since.elapsed() >= MIN_LEADER_TENURE
         && let Some(member) = status.members.get(&preferred)
         && cluster.is_warm_at(&member.address.peer, shard).await
     {
         tracing::info!(%shard, to = %preferred, "transferring leadership to balance the load");
-        return replica.hand_over(shard, preferred).await;
+        return replica.transfer_leadership(shard, preferred).await;
     }
     Ok(())
 }
@@ -109,8 +109,8 @@ fn preferred_leader(status: &ShardStatus) -> Option<NodeId> {
 
 /// Transfers leadership of all shards before the node stops: to a warm voter, or else to the one with the most log
 /// entries.
-pub(super) async fn hand_over_all(cluster: &Cluster, replica: &Replica) {
-    let deadline = Instant::now() + HAND_OVER;
+pub(super) async fn transfer_all_leadership(cluster: &Cluster, replica: &Replica) {
+    let deadline = Instant::now() + TRANSFER_TIMEOUT;
     let me = replica.identity().node;
     loop {
         let mut left = 0;
@@ -119,11 +119,11 @@ pub(super) async fn hand_over_all(cluster: &Cluster, replica: &Replica) {
             let furthest = others.max_by_key(|(_, member)| member.matched).map(|(node, _)| *node);
             let (Role::Leader, Some(furthest)) = (status.role, furthest) else { continue };
             left += 1;
-            let heir = cluster.warm_heir(&status).await.unwrap_or(furthest);
+            let successor = cluster.warm_successor(&status).await.unwrap_or(furthest);
             // During a change of voters, the shard may still need the vote of this node.
-            if !status.changing {
+            if !status.changing_voters {
                 // Retried in the next iteration.
-                let _ = replica.hand_over(status.shard, heir).await;
+                let _ = replica.transfer_leadership(status.shard, successor).await;
             }
         }
         if left == 0 || Instant::now() >= deadline {

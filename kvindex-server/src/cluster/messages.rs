@@ -11,7 +11,7 @@ use super::directory::{DirectoryChange, KnownNode};
 use crate::node::WorkerChange;
 
 /// First byte of a node message.
-const NODE: u8 = 0;
+const NODE_MESSAGE_TAG: u8 = 0;
 const VERSION: u8 = 1;
 
 /// A node's identity and the cluster that it belongs to or wants to found.
@@ -33,7 +33,7 @@ pub(crate) struct Greeting {
 
 /// Bootstrap plan of the founding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Plan {
+pub(crate) struct BootstrapPlan {
     pub(crate) cluster: ClusterId,
     pub(crate) shards: u16,
     pub(crate) nodes: BTreeMap<NodeId, KnownNode>,
@@ -54,7 +54,7 @@ pub(crate) enum NodeRequest {
     /// Asks for the greeting of the receiver.
     Hello(Greeting),
     /// Asks the receiver to found the cluster according to the plan.
-    Found(Plan),
+    Found(BootstrapPlan),
     /// Asks for an id in the receiver's cluster.
     Join { address: NodeAddress, nonce: u64 },
     /// Asks the shard's leader to propose a change.
@@ -103,12 +103,12 @@ impl NodeResponse {
 
 /// Returns true for a node message, and false for a shard's message.
 pub(crate) fn is_node_message(bytes: &[u8]) -> bool {
-    bytes.first() == Some(&NODE)
+    bytes.first() == Some(&NODE_MESSAGE_TAG)
 }
 
 pub(crate) fn write(message: &impl Serialize) -> Bytes {
     let mut bytes = BytesMut::new();
-    bytes.put_slice(&[NODE, VERSION]);
+    bytes.put_slice(&[NODE_MESSAGE_TAG, VERSION]);
     let mut writer = bytes.writer();
     // Writing into memory does not fail.
     let _ = rmp_serde::encode::write(&mut writer, message);
@@ -117,10 +117,10 @@ pub(crate) fn write(message: &impl Serialize) -> Bytes {
 
 pub(crate) fn read<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, String> {
     match bytes {
-        [NODE, VERSION, body @ ..] => {
+        [NODE_MESSAGE_TAG, VERSION, body @ ..] => {
             rmp_serde::from_slice(body).map_err(|error| format!("the message cannot be read: {error}"))
         }
-        [NODE, version, ..] if *version > VERSION => Err(format!(
+        [NODE_MESSAGE_TAG, version, ..] if *version > VERSION => Err(format!(
             "the message has version {version}, this node supports up to {VERSION}: upgrade this node"
         )),
         _ => Err("not a message of a kvindex node; check the address".into()),
@@ -169,7 +169,7 @@ mod tests {
         let change = |command| NodeRequest::Change { cluster, shard: ShardId(1), command };
         vec![
             NodeRequest::Hello(greeting),
-            NodeRequest::Found(Plan { cluster, shards: 8, nodes: nodes.clone() }),
+            NodeRequest::Found(BootstrapPlan { cluster, shards: 8, nodes: nodes.clone() }),
             NodeRequest::Join { address: address(), nonce: 7 },
             change(HostCommand::Worker(WorkerChange::Unregister { worker })),
             change(HostCommand::Directory(DirectoryChange::Found { nodes, size: 3 })),

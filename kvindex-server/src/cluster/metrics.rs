@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 use kvindex_core::replication::{Role, ShardStatus};
 
 use super::Cluster;
-use crate::node::metrics::Counted;
+use crate::node::metrics::HistogramSnapshot;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ShardLabels {
@@ -32,7 +32,7 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
     if let Some(replica) = cluster.replica() {
         let (proposals, log) = (replica.proposals(), replica.log_counters());
         let help = "Time from proposing a log entry on this node until it is applied here";
-        registry.register("proposal_seconds", help, Counted(proposals.applied.counts()));
+        registry.register("proposal_seconds", help, HistogramSnapshot(proposals.applied.counts()));
         let failed = Counter::<u64>::default();
         failed.inc_by(proposals.failed());
         registry.register(
@@ -41,7 +41,7 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
             failed,
         );
         let help = "Time of a commit to this node's log, including the flush if there was one";
-        registry.register("log_commit_seconds", help, Counted(log.commits.counts()));
+        registry.register("log_commit_seconds", help, HistogramSnapshot(log.commits.counts()));
         let bytes = Counter::<u64>::default();
         bytes.inc_by(log.bytes());
         registry.register(
@@ -57,11 +57,11 @@ fn nodes(registry: &mut Registry, cluster: &Cluster) {
     let nodes = Family::<VoteLabels, Gauge>::default();
     for (label, vote) in [("yes", true), ("no", false)] {
         let count = cluster.directory().nodes().filter(|(_, node)| node.voter == vote).count();
-        nodes.get_or_create(&VoteLabels { vote: label }).set(whole(count as u64));
+        nodes.get_or_create(&VoteLabels { vote: label }).set(gauge_value(count as u64));
     }
     registry.register("cluster_nodes", "Nodes of the cluster by whether they vote", nodes);
     let wanted = Gauge::<i64>::default();
-    wanted.set(whole(cluster.settings().size.into()));
+    wanted.set(gauge_value(cluster.settings().size.into()));
     registry.register("cluster_size", "Configured number of voting nodes", wanted);
 }
 
@@ -70,7 +70,7 @@ fn shards(registry: &mut Registry, status: &[ShardStatus]) {
         let family = ByShard::default();
         for shard in status {
             if let Some(value) = value(shard) {
-                family.get_or_create(&ShardLabels { shard: shard.shard.0 }).set(whole(value));
+                family.get_or_create(&ShardLabels { shard: shard.shard.0 }).set(gauge_value(value));
             }
         }
         registry.register(name, help, family);
@@ -94,6 +94,6 @@ fn shards(registry: &mut Registry, status: &[ShardStatus]) {
     });
 }
 
-fn whole(value: u64) -> i64 {
+fn gauge_value(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }

@@ -10,7 +10,7 @@ mod discovery;
 mod eviction;
 mod identity;
 mod link;
-mod link_wire;
+mod link_limits;
 mod membership;
 mod messages;
 pub(crate) mod metrics;
@@ -55,7 +55,7 @@ use kvindex_core::{StreamId, WorkerId};
 
 use crate::node::Node;
 use assignment::StreamAssignment;
-use state_machine::NodeMachine;
+use state_machine::NodeStateMachine;
 
 /// Reason why a node cannot join or rejoin its cluster.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +71,7 @@ pub enum JoinError {
         "{node} of this cluster already runs at {address}: stop that process, or start this one with an empty \
          data directory to let it join as a new node"
     )]
-    Twice {
+    DuplicateNode {
         /// Id that both processes use.
         node: NodeId,
         /// Address of the other process.
@@ -94,13 +94,13 @@ pub enum JoinError {
 
 /// Settings and dependencies of a [`Cluster`].
 #[derive(Debug)]
-pub struct Parts {
+pub struct ClusterDeps {
     /// Cluster settings of this node.
     pub settings: ClusterSettings,
     /// Index and workers of this node.
     pub node: Arc<Node>,
     /// Persistent storage: identity, log and snapshots.
-    pub home: Arc<dyn NodeStorage>,
+    pub storage: Arc<dyn NodeStorage>,
     /// When a log entry counts as durable.
     pub durability: Durability,
     /// Calls to other nodes.
@@ -110,7 +110,7 @@ pub struct Parts {
     /// Observer of all applied entries, for simulations; `None` in production.
     pub observer: Option<Arc<dyn ApplyObserver>>,
     /// Random number drawn at each start; tells two processes apart.
-    pub run: u64,
+    pub process_nonce: u64,
 }
 
 /// This node's membership in a cluster.
@@ -118,39 +118,39 @@ pub struct Parts {
 pub struct Cluster {
     settings: ClusterSettings,
     node: Arc<Node>,
-    home: Arc<dyn NodeStorage>,
+    storage: Arc<dyn NodeStorage>,
     durability: Durability,
     transport: Arc<dyn Transport>,
     observer: Option<Arc<dyn ApplyObserver>>,
-    run: u64,
+    process_nonce: u64,
     /// Serializes attempts to become a member.
-    forming: tokio::sync::Mutex<()>,
-    member: OnceLock<Member>,
+    join_lock: tokio::sync::Mutex<()>,
+    member: OnceLock<MemberState>,
     /// Turns true once the node is a member.
     joined: watch::Sender<bool>,
     /// Reason why the node is not a member yet.
-    obstacle: parking_lot::Mutex<String>,
+    wait_reason: parking_lot::Mutex<String>,
     /// Set if this node was removed from its cluster before it started: it must be restarted to join as a new node.
     removed: OnceLock<String>,
     /// Held during an eviction round; contains the last one that was logged.
-    evicting: tokio::sync::Mutex<eviction::Told>,
+    evicting: tokio::sync::Mutex<eviction::LastEvictionLog>,
     assignment: StreamAssignment,
 }
 
 /// A node counts as cut off from its cluster if its last confirmed state is older than this. Several elections fit in.
-const CUT_OFF: Duration = Duration::from_secs(3);
+const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 
 /// Provides the cluster's freshness for the node's trust stamps.
 #[derive(Debug)]
-struct Stamps(std::sync::Weak<Cluster>);
+struct ClusterFreshness(std::sync::Weak<Cluster>);
 
-impl crate::node::Freshness for Stamps {
+impl crate::node::ClusterHealth for ClusterFreshness {
     fn is_cut_off(&self, stream: &StreamId) -> bool {
         let lag = self.0.upgrade().and_then(|cluster| {
             let replica = cluster.replica()?;
             replica.lag(replica.shard_of(&stream.worker))
         });
-        lag.is_none_or(|lag| lag.age.is_none_or(|age| age > CUT_OFF))
+        lag.is_none_or(|lag| lag.age.is_none_or(|age| age > CUT_OFF_AFTER))
     }
 
     fn subscribes_on_standby(&self) -> bool {
@@ -159,13 +159,13 @@ impl crate::node::Freshness for Stamps {
 }
 
 /// Interval of the check whether this node has failed.
-const LOOK: Duration = Duration::from_millis(250);
+const FAILURE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// State that exists once the node is a member.
 #[derive(Debug)]
-struct Member {
+struct MemberState {
     replica: Arc<Replica>,
-    machine: Arc<NodeMachine>,
+    machine: Arc<NodeStateMachine>,
     /// The founding nodes, while this node still has to finish the bootstrap; otherwise empty.
     founders: std::collections::BTreeMap<NodeId, KnownNode>,
 }
@@ -184,22 +184,23 @@ impl JoinError {
 impl Cluster {
     /// Creates a node that is not a member yet.
     #[must_use]
-    pub fn new(parts: Parts) -> Arc<Self> {
-        let Parts { settings, node, home, durability, transport, streams, observer, run } = parts;
+    pub fn new(deps: ClusterDeps) -> Arc<Self> {
+        let ClusterDeps { settings, node, storage, durability, transport, streams, observer, process_nonce } =
+            deps;
         let (joined, _) = watch::channel(false);
         Arc::new(Self {
             assignment: StreamAssignment::new(streams, settings.standby),
             settings,
             node,
-            home,
+            storage,
             durability,
             transport,
             observer,
-            run,
-            forming: tokio::sync::Mutex::default(),
+            process_nonce,
+            join_lock: tokio::sync::Mutex::default(),
             member: OnceLock::new(),
             joined,
-            obstacle: parking_lot::Mutex::default(),
+            wait_reason: parking_lot::Mutex::default(),
             removed: OnceLock::new(),
             evicting: tokio::sync::Mutex::default(),
         })
@@ -209,32 +210,32 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns an error if the stored data cannot be used, or if another process runs as this node.
-    pub async fn come_back(&self) -> Result<(), JoinError> {
-        self.return_if_known().await
+    pub async fn rejoin(&self) -> Result<(), JoinError> {
+        self.rejoin_if_known().await
     }
 
     /// Starts the tasks that join the cluster and then do the work of a member. Abort them to stop.
     #[must_use]
     pub fn start(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
-        self.stamp_answers();
+        self.register_freshness();
         vec![
             tokio::spawn(bootstrap::run(Arc::clone(self))),
             tokio::spawn(membership::run(Arc::clone(self))),
             tokio::spawn(assignment::run(Arc::clone(self))),
             tokio::spawn(eviction::run(Arc::clone(self))),
-            tokio::spawn(Arc::clone(self).keep_log_short()),
+            tokio::spawn(Arc::clone(self).compact_logs()),
         ]
     }
 
     /// Starts the shards. Does nothing if the node is already a member.
-    async fn enter(&self, record: &NodeRecord) -> Result<(), JoinError> {
+    async fn start_shards(&self, record: &NodeRecord) -> Result<(), JoinError> {
         if self.member.get().is_some() {
             return Ok(());
         }
         let identity = record.identity;
-        let machine = Arc::new(NodeMachine::new(Arc::clone(&self.node), identity.shards));
-        let logs = LogStore::start(self.home.logs()?, self.durability);
-        if logs.tail_may_be_gone() && self.goes_on_without_tail(identity).await {
+        let machine = Arc::new(NodeStateMachine::new(Arc::clone(&self.node), identity.shards));
+        let logs = LogStore::start(self.storage.logs()?, self.durability);
+        if logs.tail_may_be_lost() && self.may_continue_without_tail(identity).await {
             tracing::warn!(
                 "the host restarted before the log was flushed; continuing with the remaining log, the last \
                  acknowledged changes may be lost (see cluster.durability)"
@@ -245,16 +246,16 @@ impl Cluster {
             Some(observer) => observer.wrap(Arc::clone(&machine) as _),
             None => Arc::clone(&machine) as _,
         };
-        let surroundings = ReplicaDeps {
+        let deps = ReplicaDeps {
             logs,
-            snapshots: self.home.snapshots()?,
+            snapshots: self.storage.snapshots()?,
             machine: observed,
             transport: Arc::clone(&self.transport),
         };
-        let replica = Arc::new(Replica::start(identity, self.settings.pace, surroundings).await?);
-        if self.member.set(Member { replica, machine, founders: record.founders.clone() }).is_ok() {
+        let replica = Arc::new(Replica::start(identity, self.settings.raft, deps).await?);
+        if self.member.set(MemberState { replica, machine, founders: record.founders.clone() }).is_ok() {
             tracing::info!(cluster = %identity.cluster, node = identity.node.0, shards = identity.shards, "joined");
-            self.obstacle.lock().clear();
+            self.wait_reason.lock().clear();
             self.joined.send_replace(true);
         }
         Ok(())
@@ -280,8 +281,8 @@ impl Cluster {
 
     /// Returns the reason why this node is not a member, or no longer one; empty while it is a member.
     #[must_use]
-    pub fn waits_for(&self) -> String {
-        self.obstacle.lock().clone()
+    pub fn not_joined_reason(&self) -> String {
+        self.wait_reason.lock().clone()
     }
 
     /// Resolves once this node is a member.
@@ -299,7 +300,7 @@ impl Cluster {
 
     /// Returns the reason if a shard has stopped: its log cannot be written, or an entry cannot be applied.
     #[must_use]
-    fn stopped(&self) -> Option<String> {
+    fn stop_reason(&self) -> Option<String> {
         let why = |status: ShardStatus| Some(format!("{} has stopped: {}", status.shard, status.stopped?));
         self.status().into_iter().find_map(why)
     }
@@ -309,7 +310,7 @@ impl Cluster {
     /// # Errors
     /// Returns an error if a shard has no leader with a quorum, or if this node is not a member yet.
     pub async fn barrier(&self, level: ReadLevel, timeout: Duration) -> Result<(), ReadError> {
-        let replica = self.replica().ok_or_else(stranger)?;
+        let replica = self.replica().ok_or_else(not_joined_error)?;
         let shards = (0..replica.identity().shards).map(ShardId);
         replica.barrier(shards, level, timeout).await
     }
@@ -319,30 +320,30 @@ impl Cluster {
     /// # Errors
     /// See [`Cluster::barrier`].
     pub async fn barrier_of(&self, worker: &WorkerId, timeout: Duration) -> Result<(), ReadError> {
-        let replica = self.replica().ok_or_else(stranger)?;
+        let replica = self.replica().ok_or_else(not_joined_error)?;
         replica.barrier([replica.shard_of(worker)], ReadLevel::Linearizable, timeout).await
     }
 
     /// Handles a message from another node and returns the reply.
     pub async fn handle(self: &Arc<Self>, request: Bytes) -> Bytes {
         if messages::is_node_message(&request) {
-            return self.answer_node(&request).await;
+            return self.handle_node_request(&request).await;
         }
         match self.replica() {
             Some(replica) => replica.handle(&request).await,
-            None => Replica::refuse_as_stranger(),
+            None => Replica::not_joined_response(),
         }
     }
 
     /// Connects the node's trust stamps to the cluster's freshness.
-    fn stamp_answers(self: &Arc<Self>) {
-        self.node.belong_to(Box::new(Stamps(Arc::downgrade(self))));
+    fn register_freshness(self: &Arc<Self>) {
+        self.node.attach_cluster(Box::new(ClusterFreshness(Arc::downgrade(self))));
     }
 
-    async fn keep_log_short(self: Arc<Self>) {
+    async fn compact_logs(self: Arc<Self>) {
         self.until_joined().await;
         if let Some(replica) = self.replica() {
-            replica.keep_log_short(self.settings.pace).await;
+            replica.compact_logs(self.settings.raft).await;
         }
     }
 
@@ -356,17 +357,18 @@ impl Cluster {
     pub async fn until_failed(&self) -> String {
         loop {
             let log = self.replica().and_then(|replica| replica.failure());
-            if let Some(failure) = log.or_else(|| self.stopped()).or_else(|| self.removed.get().cloned()) {
+            if let Some(failure) = log.or_else(|| self.stop_reason()).or_else(|| self.removed.get().cloned())
+            {
                 return failure;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(FAILURE_CHECK_INTERVAL).await;
         }
     }
 
     /// Transfers leadership of this node's shards to other voters where possible.
-    pub async fn hand_over_all(&self) {
+    pub async fn transfer_all_leadership(&self) {
         if let Some(replica) = self.replica() {
-            membership::hand_over_all(self, replica).await;
+            membership::transfer_all_leadership(self, replica).await;
         }
     }
 
@@ -375,7 +377,7 @@ impl Cluster {
         let Some(replica) = self.replica() else { return };
         replica.shutdown().await;
         let Some(damage) = replica.damage() else { return };
-        match self.home.put_aside() {
+        match self.storage.move_aside() {
             Ok(aside) => {
                 tracing::error!(%damage, aside, "moved damaged data aside; the next start joins as a new node");
             }
@@ -386,6 +388,6 @@ impl Cluster {
     }
 }
 
-fn stranger() -> ReadError {
+fn not_joined_error() -> ReadError {
     ReadError { shard: ShardId(0), reason: "this node has not joined a cluster yet".into() }
 }

@@ -14,20 +14,20 @@ use kvindex_core::replication::{
 };
 use kvindex_core::{Command, StreamId};
 
-use super::{Cluster, Stamps};
-use crate::ingest::{NotTaken, Resume, Taken, Wiring};
-use crate::node::Freshness;
+use super::{Cluster, ClusterFreshness};
+use crate::ingest::{IngestHooks, RejectedCommands, Resume, SinkCompletion};
+use crate::node::ClusterHealth;
 
 /// Time limit for the commands of one call. When it expires, their streams fall back to standby.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two attempts of a leader that has no recent contact with a quorum.
-const RETRY: Duration = Duration::from_millis(25);
+const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// Maximum size of an entry in bytes, unless a single batch is larger. A follower receives, writes and confirms such an
 /// entry well within an election timeout.
-const ENTRY_BYTES: usize = 1 << 20;
+const MAX_ENTRY_BYTES: usize = 1 << 20;
 /// Maximum number of blocks in an entry, unless a single batch has more.
-const ENTRY_BLOCKS: usize = 65_536;
+const MAX_ENTRY_BLOCKS: usize = 65_536;
 /// Upper bound of the encoded size of a command without blocks, in bytes.
 const SMALL_COMMAND_BYTES: usize = 1024;
 
@@ -49,11 +49,12 @@ impl Iterator for Entries {
         self.commands.peek()?;
         let (mut entry, mut blocks) = (EntryEncoder::new(), 0);
         while let Some(command) = self.commands.next_if(|next| {
-            let (more_blocks, more_bytes) = size_of(next);
-            let fits = blocks + more_blocks <= ENTRY_BLOCKS && entry.size() + more_bytes <= ENTRY_BYTES;
+            let (more_blocks, more_bytes) = command_size(next);
+            let fits =
+                blocks + more_blocks <= MAX_ENTRY_BLOCKS && entry.size() + more_bytes <= MAX_ENTRY_BYTES;
             entry.is_empty() || fits
         }) {
-            blocks += size_of(&command).0;
+            blocks += command_size(&command).0;
             if let Err(error) = entry.push(&ShardCommand::Index(command)) {
                 return Some(Err(error));
             }
@@ -63,7 +64,7 @@ impl Iterator for Entries {
 }
 
 /// Returns the number of blocks in a command, and an upper bound of its encoded size in bytes.
-fn size_of(command: &Command) -> (usize, usize) {
+fn command_size(command: &Command) -> (usize, usize) {
     match command {
         Command::Events(events) => (events.blocks(), events.entry_bytes()),
         Command::Forget(blocks) => (blocks.hashes.len(), SMALL_COMMAND_BYTES + 8 * blocks.hashes.len()),
@@ -84,22 +85,22 @@ async fn propose_in_order<F: Future<Output = Result<(), String>>>(
 }
 
 /// Returns the term in which this node leads a shard; `None` if it does not.
-fn leads(replica: &Replica, shard: ShardId) -> Option<u64> {
+fn leader_term(replica: &Replica, shard: ShardId) -> Option<u64> {
     replica.shard_status(shard).filter(|status| status.role == Role::Leader).map(|status| status.term)
 }
 
 /// Proposes one entry. Retries while this node leads in the same term but has no recent contact with a quorum, as when
 /// disks are busy.
 async fn propose(replica: &Replica, shard: ShardId, entry: Bytes, deadline: Instant) -> Result<(), String> {
-    let term = leads(replica, shard);
+    let term = leader_term(replica, shard);
     loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        match replica.propose_here(shard, entry.clone(), left).await {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        match replica.propose_as_leader(shard, entry.clone(), remaining).await {
             Ok(_) => return Ok(()),
             Err(ProposeError::NotLeader { leader: None, .. })
-                if left > RETRY && term.is_some() && leads(replica, shard) == term =>
+                if remaining > RETRY_DELAY && term.is_some() && leader_term(replica, shard) == term =>
             {
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
             Err(error) => return Err(error.to_string()),
         }
@@ -109,25 +110,25 @@ async fn propose(replica: &Replica, shard: ShardId, entry: Bytes, deadline: Inst
 impl Cluster {
     /// Connects ingest's threads to this cluster. The shards run on `runtime`.
     #[must_use]
-    pub fn wiring(self: &Arc<Self>, runtime: &Handle) -> Wiring {
+    pub fn wiring(self: &Arc<Self>, runtime: &Handle) -> IngestHooks {
         let cluster: Weak<Self> = Arc::downgrade(self);
         let (sink, lane, applied) = (cluster.clone(), cluster.clone(), cluster.clone());
-        let fresh = Stamps(cluster.clone());
+        let fresh = ClusterFreshness(cluster.clone());
         let runtime = runtime.clone();
-        Wiring {
-            sink: Arc::new(move |commands, taken: Taken| {
+        IngestHooks {
+            sink: Arc::new(move |commands, completion: SinkCompletion| {
                 if let Some(cluster) = sink.upgrade() {
                     let runtime_of_shards = runtime.clone();
                     // Writing an entry takes milliseconds, too long for the runtime's own threads.
                     runtime.spawn_blocking(move || {
-                        taken.finish(runtime_of_shards.block_on(cluster.take_in(commands)));
+                        completion.finish(runtime_of_shards.block_on(cluster.propose_commands(commands)));
                     });
                 }
             }),
             lane: Arc::new(move |stream| lane.upgrade().map_or(0, |cluster| cluster.lane(stream))),
             applied: Arc::new(move |stream| applied.upgrade()?.resume(stream)),
             fresh: Arc::new(move |stream| !fresh.is_cut_off(stream)),
-            fell_back: Arc::new(move |streams| {
+            on_fallback: Arc::new(move |streams| {
                 if let Some(cluster) = cluster.upgrade() {
                     cluster.fell_back(streams);
                 }
@@ -137,7 +138,7 @@ impl Cluster {
     }
 
     fn resume(&self, stream: &StreamId) -> Option<Resume> {
-        self.node.resume(stream)
+        self.node.resume_point(stream)
     }
 
     /// Returns the lane of a stream. All streams of a shard share one.
@@ -149,9 +150,9 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns the streams of the shards that did not commit all their commands.
-    pub async fn take_in(&self, commands: Vec<Command>) -> Result<(), NotTaken> {
-        let Some(replica) = self.replica() else { return Err(NotTaken::All) };
-        let deadline = Instant::now() + PATIENCE;
+    pub async fn propose_commands(&self, commands: Vec<Command>) -> Result<(), RejectedCommands> {
+        let Some(replica) = self.replica() else { return Err(RejectedCommands::All) };
+        let deadline = Instant::now() + PROPOSE_TIMEOUT;
         let mut shards: BTreeMap<ShardId, Vec<Command>> = BTreeMap::new();
         for command in commands {
             let Some(worker) = command.stream().map(|stream| &stream.worker) else { continue };
@@ -160,7 +161,7 @@ impl Cluster {
         let proposed = shards.into_iter().map(async |(shard, commands)| {
             let streams: BTreeSet<StreamId> = commands.iter().filter_map(Command::stream).cloned().collect();
             let proposing = self.assignment.proposing(shard);
-            let _until_all_are = proposing.read().await;
+            let _guard = proposing.read().await;
             let in_order =
                 propose_in_order(commands, |entry| propose(replica, shard, entry, deadline));
             match in_order.await {
@@ -173,7 +174,7 @@ impl Cluster {
         });
         let failed = futures_util::future::join_all(proposed).await;
         let failed: BTreeSet<StreamId> = failed.into_iter().flatten().collect();
-        if failed.is_empty() { Ok(()) } else { Err(NotTaken::Streams(failed)) }
+        if failed.is_empty() { Ok(()) } else { Err(RejectedCommands::Streams(failed)) }
     }
 }
 
@@ -188,7 +189,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::CUT_OFF;
+    use crate::cluster::CUT_OFF_AFTER;
     use crate::ingest::SETTLED_MS;
 
     /// Returns one batch of a stream with `removals` removals of `blocks` blocks each, every one on a tier with its own
@@ -247,8 +248,8 @@ mod tests {
                     ShardCommand::Host(_) => panic!("unexpected host command"),
                 });
                 let of_entry: Vec<Command> = of_index.collect();
-                let blocks: usize = of_entry.iter().map(|command| size_of(command).0).sum();
-                let fits = entry.len() <= ENTRY_BYTES + 11 && blocks <= ENTRY_BLOCKS;
+                let blocks: usize = of_entry.iter().map(|command| command_size(command).0).sum();
+                let fits = entry.len() <= MAX_ENTRY_BYTES + 11 && blocks <= MAX_ENTRY_BLOCKS;
                 prop_assert!(fits || of_entry.len() == 1, "{} bytes, {} blocks", entry.len(), blocks);
                 taken.extend(of_entry);
             }
@@ -261,6 +262,6 @@ mod tests {
     /// replicated events count as a sign of the engine's current generation.
     #[test]
     fn settling_time_covers_the_longest_replication_delay() {
-        assert!(Duration::from_millis(SETTLED_MS) >= CUT_OFF + PATIENCE);
+        assert!(Duration::from_millis(SETTLED_MS) >= CUT_OFF_AFTER + PROPOSE_TIMEOUT);
     }
 }

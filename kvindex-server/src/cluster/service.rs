@@ -17,16 +17,16 @@ use tokio::task::{JoinHandle, JoinSet};
 use tonic::{Request, Response, Status};
 
 use super::link::{LinkSettings, with_causes};
-use super::link_wire::{
-    CALLS_PER_CONNECTION, CONNECTION_WINDOW, FRAME, MAX_BODY, MAX_MESSAGE, STREAM_WINDOW, Wire,
+use super::link_limits::{
+    CALLS_PER_CONNECTION, CONNECTION_WINDOW, MAX_BODY, MAX_FRAME, MAX_MESSAGE, PeerIo, STREAM_WINDOW,
 };
-use crate::net::{self, ConnectionLimiter, First, NetMetrics, Pass, PeerTls};
+use crate::net::{self, ClientProtocol, ConnectionLimiter, ConnectionPermit, NetMetrics, PeerTls};
 
 /// How long open calls may continue after the node is told to stop.
-const GRACE: Duration = Duration::from_secs(2);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
 /// Time limit for the first bytes of a new connection, TLS handshake included. Peers send at once.
-const FIRST_WORD: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of peer connections: a few for each node, and those that are being replaced.
 const MAX_CONNECTIONS: usize = 256;
@@ -70,15 +70,15 @@ async fn accept(
         tokio::select! {
             () = stopped(&mut stopping) => break,
             Some(_) = connections.join_next() => {}
-            (stream, from, pass) = limiter.accept(&listener) => {
-                let comer = PeerConnection { from, tls: options.tls.clone(), _pass: pass };
-                connections.spawn(comer.served(stream, Arc::clone(&handler), stopping.clone()));
+            (stream, from, permit) = limiter.accept(&listener) => {
+                let connection = PeerConnection { from, tls: options.tls.clone(), _permit: permit };
+                connections.spawn(connection.serve(stream, Arc::clone(&handler), stopping.clone()));
             }
         }
     }
     drop(listener);
     let ended = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(GRACE, ended).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_GRACE, ended).await.is_err() {
         tracing::warn!(connections = connections.len(), "shutdown timeout reached; closed open peer calls");
         connections.shutdown().await;
     }
@@ -92,12 +92,12 @@ async fn stopped(stopping: &mut watch::Receiver<bool>) {
 struct PeerConnection {
     from: SocketAddr,
     tls: Option<PeerTls>,
-    _pass: Pass,
+    _permit: ConnectionPermit,
 }
 
 impl PeerConnection {
     /// Serves the connection until it ends or the node stops.
-    async fn served(
+    async fn serve(
         self,
         stream: TcpStream,
         handler: Arc<dyn PeerHandler>,
@@ -105,7 +105,7 @@ impl PeerConnection {
     ) {
         let from = self.from;
         let opened = tokio::select! {
-            opened = tokio::time::timeout(FIRST_WORD, self.open(stream)) => opened,
+            opened = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.open(stream)) => opened,
             () = stopped(&mut stopping) => return,
         };
         let stream = match opened {
@@ -115,11 +115,11 @@ impl PeerConnection {
             }
             Ok(Err(reason)) => return tracing::debug!(%from, reason, "closed connection: not a peer"),
             Err(_) => {
-                return tracing::debug!(%from, "closed connection: no data within {} s", FIRST_WORD.as_secs());
+                return tracing::debug!(%from, "closed connection: no data within {} s", HANDSHAKE_TIMEOUT.as_secs());
             }
         };
         let permits = Arc::new(Semaphore::new(CALLS_PER_CONNECTION as usize));
-        let peer = PeerServer::new(Calls { handler, permits })
+        let peer = PeerServer::new(PeerService { handler, permits })
             .max_decoding_message_size(MAX_MESSAGE)
             .max_encoding_message_size(MAX_MESSAGE);
         let connection = http().serve_connection(TokioIo::new(stream), TowerToHyperService::new(peer));
@@ -137,21 +137,21 @@ impl PeerConnection {
     }
 
     /// Prepares a peer's connection, with TLS if configured. The error is the reason why it is refused.
-    async fn open(&self, stream: TcpStream) -> Result<Box<dyn Wire>, String> {
+    async fn open(&self, stream: TcpStream) -> Result<Box<dyn PeerIo>, String> {
         net::tune_peer(&(&stream).into()).map_err(|error| error.to_string())?;
-        let first = net::look(&stream).await.map_err(|error| error.to_string())?;
+        let first = net::detect_protocol(&stream).await.map_err(|error| error.to_string())?;
         match (&self.tls, first) {
-            (None, First::Tls) => {
-                net::send_away(stream, first, "this peer port does not use TLS").await;
+            (None, ClientProtocol::Tls) => {
+                net::reject_connection(stream, first, "this peer port does not use TLS").await;
                 Err("TLS connection, but tls.peer_cert is not set".into())
             }
             (None, _) => Ok(Box::new(stream)),
-            (Some(tls), First::Tls) => match tls.accept(stream).await {
+            (Some(tls), ClientProtocol::Tls) => match tls.accept(stream).await {
                 Ok(stream) => Ok(Box::new(stream)),
-                Err(error) => Err(net::explained(&error).unwrap_or_else(|| error.to_string())),
+                Err(error) => Err(net::explain_tls_error(&error).unwrap_or_else(|| error.to_string())),
             },
             (Some(_), _) => {
-                net::send_away(stream, first, "this peer port requires TLS: set tls.peer_cert").await;
+                net::reject_connection(stream, first, "this peer port requires TLS: set tls.peer_cert").await;
                 Err("no TLS, but tls.peer_cert is set".into())
             }
         }
@@ -164,7 +164,7 @@ fn http() -> http2::Builder<TokioExecutor> {
     http.timer(TokioTimer::new())
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_frame_size(FRAME)
+        .max_frame_size(MAX_FRAME)
         .max_concurrent_streams(CALLS_PER_CONNECTION)
         // A node that was suspended finds many calls that were cancelled meanwhile. This is not an attack.
         .max_pending_accept_reset_streams(CALLS_PER_CONNECTION as usize)
@@ -174,24 +174,24 @@ fn http() -> http2::Builder<TokioExecutor> {
 }
 
 /// The calls of one connection.
-struct Calls {
+struct PeerService {
     handler: Arc<dyn PeerHandler>,
     /// Limits the running calls. HTTP/2 limits only those that the caller has not cancelled.
     permits: Arc<Semaphore>,
 }
 
 #[tonic::async_trait]
-impl Peer for Calls {
+impl Peer for PeerService {
     async fn call(&self, request: Request<PeerRequest>) -> Result<Response<PeerReply>, Status> {
         let PeerRequest { body } = request.into_inner();
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let permit = permit.map_err(|_| Status::unavailable("stopping"))?;
         let handler = Arc::clone(&self.handler);
-        let at_work = tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             let _permit = permit;
             handler.handle(body).await
         });
-        let body = at_work.await.map_err(|error| {
+        let body = task.await.map_err(|error| {
             tracing::error!(%error, "handler of a peer call failed");
             Status::internal("the call failed, see the log of that node")
         })?;

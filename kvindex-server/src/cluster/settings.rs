@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvindex_core::replication::{NodeAddress, Settings};
+use kvindex_core::replication::{NodeAddress, RaftSettings};
 
 /// Cluster settings of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct ClusterSettings {
     /// Whether followers subscribe to the engines too, so that no event is lost when one of them becomes leader.
     pub standby: bool,
     /// Raft timing and snapshot settings of the shards.
-    pub pace: Settings,
+    pub raft: RaftSettings,
     /// Time limit for a change.
-    pub patience: Duration,
+    pub change_timeout: Duration,
 }

@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 use kvindex_core::WorkerId;
-use kvindex_core::replication::{LogPosition, Machine, ShardCommand, ShardId, shard_of};
+use kvindex_core::replication::{LogPosition, ShardCommand, ShardId, StateMachine, shard_of};
 
 use super::directory::{Directory, DirectoryAnswer};
 use super::messages::HostCommand;
-use crate::node::{KnownWorker, Node};
+use crate::node::{Node, RegisteredWorker};
 
 /// The shard that replicates the directory of nodes.
 pub(crate) const DIRECTORY_SHARD: ShardId = ShardId(0);
@@ -21,12 +21,12 @@ const PIECE_ENTRIES: usize = 200_000;
 /// Wraps the state machine to observe all applied entries. Used by simulations.
 pub trait ApplyObserver: std::fmt::Debug + Send + Sync + 'static {
     /// Returns the state machine to use instead of `machine`. It must forward every call to `machine`.
-    fn wrap(&self, machine: Arc<dyn Machine>) -> Arc<dyn Machine>;
+    fn wrap(&self, machine: Arc<dyn StateMachine>) -> Arc<dyn StateMachine>;
 }
 
 /// The replicated state of one node.
 #[derive(Debug)]
-pub(crate) struct NodeMachine {
+pub(crate) struct NodeStateMachine {
     node: Arc<Node>,
     shards: u16,
     directory: RwLock<Directory>,
@@ -38,14 +38,14 @@ pub(crate) struct NodeMachine {
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct SnapshotHeader {
     version: u32,
-    workers: Vec<KnownWorker>,
+    workers: Vec<RegisteredWorker>,
     #[serde(default)]
     directory: Option<Directory>,
 }
 
 const VERSION: u32 = 1;
 
-impl NodeMachine {
+impl NodeStateMachine {
     pub(crate) fn new(node: Arc<Node>, shards: u16) -> Self {
         let (changed, _) = tokio::sync::watch::channel(0);
         Self { node, shards, directory: RwLock::default(), changed }
@@ -73,8 +73,8 @@ impl NodeMachine {
         Ok(answer)
     }
 
-    fn workers_of(&self, shard: ShardId) -> Vec<KnownWorker> {
-        let mut workers = self.node.known_workers();
+    fn workers_of(&self, shard: ShardId) -> Vec<RegisteredWorker> {
+        let mut workers = self.node.registered_workers();
         workers.retain(|worker| shard_of(&worker.definition.spec.id, self.shards) == shard);
         workers
     }
@@ -84,7 +84,7 @@ pub(crate) fn answer_bytes(answer: DirectoryAnswer) -> Bytes {
     rmp_serde::to_vec(&answer).unwrap_or_default().into()
 }
 
-impl Machine for NodeMachine {
+impl StateMachine for NodeStateMachine {
     fn apply(&self, _: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String> {
         let mut answer = Bytes::new();
         let mut index = Vec::with_capacity(commands.len());
@@ -105,26 +105,26 @@ impl Machine for NodeMachine {
         let workers = self.workers_of(shard);
         let ids: Vec<WorkerId> = workers.iter().map(|worker| worker.definition.spec.id.clone()).collect();
         let directory = (shard == DIRECTORY_SHARD).then(|| self.directory());
-        let beside = SnapshotHeader { version: VERSION, workers, directory };
-        let first = serde_json::to_vec(&beside).unwrap_or_default();
-        let shares = self.node.shares(ids, PIECE_ENTRIES);
-        Box::new(std::iter::once(first).chain(shares))
+        let header = SnapshotHeader { version: VERSION, workers, directory };
+        let first = serde_json::to_vec(&header).unwrap_or_default();
+        let index_pieces = self.node.export_parts(ids, PIECE_ENTRIES);
+        Box::new(std::iter::once(first).chain(index_pieces))
     }
 
     fn import(&self, shard: ShardId, _: LogPosition, pieces: Vec<Bytes>) -> Result<(), String> {
-        let (first, shares) = pieces.split_first().ok_or("it is empty")?;
-        let beside: SnapshotHeader =
+        let (first, index_pieces) = pieces.split_first().ok_or("it is empty")?;
+        let header: SnapshotHeader =
             serde_json::from_slice(first).map_err(|error| format!("invalid list of workers: {error}"))?;
-        if beside.version > VERSION {
-            let found = beside.version;
+        if header.version > VERSION {
+            let found = header.version;
             return Err(format!(
                 "it has version {found}, this program reads up to {VERSION}: upgrade this node"
             ));
         }
         let before: Vec<WorkerId> =
             self.workers_of(shard).into_iter().map(|worker| worker.definition.spec.id).collect();
-        self.node.take_shares(&before, beside.workers, shares)?;
-        if let Some(directory) = beside.directory {
+        self.node.import_parts(&before, header.workers, index_pieces)?;
+        if let Some(directory) = header.directory {
             *self.directory.write() = directory;
         }
         self.changed.send_modify(|version| *version += 1);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use kvindex_core::replication::log_store::{
     BackendKind, Durability, FjallBackend, LogBackend, LogError, MemoryBackend, SledBackend,
 };
-use kvindex_core::replication::{SnapshotFolder, SnapshotMemory, SnapshotStore};
+use kvindex_core::replication::{FileSnapshotStore, MemorySnapshotStore, SnapshotStore};
 
 use super::identity::{self, IdentityError, NodeRecord};
 
@@ -37,7 +37,7 @@ pub trait NodeStorage: Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns an error if the identity cannot be written.
-    fn keep(&self, record: &NodeRecord) -> Result<(), IdentityError>;
+    fn store(&self, record: &NodeRecord) -> Result<(), IdentityError>;
 
     /// Returns true if there is a log, as on every member. Without its log a node does not know its earlier votes, so
     /// it must not use its old id.
@@ -62,7 +62,7 @@ pub trait NodeStorage: Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns an error if the data cannot be moved.
-    fn put_aside(&self) -> Result<String, StorageError>;
+    fn move_aside(&self) -> Result<String, StorageError>;
 }
 
 /// A data directory: `node.json`, `log/`, `snapshots/`.
@@ -95,7 +95,7 @@ impl NodeStorage for DataDirectory {
         self.backend == BackendKind::Memory || self.path.join("log").join("log-store").exists()
     }
 
-    fn keep(&self, record: &NodeRecord) -> Result<(), IdentityError> {
+    fn store(&self, record: &NodeRecord) -> Result<(), IdentityError> {
         if self.backend == BackendKind::Memory {
             return Ok(());
         }
@@ -113,12 +113,12 @@ impl NodeStorage for DataDirectory {
 
     fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
         Ok(match self.backend {
-            BackendKind::Memory => Arc::new(SnapshotMemory::default()),
-            _ => Arc::new(SnapshotFolder::open(&self.path.join("snapshots"))?),
+            BackendKind::Memory => Arc::new(MemorySnapshotStore::default()),
+            _ => Arc::new(FileSnapshotStore::open(&self.path.join("snapshots"))?),
         })
     }
 
-    fn put_aside(&self) -> Result<String, StorageError> {
+    fn move_aside(&self) -> Result<String, StorageError> {
         let mut number = 1;
         let aside = loop {
             let aside = self.path.join(format!("aside-{number}"));

@@ -14,10 +14,10 @@ use crate::node::Node;
 /// Controls the subscriptions to the engines' event streams.
 pub trait Streams: Debug + Send + Sync + 'static {
     /// Subscribes on standby: events are only buffered.
-    fn follow(&self, source: Subscription) -> BoxFuture<'_, Result<(), IngestError>>;
+    fn subscribe(&self, source: Subscription) -> BoxFuture<'_, Result<(), IngestError>>;
 
     /// Unsubscribes. Once this resolves, no further events of the stream are proposed.
-    fn leave<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()>;
+    fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()>;
 
     /// Starts proposing the stream's events. `resume` is the index's position in the stream.
     fn lead<'a>(&'a self, stream: &'a StreamId, resume: Option<Resume>) -> BoxFuture<'a, ()>;
@@ -51,16 +51,16 @@ impl EngineStreams {
 }
 
 impl Streams for EngineStreams {
-    fn follow(&self, source: Subscription) -> BoxFuture<'_, Result<(), IngestError>> {
+    fn subscribe(&self, source: Subscription) -> BoxFuture<'_, Result<(), IngestError>> {
         async move {
-            let followed =
-                self.blocking(move |ingest| ingest.subscribe(source, crate::ingest::Begin::OnStandby));
-            followed.await.unwrap_or(Err(IngestError::ShutDown))
+            let subscribed =
+                self.blocking(move |ingest| ingest.subscribe(source, crate::ingest::StartMode::OnStandby));
+            subscribed.await.unwrap_or(Err(IngestError::ShutDown))
         }
         .boxed()
     }
 
-    fn leave<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
+    fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
         let stream = stream.clone();
         self.blocking(move |ingest| ingest.unsubscribe(&stream)).map(|_| ()).boxed()
     }
@@ -78,7 +78,7 @@ impl Streams for EngineStreams {
 
 /// Subscription that a registered worker requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct DesiredStream {
     pub(super) worker: WorkerId,
     /// Changes when the subscription has to be renewed.
     pub(super) since: u64,

@@ -1,4 +1,4 @@
-//! Calls to other nodes: one connection to each address in use, kept by its [`Link`].
+//! Calls to other nodes: one connection to each address in use, kept by its [`PeerLink`].
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-use super::link::{Link, LinkSettings, is_silence, with_causes};
-use super::link_wire::MAX_BODY;
-use crate::net::{self, NetMetrics, PeerTls, Signal};
+use super::link::{LinkSettings, PeerLink, is_timeout, with_causes};
+use super::link_limits::MAX_BODY;
+use crate::net::{self, CallOutcome, NetMetrics, PeerTls};
 
 /// Calls other nodes over gRPC. Clones share their connections.
 #[derive(Debug, Clone, Default)]
@@ -25,7 +25,7 @@ struct Links {
     settings: LinkSettings,
     tls: Option<PeerTls>,
     metrics: NetMetrics,
-    open: Mutex<HashMap<String, Arc<Link>>>,
+    open: Mutex<HashMap<String, Arc<PeerLink>>>,
     /// Reference point of the times in the paths' states.
     origin: Instant,
 }
@@ -72,19 +72,20 @@ impl GrpcTransport {
             return Err(unreachable(format!("the message has {} bytes, more than {MAX_BODY}", body.len())));
         }
         let link = self.links.get(address);
-        let began = Instant::now();
+        let started = Instant::now();
         let answer = tokio::time::timeout(timeout, exchange(&link, body)).await;
         let (signal, answer) = match answer {
-            Ok(Ok(answer)) => (Signal::Answered(began.elapsed()), Ok(answer)),
-            Ok(Err(Failed { reason, path: None })) => {
-                (Signal::Answered(began.elapsed()), Err(unreachable(reason)))
+            Ok(Ok(answer)) => (CallOutcome::Answered(started.elapsed()), Ok(answer)),
+            Ok(Err(CallFailure { reason, path: None })) => {
+                (CallOutcome::Answered(started.elapsed()), Err(unreachable(reason)))
             }
-            Ok(Err(Failed { reason, path: Some(signal) })) => (signal, Err(unreachable(reason))),
-            Err(_) => {
-                (Signal::Silent, Err(TransportError::Timeout { address: address.to_owned(), after: timeout }))
-            }
+            Ok(Err(CallFailure { reason, path: Some(signal) })) => (signal, Err(unreachable(reason))),
+            Err(_) => (
+                CallOutcome::TimedOut,
+                Err(TransportError::Timeout { address: address.to_owned(), after: timeout }),
+            ),
         };
-        self.links.note(address, &link, signal);
+        self.links.record_signal(address, &link, signal);
         answer
     }
 }
@@ -107,29 +108,29 @@ impl Transport for GrpcTransport {
 }
 
 /// A call that failed.
-struct Failed {
+struct CallFailure {
     reason: String,
     /// Effect on the state of the path; `None` if the other node responded with an error.
-    path: Option<Signal>,
+    path: Option<CallOutcome>,
 }
 
-async fn exchange(link: &Link, body: Bytes) -> Result<Bytes, Failed> {
-    let signal = |silent| Some(if silent { Signal::Silent } else { Signal::Refused });
-    let mut client = link
-        .client()
-        .await
-        .map_err(|failure| Failed { reason: failure.reason.to_string(), path: signal(failure.silent) })?;
+async fn exchange(link: &PeerLink, body: Bytes) -> Result<Bytes, CallFailure> {
+    let signal = |silent| Some(if silent { CallOutcome::TimedOut } else { CallOutcome::Refused });
+    let mut client = link.client().await.map_err(|failure| CallFailure {
+        reason: failure.reason.to_string(),
+        path: signal(failure.silent),
+    })?;
     match client.call(PeerRequest { body }).await {
         Ok(answer) => Ok(answer.into_inner().body),
         Err(status) => {
             // Errors of the connection are the source of the status; errors from the other node have no source.
-            let path = std::error::Error::source(&status).and_then(|error| signal(is_silence(error)));
-            Err(Failed { reason: refusal(&status), path })
+            let path = std::error::Error::source(&status).and_then(|error| signal(is_timeout(error)));
+            Err(CallFailure { reason: describe_status(&status), path })
         }
     }
 }
 
-fn refusal(status: &Status) -> String {
+fn describe_status(status: &Status) -> String {
     match status.code() {
         Code::Unimplemented => {
             format!("the peer does not support the call and may run an older version: {}", status.message())
@@ -137,26 +138,26 @@ fn refusal(status: &Status) -> String {
         // The error of the connection; the status around it adds nothing.
         _ => std::error::Error::source(status).map_or_else(
             || status.message().to_owned(),
-            |error| net::explained(error).unwrap_or_else(|| with_causes(error)),
+            |error| net::explain_tls_error(error).unwrap_or_else(|| with_causes(error)),
         ),
     }
 }
 
 impl Links {
-    fn get(self: &Arc<Self>, address: &str) -> Arc<Link> {
+    fn get(self: &Arc<Self>, address: &str) -> Arc<PeerLink> {
         let mut open = self.open.lock();
         if let Some(link) = open.get(address) {
             link.touch();
             return Arc::clone(link);
         }
         let (links, name) = (Arc::downgrade(self), address.to_owned());
-        let link = Arc::new(Link::open(address, (self.settings, self.tls.clone()), move || {
+        let link = Arc::new(PeerLink::open(address, (self.settings, self.tls.clone()), move || {
             if let Some(links) = links.upgrade() {
                 links.drop_if_idle(&name);
             }
         }));
         open.insert(address.to_owned(), Arc::clone(&link));
-        self.metrics.path_begins(address);
+        self.metrics.add_path(address);
         link
     }
 
@@ -164,20 +165,21 @@ impl Links {
         u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn note(&self, address: &str, link: &Link, signal: Signal) {
-        let Some(moved) = link.path.note(signal, self.now_ms()) else { return };
-        self.metrics.path_moved(address, moved);
-        let (from, to) = (moved.0.name(), moved.1.name());
+    fn record_signal(&self, address: &str, link: &PeerLink, signal: CallOutcome) {
+        let Some(transition) = link.path.record(signal, self.now_ms()) else { return };
+        self.metrics.record_path_transition(address, transition);
+        let (from, to) = (transition.0.name(), transition.1.name());
         tracing::info!(peer = address, from, to, "peer path changed");
     }
 
     fn drop_if_idle(&self, address: &str) {
         let mut open = self.open.lock();
         // If only this map holds the link, no call is running, and none can start while the map is locked.
-        let idle = |link: &Arc<Link>| Arc::strong_count(link) == 1 && link.idle_for() >= self.settings.idle;
+        let idle =
+            |link: &Arc<PeerLink>| Arc::strong_count(link) == 1 && link.idle_for() >= self.settings.idle;
         if open.get(address).is_some_and(idle) {
             open.remove(address);
-            self.metrics.path_ends(address);
+            self.metrics.remove_path(address);
         }
     }
 }

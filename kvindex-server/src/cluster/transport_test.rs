@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use super::link_wire::MAX_BODY;
+use super::link_limits::MAX_BODY;
 use super::{GrpcTransport, PeerHandler, PeerListener, serve_peers};
 
 const SOON: Duration = Duration::from_secs(60);

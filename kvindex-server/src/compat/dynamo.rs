@@ -8,12 +8,12 @@ use kvindex_proto::v1;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-use super::fields::{Fields, Scalar};
-use super::fold::{INSTANCE, Ranks, fold};
-use super::instances::Rank;
+use super::fields::{RequestFields, Scalar};
+use super::fold::{INSTANCE_LABEL, RankMatches, fold};
+use super::instances::RankRegistration;
 use super::native_query::{QueryResult, RequestContext};
 use super::refusal::Refusal;
-use super::{Call, Route};
+use super::{CallSpec, Route};
 use crate::access::Right;
 use crate::api::ApiError;
 use crate::workers::BLOCK_SIZE_LABEL;
@@ -21,12 +21,12 @@ use crate::workers::BLOCK_SIZE_LABEL;
 /// Routes. `/metrics` is kvindex's own; `/dump` and the calls for peers expose Dynamo's internal state and are not
 /// served.
 pub(super) const ROUTES: [Route; 6] = [
-    ("POST", "/query", Call::question(QUERY)),
-    ("POST", "/query_by_hash", Call::question(QUERY_BY_HASH)),
-    ("POST", "/register", Call::change(REGISTER)),
-    ("POST", "/unregister", Call::change(UNREGISTER)),
-    ("GET", "/workers", Call::question("dynamo_workers")),
-    ("GET", "/health", Call::health("dynamo_health")),
+    ("POST", "/query", CallSpec::query(QUERY)),
+    ("POST", "/query_by_hash", CallSpec::query(QUERY_BY_HASH)),
+    ("POST", "/register", CallSpec::change(REGISTER)),
+    ("POST", "/unregister", CallSpec::change(UNREGISTER)),
+    ("GET", "/workers", CallSpec::query("dynamo_workers")),
+    ("GET", "/health", CallSpec::health("dynamo_health")),
 ];
 
 pub(super) const QUERY: &str = "dynamo_query";
@@ -35,21 +35,21 @@ pub(super) const REGISTER: &str = "dynamo_register";
 pub(super) const UNREGISTER: &str = "dynamo_unregister";
 
 /// Field with the model, which only Dynamo's requests have.
-pub(super) const MODEL: &str = "model_name";
+pub(super) const MODEL_FIELD: &str = "model_name";
 
 /// An answer to a query.
 #[derive(Debug, Serialize)]
-pub(super) struct Answer {
+pub(super) struct DynamoAnswer {
     /// Cached tokens on the device, by instance and rank.
     scores: BTreeMap<String, BTreeMap<u32, u64>>,
     /// Query counts of the blocks, which kvindex does not record.
     frequencies: [u64; 0],
-    instances: BTreeMap<String, Matched>,
+    instances: BTreeMap<String, DynamoInstanceMatch>,
 }
 
 /// Cached tokens of one instance. Each value is the maximum of its ranks.
 #[derive(Debug, Serialize)]
-struct Matched {
+struct DynamoInstanceMatch {
     longest_matched: u64,
     gpu: u64,
     dp: BTreeMap<u32, u64>,
@@ -57,7 +57,7 @@ struct Matched {
     disk: u64,
 }
 
-impl Answer {
+impl DynamoAnswer {
     /// Creates an answer without the workers that have no match.
     fn of(workers: &[v1::WorkerMatch]) -> Self {
         let mut instances = fold(workers);
@@ -65,64 +65,68 @@ impl Answer {
             ranks.retain(|_, rank| rank.matched > 0);
         }
         instances.retain(|_, ranks| !ranks.is_empty());
-        let on_device = |ranks: &Ranks| {
-            let held = ranks.iter().filter(|(_, rank)| rank.device > 0);
-            held.map(|(number, rank)| (*number, rank.device)).collect::<BTreeMap<_, _>>()
+        let on_device = |ranks: &RankMatches| {
+            let cached = ranks.iter().filter(|(_, rank)| rank.device > 0);
+            cached.map(|(number, rank)| (*number, rank.device)).collect::<BTreeMap<_, _>>()
         };
         let scores = instances.iter().map(|(name, ranks)| (name.clone(), on_device(ranks)));
         Self {
             scores: scores.filter(|(_, ranks)| !ranks.is_empty()).collect(),
             frequencies: [],
-            instances: instances.iter().map(|(name, ranks)| (name.clone(), Matched::of(ranks))).collect(),
+            instances: instances
+                .iter()
+                .map(|(name, ranks)| (name.clone(), DynamoInstanceMatch::of(ranks)))
+                .collect(),
         }
     }
 }
 
-impl Matched {
-    fn of(ranks: &Ranks) -> Self {
-        let most = |tokens: fn(&super::fold::Rank) -> u64| ranks.values().map(tokens).max().unwrap_or(0);
+impl DynamoInstanceMatch {
+    fn of(ranks: &RankMatches) -> Self {
+        let max_of =
+            |tokens: fn(&super::fold::RankMatch) -> u64| ranks.values().map(tokens).max().unwrap_or(0);
         Self {
-            longest_matched: most(|rank| rank.matched),
-            gpu: most(|rank| rank.device),
+            longest_matched: max_of(|rank| rank.matched),
+            gpu: max_of(|rank| rank.device),
             dp: ranks.iter().map(|(number, rank)| (*number, rank.device)).collect(),
-            cpu: most(|rank| rank.host),
-            disk: most(|rank| rank.matched),
+            cpu: max_of(|rank| rank.host),
+            disk: max_of(|rank| rank.matched),
         }
     }
 }
 
 /// A request to `/query` or `/query_by_hash`.
 #[derive(Debug)]
-pub(super) struct ValidatedQuery {
+pub(super) struct DynamoQuery {
     pub(super) prompt: v1::Prompt,
     by_hash: bool,
     is_empty: bool,
 }
 
-impl ValidatedQuery {
+impl DynamoQuery {
     /// Reads a query by token ids or by local hashes. Local hashes do not depend on preceding blocks; kvindex's
     /// sequence hashes are computed from them.
-    pub(super) fn read(fields: &mut Fields, by_hash: bool, limit: usize) -> Result<Self, Refusal> {
+    pub(super) fn read(fields: &mut RequestFields, by_hash: bool, limit: usize) -> Result<Self, Refusal> {
         if by_hash {
             return Self::by_hashes(fields, limit);
         }
         let text = |name| Ok::<_, Refusal>(fields.text(name)?.map(str::to_owned));
         let (lora_name, cache_salt) = (text("lora_name")?, text("cache_salt")?);
-        let (model, tenant) = partition(fields)?;
+        let (model, tenant) = model_and_group(fields)?;
         let mut prompt = v1::Prompt { model, tenant, lora_name, cache_salt, ..v1::Prompt::default() };
         let is_empty = fields.move_tokens("token_ids", &mut prompt, limit)?;
         Ok(Self { prompt, by_hash, is_empty })
     }
 
-    fn by_hashes(fields: &mut Fields, limit: usize) -> Result<Self, Refusal> {
-        if !matches!(fields.one("cache_salt"), None | Some(Scalar::Null)) {
+    fn by_hashes(fields: &mut RequestFields, limit: usize) -> Result<Self, Refusal> {
+        if !matches!(fields.scalar("cache_salt"), None | Some(Scalar::Null)) {
             let message = "cache_salt is not accepted by /query_by_hash; block_hashes must already include the \
                            intended cache salt";
             return Err(Refusal::new(StatusCode::BAD_REQUEST, "unsupported", message));
         }
-        let (model, tenant) = partition(fields)?;
+        let (model, tenant) = model_and_group(fields)?;
         let hashes = fields.hashes("block_hashes", limit, true)?;
-        let locals = hashes.ok_or_else(|| Refusal::of("block_hashes", "missing", "is required"))?;
+        let locals = hashes.ok_or_else(|| Refusal::of_field("block_hashes", "missing", "is required"))?;
         let mut parent = None;
         let chained = locals.into_iter().map(|local| {
             let hash = SequenceHash::chain(parent, LocalBlockHash(local));
@@ -136,11 +140,11 @@ impl ValidatedQuery {
     }
 
     /// Runs the query. Returns the workers on which the answer is based, and the answer.
-    pub(super) async fn ask(self, native_query: &RequestContext) -> Result<(QueryResult, Answer), Refusal> {
+    pub(super) async fn run(self, ctx: &RequestContext) -> Result<(QueryResult, DynamoAnswer), Refusal> {
         let model = self.prompt.model.clone();
         let mut found = match self.by_hash {
-            true => ask_by_hash(native_query, self.prompt, self.is_empty).await?,
-            false => native_query.ask(self.prompt, self.is_empty).await?,
+            true => query_by_hash(ctx, self.prompt, self.is_empty).await?,
+            false => ctx.query(self.prompt, self.is_empty).await?,
         };
         // Every worker of the model is listed, with a match or without.
         if found.workers.is_empty() {
@@ -150,16 +154,16 @@ impl ValidatedQuery {
         if found.workers.iter().any(|worker| worker.matched_tokens > 0) {
             found.workers.retain(|worker| worker.matched_tokens > 0);
         }
-        let answer = Answer::of(&found.workers);
+        let answer = DynamoAnswer::of(&found.workers);
         Ok((found, answer))
     }
 }
 
-fn partition(fields: &Fields) -> Result<(String, String), Refusal> {
-    let model = fields.required_text(MODEL)?;
+fn model_and_group(fields: &RequestFields) -> Result<(String, String), Refusal> {
+    let model = fields.required_text(MODEL_FIELD)?;
     let group = fields.text("routing_group")?.unwrap_or_default();
     // Error messages repeat these names.
-    for (field, name) in [(MODEL, model), ("routing_group", group)] {
+    for (field, name) in [(MODEL_FIELD, model), ("routing_group", group)] {
         if name.len() > MAX_NAME_BYTES {
             return Err(ApiError::over_limit(field, "bytes", name.len(), MAX_NAME_BYTES).into());
         }
@@ -176,32 +180,31 @@ const MAX_SIZES: usize = 4;
 
 /// Runs a query by hashes. They do not contain their block size, so the one registered for the model's workers is tried
 /// first and, while nothing is found, those in the engines' events.
-async fn ask_by_hash(
-    native_query: &RequestContext,
+async fn query_by_hash(
+    ctx: &RequestContext,
     prompt: v1::Prompt,
     is_empty: bool,
 ) -> Result<QueryResult, Refusal> {
-    let tenant = native_query.tenant(Right::Read, &prompt.tenant)?;
-    let registered: Vec<u32> =
-        native_query.api.block_sizes(&tenant, &prompt.model).into_iter().flatten().collect();
-    let longest = native_query.limits().prompt_tokens / prompt.sequence_hashes.len().max(1);
-    let (mut size, mut asked) = (registered.first().copied().unwrap_or(1), Vec::new());
+    let tenant = ctx.tenant(Right::Read, &prompt.tenant)?;
+    let registered: Vec<u32> = ctx.api.block_sizes(&tenant, &prompt.model).into_iter().flatten().collect();
+    let longest = ctx.limits().prompt_tokens / prompt.sequence_hashes.len().max(1);
+    let (mut size, mut tried) = (registered.first().copied().unwrap_or(1), Vec::new());
     loop {
-        let found = native_query.ask(v1::Prompt { block_size: size, ..prompt.clone() }, is_empty).await?;
-        asked.push(size);
+        let found = ctx.query(v1::Prompt { block_size: size, ..prompt.clone() }, is_empty).await?;
+        tried.push(size);
         let announced = found.workers.iter().map(|worker| worker.block_size);
         let mut sizes = registered.iter().copied().chain(announced);
-        let other = sizes.find(|size| *size > 0 && *size as usize <= longest && !asked.contains(size));
+        let other = sizes.find(|size| *size > 0 && *size as usize <= longest && !tried.contains(size));
         let is_found = is_empty || found.workers.iter().any(|worker| worker.matched_tokens > 0);
         match other.filter(|_| !is_found) {
             None => return Ok(found),
-            Some(other) if asked.len() == MAX_SIZES => {
+            Some(other) if tried.len() == MAX_SIZES => {
                 let message = format!(
-                    "no match with block sizes {asked:?}, but workers of model {} have others, such as {other}; query \
+                    "no match with block sizes {tried:?}, but workers of model {} have others, such as {other}; query \
                      by token_ids",
                     prompt.model
                 );
-                return Err(Refusal::of("block_hashes", "unsupported", message));
+                return Err(Refusal::of_field("block_hashes", "unsupported", message));
             }
             Some(other) => size = other,
         }
@@ -209,30 +212,30 @@ async fn ask_by_hash(
 }
 
 /// Handles `/register`. As in Dynamo, registering a rank twice is a conflict.
-pub(super) async fn register(native_query: &RequestContext, fields: &Fields) -> Result<(), Refusal> {
+pub(super) async fn register(ctx: &RequestContext, fields: &RequestFields) -> Result<(), Refusal> {
     let ids = 0..=i128::from(u64::MAX);
     let instance = fields.required_number::<u64>("instance_id", &ids)?.to_string();
     let ranks = 0..=i128::from(MAX_DP_RANKS) - 1;
     let group = fields.text("routing_group")?.unwrap_or_default();
     let block_size = fields.required_number("block_size", &(1..=MAX_BLOCK_SIZE.into()))?;
-    let rank = Rank {
+    let rank = RankRegistration {
         instance: &instance,
         tenant: group,
         rank: fields.number("dp_rank", &ranks)?.unwrap_or(0),
-        model: fields.required_text(MODEL)?,
+        model: fields.required_text(MODEL_FIELD)?,
         engine: engine(fields.text("type")?)?,
         endpoint: fields.required_text("endpoint")?,
         replay_endpoint: fields.text("replay_endpoint")?.unwrap_or_default(),
         block_size: Some(block_size),
-        ..Rank::default()
+        ..RankRegistration::default()
     };
-    let tenant = native_query.tenant(Right::Admin, group)?;
-    agrees(native_query, &rank, &tenant, block_size)?;
-    let twice = conflict(format!("instance {instance} dp_rank {} already registered", rank.rank));
-    match native_query.register(rank).await {
+    let tenant = ctx.tenant(Right::Admin, group)?;
+    check_consistent(ctx, &rank, &tenant, block_size)?;
+    let duplicate = conflict(format!("instance {instance} dp_rank {} already registered", rank.rank));
+    match ctx.register(rank).await {
         Ok(true) => Ok(()),
-        Ok(false) => Err(twice),
-        Err(refusal) if refusal.is_conflict() => Err(twice),
+        Ok(false) => Err(duplicate),
+        Err(refusal) if refusal.is_conflict() => Err(duplicate),
         Err(refusal) => Err(refusal),
     }
 }
@@ -244,7 +247,7 @@ fn engine(kind: Option<&str>) -> Result<&'static str, Refusal> {
         None | Some("vllm") => Ok("vllm"),
         Some("sglang") => Ok("sglang"),
         Some(other) => {
-            Err(Refusal::of("type", "unsupported", format!("is {other:?}, must be vLLM or SGLang")))
+            Err(Refusal::of_field("type", "unsupported", format!("is {other:?}, must be vLLM or SGLang")))
         }
     }
 }
@@ -254,22 +257,24 @@ fn conflict(message: String) -> Refusal {
 }
 
 /// Checks that an instance has only one model and group, and that these have only one block size.
-fn agrees(
-    native_query: &RequestContext,
-    rank: &Rank<'_>,
+fn check_consistent(
+    ctx: &RequestContext,
+    rank: &RankRegistration<'_>,
     tenant: &str,
     block_size: u32,
 ) -> Result<(), Refusal> {
     let mut refusal = None;
-    native_query.api.each_worker(&native_query.caller, |worker| {
-        let (spec, instance) = (&worker.spec, worker.spec.labels.get(INSTANCE));
-        let is_here = spec.model == rank.model && spec.tenant == tenant;
-        if instance.is_some_and(|name| name == rank.instance) && !is_here {
+    ctx.api.for_each_worker(&ctx.caller, |worker| {
+        let (spec, instance) = (&worker.spec, worker.spec.labels.get(INSTANCE_LABEL));
+        let is_same_group = spec.model == rank.model && spec.tenant == tenant;
+        if instance.is_some_and(|name| name == rank.instance) && !is_same_group {
             let (id, model, group) = (rank.instance, &spec.model, &spec.tenant);
             refusal =
                 Some(format!("instance {id} is already registered for model={model} routing_group={group}"));
         }
-        if let Some(existing) = worker.labelled_block_size().filter(|size| is_here && *size != block_size) {
+        if let Some(existing) =
+            worker.labelled_block_size().filter(|size| is_same_group && *size != block_size)
+        {
             let (model, group) = (&spec.model, &spec.tenant);
             refusal.get_or_insert(format!(
                 "block_size mismatch for model={model} routing_group={group}: existing={existing}, \
@@ -281,29 +286,29 @@ fn agrees(
 }
 
 /// Handles `/unregister`. Removes one rank, or all ranks of an instance if the request names no rank or no group.
-pub(super) async fn unregister(native_query: &RequestContext, fields: &Fields) -> Result<(), Refusal> {
+pub(super) async fn unregister(ctx: &RequestContext, fields: &RequestFields) -> Result<(), Refusal> {
     let ids = 0..=i128::from(u64::MAX);
     let instance = fields.required_number::<u64>("instance_id", &ids)?.to_string();
-    let model = fields.required_text(MODEL)?;
+    let model = fields.required_text(MODEL_FIELD)?;
     let ranks = 0..=i128::from(u32::MAX);
     let group = fields.text("routing_group")?;
     let rank: Option<u32> = fields.number("dp_rank", &ranks)?.filter(|_| group.is_some());
-    let tenant = group.map(|group| native_query.tenant(Right::Admin, group)).transpose()?;
-    let mut places = Vec::new();
-    native_query.api.each_worker(&native_query.caller, |worker| {
+    let tenant = group.map(|group| ctx.tenant(Right::Admin, group)).transpose()?;
+    let mut targets = Vec::new();
+    ctx.api.for_each_worker(&ctx.caller, |worker| {
         let spec = &worker.spec;
-        let is_asked = spec.labels.get(INSTANCE).is_some_and(|name| *name == instance)
+        let is_selected = spec.labels.get(INSTANCE_LABEL).is_some_and(|name| *name == instance)
             && spec.model == model
             && tenant.as_ref().is_none_or(|tenant| *tenant == spec.tenant);
         let streams = worker.streams.iter().map(|stream| stream.dp_rank.0);
-        if is_asked {
-            let asked = streams.filter(|number| rank.is_none_or(|rank| rank == *number));
-            places.extend(asked.map(|number| (spec.tenant.clone(), number)));
+        if is_selected {
+            let selected = streams.filter(|number| rank.is_none_or(|rank| rank == *number));
+            targets.extend(selected.map(|number| (spec.tenant.clone(), number)));
         }
     });
     let mut removed = false;
-    for (tenant, number) in &places {
-        removed |= native_query.unregister(tenant, &instance, *number).await?;
+    for (tenant, number) in &targets {
+        removed |= ctx.unregister(tenant, &instance, *number).await?;
     }
     match (removed, rank) {
         (true, _) => Ok(()),
@@ -317,14 +322,14 @@ pub(super) async fn unregister(native_query: &RequestContext, fields: &Fields) -
 /// Filters for the list of workers.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Which {
+pub(super) struct WorkersParams {
     model_name: Option<String>,
     routing_group: Option<String>,
 }
 
 /// An instance in the list of workers.
 #[derive(Debug, Serialize)]
-pub(super) struct Listed {
+pub(super) struct ListedInstance {
     instance_id: u64,
     source: &'static str,
     status: &'static str,
@@ -332,12 +337,12 @@ pub(super) struct Listed {
     routing_group: String,
     block_size: u32,
     endpoints: BTreeMap<u32, String>,
-    listeners: BTreeMap<u32, Listener>,
+    listeners: BTreeMap<u32, ListedRank>,
 }
 
 /// One rank of an instance.
 #[derive(Debug, Serialize)]
-struct Listener {
+struct ListedRank {
     endpoint: String,
     status: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -346,15 +351,18 @@ struct Listener {
 
 /// Handles `/workers`. Dynamo's instance ids are numbers, so workers with other names, which were registered natively,
 /// are not listed.
-pub(super) async fn workers(native_query: &RequestContext, which: Which) -> Result<Vec<Listed>, Refusal> {
-    let request = v1::ListWorkersRequest { model: which.model_name, tenant: which.routing_group };
-    let mut listed: BTreeMap<(u64, String, String), Listed> = BTreeMap::new();
-    for worker in native_query.workers(request).await? {
-        let name = worker.labels.get(INSTANCE).unwrap_or(&worker.worker_id);
+pub(super) async fn workers(
+    ctx: &RequestContext,
+    params: WorkersParams,
+) -> Result<Vec<ListedInstance>, Refusal> {
+    let request = v1::ListWorkersRequest { model: params.model_name, tenant: params.routing_group };
+    let mut listed: BTreeMap<(u64, String, String), ListedInstance> = BTreeMap::new();
+    for worker in ctx.workers(request).await? {
+        let name = worker.labels.get(INSTANCE_LABEL).unwrap_or(&worker.worker_id);
         let Ok(instance_id) = name.parse() else { continue };
         let size = worker.labels.get(BLOCK_SIZE_LABEL).and_then(|size| size.parse().ok());
         let key = (instance_id, worker.model.clone(), worker.tenant.clone());
-        let entry = listed.entry(key).or_insert_with(|| Listed {
+        let entry = listed.entry(key).or_insert_with(|| ListedInstance {
             instance_id,
             source: "zmq",
             status: "active",
@@ -378,7 +386,7 @@ pub(super) async fn workers(native_query: &RequestContext, which: Which) -> Resu
     Ok(listed.into_values().collect())
 }
 
-fn listener(stream: &v1::WorkerStream) -> Listener {
+fn listener(stream: &v1::WorkerStream) -> ListedRank {
     let state = stream.trust.as_ref().map(v1::Trust::state);
     let status = match state {
         Some(v1::TrustState::Live | v1::TrustState::Rebuilding) => "active",
@@ -386,7 +394,7 @@ fn listener(stream: &v1::WorkerStream) -> Listener {
         Some(v1::TrustState::Pending | v1::TrustState::Unspecified) | None => "pending",
     };
     let reason = stream.trust.as_ref().map(|trust| trust.reason.clone());
-    Listener {
+    ListedRank {
         endpoint: stream.endpoint.clone().unwrap_or_default(),
         status,
         last_error: reason.filter(|_| status == "failed"),

@@ -7,7 +7,7 @@ use serde::Deserializer;
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, Visitor};
 use std::fmt;
 
-use super::values::{Listed, One};
+use super::values::{ListSeed, ScalarSeed};
 
 /// Maximum nesting of lists and maps. No valid request has more than two levels.
 const MAX_DEPTH: usize = 16;
@@ -21,7 +21,7 @@ pub(super) enum Scalar {
     Null,
     Bool,
     Int(i128),
-    Real,
+    Float,
     Text(String),
     /// A list or bytes, which are invalid here.
     List,
@@ -31,11 +31,11 @@ pub(super) enum Scalar {
 
 /// Why a value in a list is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Flaw {
+pub(super) enum ElementError {
     /// The value is not an integer.
-    Kind,
+    NotInteger,
     /// The number is out of range.
-    Range,
+    OutOfRange,
 }
 
 /// A list of numbers as received.
@@ -45,19 +45,19 @@ pub(super) enum List {
     Numbers {
         values: Vec<u64>,
         /// Length of the received list, which may exceed the limit on `values`.
-        found: usize,
+        total_len: usize,
         /// Index of the first negative number.
         negative: Option<usize>,
         /// Index of the first invalid value, and why it is invalid. Later values are not kept.
-        flaw: Option<(usize, Flaw)>,
+        invalid: Option<(usize, ElementError)>,
     },
     /// Token ids: integers from 0 to 2^32 - 1.
     Tokens {
         values: Vec<u32>,
         /// Length of the received list, which may exceed the limit on `values`.
-        found: usize,
+        total_len: usize,
         /// Index of the first invalid value, and why it is invalid. Later values are not kept.
-        flaw: Option<(usize, Flaw)>,
+        invalid: Option<(usize, ElementError)>,
     },
     /// Bytes, which only MessagePack has.
     Bytes(Vec<u8>),
@@ -69,9 +69,9 @@ pub(super) enum List {
 
 /// Type of a known field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Holds {
+pub(super) enum FieldType {
     /// A single value.
-    One,
+    Scalar,
     /// A list of token ids.
     Tokens,
     /// A list of hashes.
@@ -79,32 +79,33 @@ pub(super) enum Holds {
 }
 
 /// The known fields of a call, with their types.
-pub(super) type Known = &'static [(&'static str, Holds)];
+pub(super) type FieldSchema = &'static [(&'static str, FieldType)];
 
 /// The fields of a request's body.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Fields {
-    ones: Vec<(&'static str, Scalar)>,
+pub(super) struct RequestFields {
+    scalars: Vec<(&'static str, Scalar)>,
     lists: Vec<(&'static str, List)>,
     /// Name of the first unknown field.
     pub(super) unknown: Option<String>,
 }
 
-impl Fields {
+impl RequestFields {
     /// Reads a JSON object. Returns the parser's message if it is invalid.
-    pub(super) fn of_json(bytes: &[u8], known: Known, limit: usize) -> Result<Self, String> {
+    pub(super) fn from_json(bytes: &[u8], known: FieldSchema, limit: usize) -> Result<Self, String> {
         let mut json = serde_json::Deserializer::from_slice(bytes);
-        let fields = Body { known, limit }.deserialize(&mut json).map_err(|error| error.to_string())?;
+        let fields = FieldsSeed { known, limit }.deserialize(&mut json).map_err(|error| error.to_string())?;
         json.end().map_err(|error| error.to_string())?;
         Ok(fields)
     }
 
     /// Reads a MessagePack map without copying the body. Returns the parser's message if it is invalid.
-    pub(super) fn of_msgpack(bytes: &[u8], known: Known, limit: usize) -> Result<Self, String> {
+    pub(super) fn from_msgpack(bytes: &[u8], known: FieldSchema, limit: usize) -> Result<Self, String> {
         let mut msgpack = rmp_serde::Deserializer::from_read_ref(bytes);
         msgpack.set_max_depth(MAX_DEPTH);
-        let fields = Body { known, limit }.deserialize(&mut msgpack).map_err(|error| error.to_string())?;
-        match msgpack.deserialize_any(Nothing) {
+        let fields =
+            FieldsSeed { known, limit }.deserialize(&mut msgpack).map_err(|error| error.to_string())?;
+        match msgpack.deserialize_any(EndOfInput) {
             // The input has ended.
             Err(decode::Error::InvalidMarkerRead(_)) => Ok(fields),
             Ok(()) | Err(_) => Err("more bytes follow the map".into()),
@@ -112,61 +113,63 @@ impl Fields {
     }
 
     /// Returns a field with a single value, or `None` if it is missing.
-    pub(super) fn one(&self, name: &str) -> Option<&Scalar> {
-        self.ones.iter().find(|(known, _)| *known == name).map(|(_, value)| value)
+    pub(super) fn scalar(&self, name: &str) -> Option<&Scalar> {
+        self.scalars.iter().find(|(known, _)| *known == name).map(|(_, value)| value)
     }
 
     /// Returns the names of the known fields in the body.
     pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
-        self.ones.iter().map(|(name, _)| *name).chain(self.lists.iter().map(|(name, _)| *name))
+        self.scalars.iter().map(|(name, _)| *name).chain(self.lists.iter().map(|(name, _)| *name))
     }
 
     /// Removes and returns a list, or `None` if it is missing.
     pub(super) fn take_list(&mut self, name: &str) -> Option<List> {
-        let place = self.lists.iter().position(|(known, _)| *known == name)?;
-        Some(self.lists.swap_remove(place).1)
+        let index = self.lists.iter().position(|(known, _)| *known == name)?;
+        Some(self.lists.swap_remove(index).1)
     }
 }
 
 /// Reads a whole body.
-struct Body {
-    known: Known,
+struct FieldsSeed {
+    known: FieldSchema,
     limit: usize,
 }
 
-impl<'de> DeserializeSeed<'de> for Body {
-    type Value = Fields;
+impl<'de> DeserializeSeed<'de> for FieldsSeed {
+    type Value = RequestFields;
 
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Fields, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<RequestFields, D::Error> {
         deserializer.deserialize_map(self)
     }
 }
 
-impl<'de> Visitor<'de> for Body {
-    type Value = Fields;
+impl<'de> Visitor<'de> for FieldsSeed {
+    type Value = RequestFields;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields, A::Error> {
-        let mut fields = Fields::default();
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<RequestFields, A::Error> {
+        let mut fields = RequestFields::default();
         while let Some(name) = map.next_key::<String>()? {
             let known = self.known.iter().find(|(known, _)| *known == name);
-            let Some((name, holds)) = known.copied() else {
+            let Some((name, field_type)) = known.copied() else {
                 map.next_value::<IgnoredAny>()?;
                 fields.unknown.get_or_insert_with(|| name.chars().take(MAX_SHOWN).collect());
                 continue;
             };
-            if fields.ones.iter().any(|(known, _)| *known == name)
+            if fields.scalars.iter().any(|(known, _)| *known == name)
                 || fields.lists.iter().any(|(known, _)| *known == name)
             {
                 return Err(A::Error::custom(format_args!("duplicate field {name}")));
             }
-            match holds {
-                Holds::One => fields.ones.push((name, map.next_value_seed(One { is_inner: false })?)),
-                Holds::Tokens | Holds::Numbers => {
-                    let seed = Listed { is_tokens: holds == Holds::Tokens, limit: self.limit };
+            match field_type {
+                FieldType::Scalar => {
+                    fields.scalars.push((name, map.next_value_seed(ScalarSeed { is_nested: false })?))
+                }
+                FieldType::Tokens | FieldType::Numbers => {
+                    let seed = ListSeed { is_tokens: field_type == FieldType::Tokens, limit: self.limit };
                     fields.lists.push((name, map.next_value_seed(seed)?));
                 }
             }
@@ -176,9 +179,9 @@ impl<'de> Visitor<'de> for Body {
 }
 
 /// Accepts no value. It detects trailing bytes, because the parser does not report how much it has read.
-struct Nothing;
+struct EndOfInput;
 
-impl Visitor<'_> for Nothing {
+impl Visitor<'_> for EndOfInput {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -193,10 +196,10 @@ mod tests {
 
     #[test]
     fn bytes_after_a_msgpack_map_are_refused() {
-        let known: Known = &[("a", Holds::One), ("ids", Holds::Tokens)];
-        let read = |bytes: &[u8]| Fields::of_msgpack(bytes, known, 8);
+        let known: FieldSchema = &[("a", FieldType::Scalar), ("ids", FieldType::Tokens)];
+        let read = |bytes: &[u8]| RequestFields::from_msgpack(bytes, known, 8);
         let fields = read(b"\x82\xa1a\x07\xa3ids\xc4\x04\x01\x00\x00\x00").unwrap();
-        assert_eq!(fields.one("a"), Some(&Scalar::Int(7)));
+        assert_eq!(fields.scalar("a"), Some(&Scalar::Int(7)));
         assert_eq!(fields.lists, [("ids", List::Bytes(vec![1, 0, 0, 0]))]);
         // A complete value, the beginning of one, and an invalid byte.
         for behind in [&b"\x80"[..], b"\x01", b"\xcd", b"\x91", b"\x81\xa1", b"\xc1"] {

@@ -4,15 +4,15 @@
 use kvindex_proto::v1;
 use std::collections::BTreeMap;
 
-use super::instances::rank_in;
+use super::instances::parse_rank;
 use crate::workers::BLOCK_SIZE_LABEL;
 
 /// Label with the name of a worker's instance.
-pub(super) const INSTANCE: &str = "kvindex.io/instance";
+pub(super) const INSTANCE_LABEL: &str = "kvindex.io/instance";
 
 /// Cached tokens of a prompt on one rank of an instance.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Rank {
+pub(super) struct RankMatch {
     /// Length of the longest cached prefix on any medium.
     pub(super) matched: u64,
     /// Tokens of that prefix on each medium, contiguous or not.
@@ -26,14 +26,14 @@ pub(super) struct Rank {
 }
 
 /// Ranks of an instance by number.
-pub(super) type Ranks = BTreeMap<u32, Rank>;
+pub(super) type RankMatches = BTreeMap<u32, RankMatch>;
 
 /// Instances of an answer by name.
-pub(super) type Instances = BTreeMap<String, Ranks>;
+pub(super) type Instances = BTreeMap<String, RankMatches>;
 
-impl Rank {
+impl RankMatch {
     /// Returns the maximum of each value, for two workers with the same rank.
-    fn or(self, other: Self) -> Self {
+    fn merge_max(self, other: Self) -> Self {
         Self {
             matched: self.matched.max(other.matched),
             on_device: self.on_device.max(other.on_device),
@@ -52,34 +52,34 @@ pub(super) fn fold(workers: &[v1::WorkerMatch]) -> Instances {
     for worker in workers {
         let ranks = instances.entry(instance(worker).to_owned()).or_default();
         let entry = ranks.entry(rank_of(worker)).or_default();
-        *entry = entry.or(rank(worker));
+        *entry = entry.merge_max(rank(worker));
     }
     instances
 }
 
 /// Returns the name of a worker's instance: its label, or else the worker's id.
 pub(super) fn instance(worker: &v1::WorkerMatch) -> &str {
-    worker.labels.get(INSTANCE).unwrap_or(&worker.worker_id)
+    worker.labels.get(INSTANCE_LABEL).unwrap_or(&worker.worker_id)
 }
 
 /// Returns whether a worker's block size differs from `requested`. The size in its events takes precedence over the
 /// registered one.
-pub(super) fn has_other_block_size(worker: &v1::WorkerMatch, asked: u32) -> bool {
+pub(super) fn has_other_block_size(worker: &v1::WorkerMatch, requested: u32) -> bool {
     let registered = || worker.labels.get(BLOCK_SIZE_LABEL)?.parse().ok();
     let size = if worker.block_size == 0 { registered().unwrap_or(0) } else { worker.block_size };
-    size != 0 && size != asked
+    size != 0 && size != requested
 }
 
 /// Returns a worker's rank. Workers without events are listed as rank 0, so their rank is read from the id.
 fn rank_of(worker: &v1::WorkerMatch) -> u32 {
-    let is_own = worker.block_size == 0 && worker.labels.contains_key(INSTANCE);
-    let own = is_own.then(|| rank_in(&worker.worker_id)).flatten();
-    own.unwrap_or(worker.dp_rank)
+    let has_rank_in_id = worker.block_size == 0 && worker.labels.contains_key(INSTANCE_LABEL);
+    let rank_from_id = has_rank_in_id.then(|| parse_rank(&worker.worker_id)).flatten();
+    rank_from_id.unwrap_or(worker.dp_rank)
 }
 
-fn rank(worker: &v1::WorkerMatch) -> Rank {
+fn rank(worker: &v1::WorkerMatch) -> RankMatch {
     let size = u64::from(worker.block_size);
-    let mut rank = Rank { matched: worker.matched_tokens, ..Rank::default() };
+    let mut rank = RankMatch { matched: worker.matched_tokens, ..RankMatch::default() };
     for tier in &worker.tiers {
         let prefix = tier.prefix_tokens.min(worker.matched_tokens);
         match tier.tier.as_str() {
@@ -110,7 +110,7 @@ mod tests {
             block_size: 4,
             matched_tokens: tokens,
             tiers: tiers.iter().map(tier).collect(),
-            labels: [(INSTANCE.to_owned(), "i".to_owned())].into(),
+            labels: [(INSTANCE_LABEL.to_owned(), "i".to_owned())].into(),
             ..v1::WorkerMatch::default()
         }
     }
@@ -120,11 +120,17 @@ mod tests {
         // The longest prefix and the longest device prefix may come from different workers.
         for disk in [12, 8] {
             let workers = [held(0, 8, &[("device", 2)]), held(0, disk, &[("device", 1), ("disk", disk / 4)])];
-            let expected =
-                Rank { matched: disk, on_device: 8, on_disk: disk, device: 8, host: 8, ..Rank::default() };
+            let expected = RankMatch {
+                matched: disk,
+                on_device: 8,
+                on_disk: disk,
+                device: 8,
+                host: 8,
+                ..RankMatch::default()
+            };
             for workers in [workers.clone(), [workers[1].clone(), workers[0].clone()]] {
                 let instances = fold(&workers);
-                assert_eq!(instances["i"], Ranks::from([(0, expected)]), "{disk}");
+                assert_eq!(instances["i"], RankMatches::from([(0, expected)]), "{disk}");
             }
         }
     }

@@ -15,50 +15,52 @@ use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 
-use super::ordered::{Ordered, first_of_each};
-use super::{Call, named};
+use super::ordered::{OrderedMap, dedup_by_name};
+use super::{CallSpec, named};
 use crate::access::Caller;
-use crate::api::{Api, ApiError, Arrived, Kind, check_json, question};
+use crate::api::{Api, ApiError, ApiErrorKind, Arrived, check_json, read_query_body};
 use crate::config::{ApiLimits, HitRateConfig, HitRateValue};
 
 /// The call. Its path is configured.
-pub(super) const CALL: Call = Call::question("hitrate");
+pub(super) const CALL: CallSpec = CallSpec::query("hitrate");
 
 /// Maximum size of a request, as in InferNex.
 const MAX_BYTES: usize = 4 << 20;
 
 pub(super) fn router(api: &Arc<Api>) -> Router {
-    Router::new().route(&api.dialects().hitrate.path, post(ask)).with_state(Arc::clone(api))
+    Router::new().route(&api.dialects().hitrate.path, post(handle)).with_state(Arc::clone(api))
 }
 
-async fn ask(
+async fn handle(
     State(api): State<Arc<Api>>,
     Extension(caller): Extension<Caller>,
     Extension(arrived): Extension<Arrived>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let config = &api.dialects().hitrate;
-    let usual = named::model(request.headers(), api.dialects())?;
+    let default_model = named::model(request.headers(), api.dialects())?;
     let read = |bytes: &Bytes| read(bytes, config, api.limits());
-    let asked = question(&api, request, MAX_BYTES, read).await?;
-    let is_empty = asked.tokens.is_empty();
+    let parsed = read_query_body(&api, request, MAX_BYTES, read).await?;
+    let is_empty = parsed.tokens.is_empty();
     let prompt = v1::Prompt {
-        model: asked.model.filter(|model| !model.is_empty()).unwrap_or(usual),
+        model: parsed.model.filter(|model| !model.is_empty()).unwrap_or(default_model),
         tenant: api.dialects().tenant.clone(),
         // The native API rejects empty prompts. Any prompt lists the same pods.
-        token_ids: if is_empty { vec![0] } else { asked.tokens },
+        token_ids: if is_empty { vec![0] } else { parsed.tokens },
         ..v1::Prompt::default()
     };
     if prompt.model.is_empty() {
-        let message =
-            format!("is required: neither the request nor compat.model names a model ({})", named::MODEL);
+        let message = format!(
+            "is required: neither the request nor compat.model names a model ({})",
+            named::MODEL_HEADER
+        );
         return Err(ApiError::invalid(&config.model_field, message));
     }
     let role = Some(config.role.clone()).filter(|role| !role.is_empty());
     let request = v1::MatchRequest { prompt: Some(prompt), role, ..v1::MatchRequest::default() };
     let found = api.find(&caller, &request, arrived).await?;
     let tokens = if is_empty { 0 } else { found.prompt_tokens };
-    Ok(answer(&found.workers, tokens, asked.pods.as_deref(), config))
+    Ok(answer(&found.workers, tokens, parsed.pods.as_deref(), config))
 }
 
 /// Creates the answer, best pods first. Pods without the configured identifier, or not requested, are omitted.
@@ -68,25 +70,25 @@ fn answer(
     pods: Option<&[String]>,
     config: &HitRateConfig,
 ) -> Response {
-    let asked: Option<HashSet<&str>> = pods.map(|pods| pods.iter().map(String::as_str).collect());
+    let requested: Option<HashSet<&str>> = pods.map(|pods| pods.iter().map(String::as_str).collect());
     let named = workers.iter().filter_map(|worker| {
         let pod = worker.pod.as_ref().map(|pod| pod.name.as_str());
         let name = config.key.of(worker.address.as_deref(), pod)?;
-        let is_asked = asked.as_ref().is_none_or(|asked| asked.contains(name.as_str()));
-        is_asked.then(|| (name, value(worker.matched_tokens, tokens, config.value)))
+        let is_requested = requested.as_ref().is_none_or(|requested| requested.contains(name.as_str()));
+        is_requested.then(|| (name, value(worker.matched_tokens, tokens, config.value)))
     });
-    let entries = first_of_each(named);
+    let entries = dedup_by_name(named);
     if !config.is_list {
-        return Json(Ordered(entries)).into_response();
+        return Json(OrderedMap(entries)).into_response();
     }
     let field = match config.value {
         HitRateValue::Rate => "hit_rate",
         HitRateValue::NotRate => "not_hit_rate",
         HitRateValue::Tokens => "matched_tokens",
     };
-    let list = entries
-        .into_iter()
-        .map(|(pod, value)| Ordered(vec![("pod".to_owned(), Value::from(pod)), (field.to_owned(), value)]));
+    let list = entries.into_iter().map(|(pod, value)| {
+        OrderedMap(vec![("pod".to_owned(), Value::from(pod)), (field.to_owned(), value)])
+    });
     Json(list.collect::<Vec<_>>()).into_response()
 }
 
@@ -104,84 +106,85 @@ fn value(matched: u64, tokens: u64, what: HitRateValue) -> Value {
 
 /// The fields of a request.
 #[derive(Debug, Default)]
-struct Asked {
+struct HitRateRequest {
     model: Option<String>,
     tokens: Vec<u32>,
     has_tokens: bool,
     /// Length of the received token list, which may exceed the limit on `tokens`.
-    found: usize,
+    total_tokens: usize,
     pods: Option<Vec<String>>,
 }
 
-fn read(body: &Bytes, config: &HitRateConfig, limits: &ApiLimits) -> Result<Asked, ApiError> {
+fn read(body: &Bytes, config: &HitRateConfig, limits: &ApiLimits) -> Result<HitRateRequest, ApiError> {
     check_json(body, limits)?;
     let mut json = serde_json::Deserializer::from_slice(body);
     let mut track = serde_path_to_error::Track::new();
-    let seed = Body { config, limit: limits.prompt_tokens };
-    let asked = seed.deserialize(serde_path_to_error::Deserializer::new(&mut json, &mut track));
-    let asked = asked.map_err(|error| match track.path().to_string() {
-        path if path == "." => ApiError::new(Kind::Invalid, error.to_string()),
+    let seed = HitRateSeed { config, limit: limits.prompt_tokens };
+    let parsed = seed.deserialize(serde_path_to_error::Deserializer::new(&mut json, &mut track));
+    let parsed = parsed.map_err(|error| match track.path().to_string() {
+        path if path == "." => ApiError::new(ApiErrorKind::Invalid, error.to_string()),
         path => ApiError::invalid(path, error.to_string()),
     })?;
-    json.end().map_err(|error| ApiError::new(Kind::Invalid, error.to_string()))?;
-    if !asked.has_tokens {
+    json.end().map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.to_string()))?;
+    if !parsed.has_tokens {
         return Err(ApiError::invalid(&config.tokens_field, "is required, a list of token ids"));
     }
-    if asked.found > limits.prompt_tokens {
+    if parsed.total_tokens > limits.prompt_tokens {
         let field = config.tokens_field.as_str();
-        return Err(ApiError::over_limit(field, "tokens", asked.found, limits.prompt_tokens));
+        return Err(ApiError::over_limit(field, "tokens", parsed.total_tokens, limits.prompt_tokens));
     }
-    if let Some(pods) = asked.pods.as_ref().filter(|pods| pods.len() > limits.candidates) {
+    if let Some(pods) = parsed.pods.as_ref().filter(|pods| pods.len() > limits.candidates) {
         return Err(ApiError::over_limit(config.pods_field.as_str(), "pods", pods.len(), limits.candidates));
     }
-    Ok(asked)
+    Ok(parsed)
 }
 
 /// Reads the body with the configured field names.
-struct Body<'c> {
+struct HitRateSeed<'c> {
     config: &'c HitRateConfig,
     limit: usize,
 }
 
-impl<'de> DeserializeSeed<'de> for Body<'_> {
-    type Value = Asked;
+impl<'de> DeserializeSeed<'de> for HitRateSeed<'_> {
+    type Value = HitRateRequest;
 
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Asked, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<HitRateRequest, D::Error> {
         deserializer.deserialize_map(self)
     }
 }
 
-impl<'de> Visitor<'de> for Body<'_> {
-    type Value = Asked;
+impl<'de> Visitor<'de> for HitRateSeed<'_> {
+    type Value = HitRateRequest;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Asked, A::Error> {
-        let mut asked = Asked::default();
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<HitRateRequest, A::Error> {
+        let mut parsed = HitRateRequest::default();
         while let Some(name) = map.next_key::<String>()? {
             if name == self.config.model_field {
-                asked.model = map.next_value()?;
+                parsed.model = map.next_value()?;
             } else if name == self.config.tokens_field {
-                (asked.tokens, asked.found) = map.next_value_seed(Tokens { limit: self.limit })?;
-                asked.has_tokens = true;
+                (parsed.tokens, parsed.total_tokens) =
+                    map.next_value_seed(TokensSeed { limit: self.limit })?;
+                parsed.has_tokens = true;
             } else if name == self.config.pods_field {
-                asked.pods = map.next_value()?;
+                parsed.pods = map.next_value()?;
             } else {
                 map.next_value::<IgnoredAny>()?;
             }
         }
-        Ok(asked)
+        Ok(parsed)
     }
 }
 
 /// Reads token ids up to a limit, and the length of the whole list.
-struct Tokens {
+struct TokensSeed {
     limit: usize,
 }
 
-impl<'de> DeserializeSeed<'de> for Tokens {
+impl<'de> DeserializeSeed<'de> for TokensSeed {
     type Value = (Vec<u32>, usize);
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
@@ -189,7 +192,7 @@ impl<'de> DeserializeSeed<'de> for Tokens {
     }
 }
 
-impl<'de> Visitor<'de> for Tokens {
+impl<'de> Visitor<'de> for TokensSeed {
     type Value = (Vec<u32>, usize);
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -14,31 +14,28 @@ use serde_json::json;
 use std::sync::Arc;
 
 use super::dynamo;
-use super::fields::Fields;
+use super::fields::RequestFields;
 use super::mooncake::{self, conductor, listing, rank, rfc};
 use super::native_query::RequestContext;
 use super::refusal::Refusal;
-use super::wire::Wire;
-use crate::api::{Api, question, small};
+use super::wire::WireFormat;
+use crate::api::{Api, read_query_body, read_small_body};
 use crate::config::ApiLimits;
 
 pub(super) fn router(api: &Arc<Api>) -> Router {
     let mut routes = Router::new()
-        .route(
-            "/query",
-            post(|native_query: RequestContext, request: Request| ask(native_query, request, false)),
-        )
+        .route("/query", post(|ctx: RequestContext, request: Request| handle_query(ctx, request, false)))
         .route(
             "/query_by_hash",
-            post(|native_query: RequestContext, request: Request| ask(native_query, request, true)),
+            post(|ctx: RequestContext, request: Request| handle_query(ctx, request, true)),
         )
         .route(
             "/register",
-            post(|native_query: RequestContext, request: Request| change(native_query, request, true)),
+            post(|ctx: RequestContext, request: Request| handle_registration(ctx, request, true)),
         )
         .route(
             "/unregister",
-            post(|native_query: RequestContext, request: Request| change(native_query, request, false)),
+            post(|ctx: RequestContext, request: Request| handle_registration(ctx, request, false)),
         );
     if api.dialects().mooncake.is_some() {
         routes = routes.route("/services", get(services)).route("/global_view", get(global_view));
@@ -49,31 +46,31 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
     routes.with_state(Arc::clone(api))
 }
 
-async fn services(native_query: RequestContext, headers: HeaderMap) -> Response {
-    let wire = Wire::of(&native_query.api, &headers);
-    listed(wire, listing::services(&native_query, wire.mooncake_json()).await)
+async fn services(ctx: RequestContext, headers: HeaderMap) -> Response {
+    let wire = WireFormat::of(&ctx.api, &headers);
+    list_response(wire, listing::services(&ctx, wire.mooncake_json()).await)
 }
 
-async fn global_view(native_query: RequestContext, headers: HeaderMap) -> Response {
-    let wire = Wire::of(&native_query.api, &headers);
-    listed(wire, listing::global_view(&native_query, wire.mooncake_json()).await)
+async fn global_view(ctx: RequestContext, headers: HeaderMap) -> Response {
+    let wire = WireFormat::of(&ctx.api, &headers);
+    list_response(wire, listing::global_view(&ctx, wire.mooncake_json()).await)
 }
 
 async fn workers(
-    native_query: RequestContext,
-    which: Result<Query<dynamo::Which>, QueryRejection>,
+    ctx: RequestContext,
+    params: Result<Query<dynamo::WorkersParams>, QueryRejection>,
 ) -> Response {
-    let workers = match which {
-        Ok(Query(which)) => dynamo::workers(&native_query, which).await,
+    let workers = match params {
+        Ok(Query(params)) => dynamo::workers(&ctx, params).await,
         Err(error) => Err(Refusal::new(StatusCode::BAD_REQUEST, "invalid_value", error.body_text())),
     };
-    listed(Wire::Dynamo, workers)
+    list_response(WireFormat::Dynamo, workers)
 }
 
-fn listed(wire: Wire, list: Result<impl Serialize, Refusal>) -> Response {
+fn list_response(wire: WireFormat, list: Result<impl Serialize, Refusal>) -> Response {
     match list {
         Ok(list) => wire.answer(StatusCode::OK, HeaderMap::new(), &list),
-        Err(refusal) => wire.refuse(refusal),
+        Err(refusal) => wire.error_response(refusal),
     }
 }
 
@@ -81,48 +78,50 @@ async fn health() {}
 
 /// A query in either API.
 #[derive(Debug)]
-pub(super) enum Asked {
-    Mooncake(mooncake::ValidatedQuery),
-    Dynamo(dynamo::ValidatedQuery),
+pub(super) enum DialectQuery {
+    Mooncake(mooncake::MooncakeQuery),
+    Dynamo(dynamo::DynamoQuery),
 }
 
-impl Asked {
+impl DialectQuery {
     /// Reads a query from the fields of a body.
     pub(super) fn read(
-        wire: Wire,
-        fields: &mut Fields,
+        wire: WireFormat,
+        fields: &mut RequestFields,
         by_hash: bool,
         limits: &ApiLimits,
     ) -> Result<Self, Refusal> {
         let limit = limits.prompt_tokens;
         Ok(match wire {
-            Wire::Rfc => Self::Mooncake(rfc::question(fields, by_hash, limit)?),
-            Wire::Conductor | Wire::Packed => Self::Mooncake(conductor::question(fields, by_hash, limit)?),
-            Wire::Dynamo => Self::Dynamo(dynamo::ValidatedQuery::read(fields, by_hash, limit)?),
+            WireFormat::Rfc => Self::Mooncake(rfc::parse_query(fields, by_hash, limit)?),
+            WireFormat::Conductor | WireFormat::MsgPack => {
+                Self::Mooncake(conductor::parse_query(fields, by_hash, limit)?)
+            }
+            WireFormat::Dynamo => Self::Dynamo(dynamo::DynamoQuery::read(fields, by_hash, limit)?),
         })
     }
 
     /// Returns the query's prompt.
     pub(super) fn into_prompt(self) -> v1::Prompt {
         match self {
-            Self::Mooncake(question) => question.prompt,
-            Self::Dynamo(question) => question.prompt,
+            Self::Mooncake(query) => query.prompt,
+            Self::Dynamo(query) => query.prompt,
         }
     }
 
-    async fn answer(self, native_query: &RequestContext, wire: Wire) -> Result<Response, Refusal> {
+    async fn answer(self, ctx: &RequestContext, wire: WireFormat) -> Result<Response, Refusal> {
         Ok(match self {
-            Self::Mooncake(question) => {
-                let held = question.ask(native_query).await?;
-                let headers = held.found.headers();
-                if wire == Wire::Rfc {
-                    wire.answer(StatusCode::OK, headers, &rfc::answer(held))
+            Self::Mooncake(query) => {
+                let result = query.run(ctx).await?;
+                let headers = result.found.headers();
+                if wire == WireFormat::Rfc {
+                    wire.answer(StatusCode::OK, headers, &rfc::answer(result))
                 } else {
-                    wire.answer(StatusCode::OK, headers, &conductor::answer(held))
+                    wire.answer(StatusCode::OK, headers, &conductor::answer(result))
                 }
             }
-            Self::Dynamo(question) => {
-                let (found, answer) = question.ask(native_query).await?;
+            Self::Dynamo(query) => {
+                let (found, answer) = query.run(ctx).await?;
                 wire.answer(StatusCode::OK, found.headers(), &answer)
             }
         })
@@ -130,81 +129,84 @@ impl Asked {
 }
 
 /// Handles `/query` and `/query_by_hash`.
-async fn ask(native_query: RequestContext, request: Request, by_hash: bool) -> Response {
-    let head = Wire::of(&native_query.api, request.headers());
+async fn handle_query(ctx: RequestContext, request: Request, by_hash: bool) -> Response {
+    let header_format = WireFormat::of(&ctx.api, request.headers());
     // Large bodies wait for a slot, which covers everything that this closure does.
     let read = |bytes: &Bytes| {
-        let mut fields = head.read(bytes, native_query.limits())?;
-        let wire = head.refined_by_body(&fields, native_query.api.dialects());
-        Ok::<_, Refusal>((wire, Asked::read(wire, &mut fields, by_hash, native_query.limits())))
+        let mut fields = header_format.read(bytes, ctx.limits())?;
+        let wire = header_format.refined_by_body(&fields, ctx.api.dialects());
+        Ok::<_, Refusal>((wire, DialectQuery::read(wire, &mut fields, by_hash, ctx.limits())))
     };
-    let asked = match head.takes(request.headers()) {
-        Ok(()) => question(&native_query.api, request, usize::MAX, read).await,
+    let parsed = match header_format.check_content_type(request.headers()) {
+        Ok(()) => read_query_body(&ctx.api, request, usize::MAX, read).await,
         Err(refusal) => Err(refusal),
     };
-    let (wire, asked) = match asked {
-        Ok(asked) => asked,
-        Err(refusal) => return head.refuse(refusal),
+    let (wire, parsed) = match parsed {
+        Ok(parsed) => parsed,
+        Err(refusal) => return header_format.error_response(refusal),
     };
-    let answer = match asked {
-        Ok(asked) => asked.answer(&native_query, wire).await,
+    let answer = match parsed {
+        Ok(parsed) => parsed.answer(&ctx, wire).await,
         Err(refusal) => Err(refusal),
     };
-    let answer = answer.unwrap_or_else(|refusal| wire.refuse(refusal));
-    wire.named(answer, if by_hash { dynamo::QUERY_BY_HASH } else { dynamo::QUERY })
+    let answer = answer.unwrap_or_else(|refusal| wire.error_response(refusal));
+    wire.with_call_name(answer, if by_hash { dynamo::QUERY_BY_HASH } else { dynamo::QUERY })
 }
 
 /// Handles `/register` and `/unregister`.
-async fn change(native_query: RequestContext, request: Request, is_new: bool) -> Response {
-    let head = Wire::of(&native_query.api, request.headers());
+async fn handle_registration(ctx: RequestContext, request: Request, is_register: bool) -> Response {
+    let header_format = WireFormat::of(&ctx.api, request.headers());
     let fields = async {
-        head.takes(request.headers())?;
-        head.read(&small(&native_query.api, request.into_body()).await?, native_query.limits())
+        header_format.check_content_type(request.headers())?;
+        header_format.read(&read_small_body(&ctx.api, request.into_body()).await?, ctx.limits())
     };
     let fields = match fields.await {
         Ok(fields) => fields,
-        Err(refusal) => return head.refuse(refusal),
+        Err(refusal) => return header_format.error_response(refusal),
     };
-    let wire = head.refined_by_body(&fields, native_query.api.dialects());
+    let wire = header_format.refined_by_body(&fields, ctx.api.dialects());
     let answer = match wire {
-        Wire::Dynamo => dynamo_change(&native_query, &fields, is_new).await,
-        Wire::Rfc | Wire::Conductor | Wire::Packed => {
-            mooncake_change(&native_query, wire, &fields, is_new).await
+        WireFormat::Dynamo => dynamo_registration(&ctx, &fields, is_register).await,
+        WireFormat::Rfc | WireFormat::Conductor | WireFormat::MsgPack => {
+            mooncake_registration(&ctx, wire, &fields, is_register).await
         }
     };
-    let answer = answer.unwrap_or_else(|refusal| wire.refuse(refusal));
-    wire.named(answer, if is_new { dynamo::REGISTER } else { dynamo::UNREGISTER })
+    let answer = answer.unwrap_or_else(|refusal| wire.error_response(refusal));
+    wire.with_call_name(answer, if is_register { dynamo::REGISTER } else { dynamo::UNREGISTER })
 }
 
-async fn dynamo_change(
-    native_query: &RequestContext,
-    fields: &Fields,
-    is_new: bool,
+async fn dynamo_registration(
+    ctx: &RequestContext,
+    fields: &RequestFields,
+    is_register: bool,
 ) -> Result<Response, Refusal> {
-    let status = if is_new {
-        dynamo::register(native_query, fields).await?;
+    let status = if is_register {
+        dynamo::register(ctx, fields).await?;
         StatusCode::CREATED
     } else {
-        dynamo::unregister(native_query, fields).await?;
+        dynamo::unregister(ctx, fields).await?;
         StatusCode::OK
     };
-    Ok(Wire::Dynamo.answer(status, HeaderMap::new(), &json!({"status": "ok"})))
+    Ok(WireFormat::Dynamo.answer(status, HeaderMap::new(), &json!({"status": "ok"})))
 }
 
-async fn mooncake_change(
-    native_query: &RequestContext,
-    wire: Wire,
-    fields: &Fields,
-    is_new: bool,
+async fn mooncake_registration(
+    ctx: &RequestContext,
+    wire: WireFormat,
+    fields: &RequestFields,
+    is_register: bool,
 ) -> Result<Response, Refusal> {
-    if wire != Wire::Rfc {
-        conductor::only(fields, if is_new { &conductor::REGISTER } else { &conductor::UNREGISTER })?;
+    if wire != WireFormat::Rfc {
+        conductor::check_fields(
+            fields,
+            if is_register { &conductor::REGISTER_FIELDS } else { &conductor::UNREGISTER_FIELDS },
+        )?;
     }
     let none = HeaderMap::new();
-    Ok(if is_new {
-        let registered = rank::register(native_query, fields, wire.mooncake_json()).await?;
+    Ok(if is_register {
+        let registered = rank::register(ctx, fields, wire.mooncake_json()).await?;
         wire.answer(StatusCode::OK, none, &registered)
     } else {
-        wire.answer(StatusCode::OK, none, &rank::unregister(native_query, fields).await?)
+        wire.answer(StatusCode::OK, none, &rank::unregister(ctx, fields).await?)
     })
 }

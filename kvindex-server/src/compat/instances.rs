@@ -4,21 +4,21 @@
 use kvindex_proto::v1;
 use std::collections::BTreeMap;
 
-use super::fold::INSTANCE;
+use super::fold::INSTANCE_LABEL;
 use super::native_query::RequestContext;
 use super::refusal::Refusal;
 use crate::access::Right;
-use crate::api::{ApiError, Kind};
+use crate::api::{ApiError, ApiErrorKind};
 use crate::net::Endpoint;
 use crate::workers::BLOCK_SIZE_LABEL;
 
 /// Label with the LoRA adapter given at registration. It is only returned in lists, because events name their adapter
 /// themselves.
-pub(super) const LORA: &str = "kvindex.io/lora-name";
+pub(super) const LORA_LABEL: &str = "kvindex.io/lora-name";
 
 /// A rank to register.
 #[derive(Debug, Default)]
-pub(super) struct Rank<'a> {
+pub(super) struct RankRegistration<'a> {
     pub(super) instance: &'a str,
     /// Tenant as given in the request.
     pub(super) tenant: &'a str,
@@ -40,18 +40,18 @@ pub(super) fn worker_id(tenant: &str, instance: &str, rank: u32) -> String {
 }
 
 /// Returns the rank from a worker's id.
-pub(super) fn rank_in(worker_id: &str) -> Option<u32> {
+pub(super) fn parse_rank(worker_id: &str) -> Option<u32> {
     worker_id.rsplit('/').next()?.parse().ok()
 }
 
-impl Rank<'_> {
+impl RankRegistration<'_> {
     fn labels(&self) -> BTreeMap<String, String> {
-        let mut labels = BTreeMap::from([(INSTANCE.to_owned(), self.instance.to_owned())]);
+        let mut labels = BTreeMap::from([(INSTANCE_LABEL.to_owned(), self.instance.to_owned())]);
         if let Some(size) = self.block_size {
             labels.insert(BLOCK_SIZE_LABEL.into(), size.to_string());
         }
         if !self.lora.is_empty() {
-            labels.insert(LORA.into(), self.lora.to_owned());
+            labels.insert(LORA_LABEL.into(), self.lora.to_owned());
         }
         labels
     }
@@ -82,16 +82,16 @@ impl RequestContext {
     }
 
     /// Registers a rank. Returns true if it is new.
-    pub(super) async fn register(&self, rank: Rank<'_>) -> Result<bool, Refusal> {
+    pub(super) async fn register(&self, rank: RankRegistration<'_>) -> Result<bool, Refusal> {
         // The other indexers always connect to the engine; kvindex would bind to this endpoint.
         if Endpoint::parse(rank.endpoint).is_ok_and(|endpoint| endpoint.binds()) {
             let message = format!("{:?} has no host to connect to", rank.endpoint);
-            return Err(Refusal::of("endpoint", "invalid_value", message));
+            return Err(Refusal::of_field("endpoint", "invalid_value", message));
         }
         let tenant = self.tenant(Right::Admin, rank.tenant)?;
         let request = rank.request(&tenant);
         let answer = self.api.register(&self.caller, request).await;
-        Ok(answer.map_err(|error| Refusal::from(error).renamed())?.outcome == "created")
+        Ok(answer.map_err(|error| Refusal::from(error).with_dialect_field())?.outcome == "created")
     }
 
     /// Unregisters a rank. Returns whether it was registered. A worker with the same id but without the instance's
@@ -99,22 +99,24 @@ impl RequestContext {
     pub(super) async fn unregister(&self, tenant: &str, instance: &str, rank: u32) -> Result<bool, Refusal> {
         let worker_id = worker_id(tenant, instance, rank);
         let known = self.api.definition(&worker_id);
-        if known.is_some_and(|known| known.spec.labels.get(INSTANCE).is_none_or(|name| name != instance)) {
+        if known
+            .is_some_and(|known| known.spec.labels.get(INSTANCE_LABEL).is_none_or(|name| name != instance))
+        {
             return Ok(false);
         }
         let answer = self.api.unregister(&self.caller, v1::UnregisterRequest { worker_id }).await;
-        Ok(answer.map_err(|error| Refusal::from(error).renamed())?.removed)
+        Ok(answer.map_err(|error| Refusal::from(error).with_dialect_field())?.removed)
     }
 
     /// Returns a worker other than `worker` that is registered with this endpoint.
-    pub(super) fn holder_of(&self, endpoint: &str, worker: &str) -> Option<String> {
-        let wanted = Endpoint::parse(endpoint).ok()?.place();
+    pub(super) fn other_worker_at(&self, endpoint: &str, worker: &str) -> Option<String> {
+        let wanted = Endpoint::parse(endpoint).ok()?.dedup_key();
         let mut holder = None;
-        self.api.each_worker(&self.caller, |definition| {
-            let is_place =
-                |text: &str| Endpoint::parse(text).is_ok_and(|endpoint| endpoint.place() == wanted);
+        self.api.for_each_worker(&self.caller, |definition| {
+            let is_same_endpoint =
+                |text: &str| Endpoint::parse(text).is_ok_and(|endpoint| endpoint.dedup_key() == wanted);
             let id = definition.spec.id.as_str();
-            if id != worker && definition.streams.iter().any(|stream| is_place(&stream.endpoint)) {
+            if id != worker && definition.streams.iter().any(|stream| is_same_endpoint(&stream.endpoint)) {
                 holder = Some(id.to_owned());
             }
         });
@@ -129,7 +131,7 @@ impl RequestContext {
 
 impl Refusal {
     /// Replaces native field names by those of these APIs.
-    fn renamed(mut self) -> Self {
+    fn with_dialect_field(mut self) -> Self {
         let Some(field) = self.field.take() else { return self };
         let name = match field.as_str() {
             "worker_id" => "instance_id",
@@ -147,6 +149,6 @@ impl Refusal {
 
     /// Creates an error for something that is not registered.
     pub(super) fn not_found(message: impl Into<String>) -> Self {
-        ApiError::new(Kind::NotFound, message).into()
+        ApiError::new(ApiErrorKind::NotFound, message).into()
     }
 }

@@ -10,15 +10,15 @@ use kvindex_proto::v1;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-use super::ordered::first_of_each;
-use super::texts::{Tokenizers, refused};
+use super::ordered::dedup_by_name;
+use super::texts::{Tokenizers, to_api_error};
 use super::tokenizer::TextTokenizer;
-use super::{Call, Route};
+use super::{CallSpec, Route};
 use crate::access::{Caller, Right};
-use crate::api::{Api, ApiError, Kind, bounded, origin};
+use crate::api::{Api, ApiError, ApiErrorKind, caller_and_arrival, with_message_limits};
 use crate::config::ApiLimits;
 
-const SCORES: Call = Call::grpc("llmd_get_pod_scores");
+const SCORES: CallSpec = CallSpec::grpc("llmd_get_pod_scores");
 
 /// Routes.
 pub(super) const ROUTES: [Route; 1] = [("POST", "/indexer.v1.IndexerService/GetPodScores", SCORES)];
@@ -28,31 +28,31 @@ const HOST_WEIGHT: f64 = 0.8;
 
 /// Returns the routes of the service.
 pub(super) fn router(api: &Arc<Api>, tokenizers: Tokenizers) -> Router {
-    let service = IndexerServiceServer::new(Indexer { api: Arc::clone(api), tokenizers })
+    let service = IndexerServiceServer::new(LlmdIndexer { api: Arc::clone(api), tokenizers })
         .max_decoding_message_size(api.limits().body_bytes)
         .max_encoding_message_size(usize::MAX);
     Router::new()
         .route_service("/indexer.v1.IndexerService/{*call}", service)
-        .layer(axum::middleware::map_request_with_state(*api.limits(), walk))
+        .layer(axum::middleware::map_request_with_state(*api.limits(), limit_message))
 }
 
-async fn walk(State(limits): State<ApiLimits>, request: HttpRequest) -> HttpRequest {
-    bounded(request, SCORES.name, &limits)
+async fn limit_message(State(limits): State<ApiLimits>, request: HttpRequest) -> HttpRequest {
+    with_message_limits(request, SCORES.name, &limits)
 }
 
 #[derive(Debug)]
-struct Indexer {
+struct LlmdIndexer {
     api: Arc<Api>,
     tokenizers: Tokenizers,
 }
 
 #[tonic::async_trait]
-impl IndexerService for Indexer {
+impl IndexerService for LlmdIndexer {
     async fn get_pod_scores(
         &self,
         request: Request<wire::GetPodScoresRequest>,
     ) -> Result<Response<wire::GetPodScoresResponse>, Status> {
-        let (caller, arrived) = origin(&request)?;
+        let (caller, arrived) = caller_and_arrival(&request)?;
         let wire::GetPodScoresRequest { prompt, model_name, pod_identifiers } = request.into_inner();
         let token_ids = self.token_ids(&caller, &model_name, prompt).await?;
         if token_ids.is_empty() {
@@ -66,18 +66,18 @@ impl IndexerService for Indexer {
             token_ids,
             ..v1::Prompt::default()
         };
-        let question = v1::MatchRequest {
+        let query = v1::MatchRequest {
             prompt: Some(prompt),
             candidates: pod_identifiers,
             min_matched_blocks: 1,
             ..v1::MatchRequest::default()
         };
-        let found = self.api.find(&caller, &question, arrived).await?;
+        let found = self.api.find(&caller, &query, arrived).await?;
         Ok(Response::new(wire::GetPodScoresResponse { scores: scores(&found.workers)? }))
     }
 }
 
-impl Indexer {
+impl LlmdIndexer {
     /// Tokenizes the prompt, after checking its size, waiting for a slot and charging the caller's rate limit, in this
     /// order: a caller rejected for lack of a slot is not charged. The query itself has its own slot and charge.
     async fn token_ids(&self, caller: &Caller, model: &str, prompt: String) -> Result<Vec<u32>, ApiError> {
@@ -88,14 +88,14 @@ impl Indexer {
             return Err(ApiError::over_limit("model_name", "bytes", model.len(), MAX_NAME_BYTES));
         }
         let tenant = caller.tenant(Right::Read, &self.api.dialects().tenant)?;
-        let tokenizer = self.tokenizers.of(model).ok_or_else(|| {
+        let tokenizer = self.tokenizers.for_model(model).ok_or_else(|| {
             let message = format!("there is no tokenizer for {model:?}; add one to compat.llmd_tokenizers");
-            ApiError::of_field(Kind::Precondition, "model_name", message)
+            ApiError::for_field(ApiErrorKind::Precondition, "model_name", message)
         })?;
-        TextTokenizer::fits(&prompt).map_err(|error| refused(&error))?;
-        let turn = self.tokenizers.turn().await.inspect_err(|_| self.api.overloaded())?;
+        TextTokenizer::check_length(&prompt).map_err(|error| to_api_error(&error))?;
+        let slot = self.tokenizers.acquire_slot().await.inspect_err(|_| self.api.record_overload())?;
         self.api.charge_text(caller, tenant, prompt.len())?;
-        turn.token_ids(tokenizer, prompt).await
+        slot.token_ids(tokenizer, prompt).await
     }
 }
 
@@ -110,10 +110,10 @@ fn scores(workers: &[v1::WorkerMatch]) -> Result<Vec<wire::PodScore>, Status> {
              compat.block_size to one of them"
         )));
     }
-    let mut held: Vec<_> =
+    let mut scored: Vec<_> =
         workers.iter().filter_map(|worker| Some((worker.address.clone()?, score(worker)))).collect();
-    held.sort_by(|(_, one), (_, other)| other.total_cmp(one));
-    Ok(first_of_each(held).into_iter().map(|(pod, score)| wire::PodScore { pod, score }).collect())
+    scored.sort_by(|(_, one), (_, other)| other.total_cmp(one));
+    Ok(dedup_by_name(scored).into_iter().map(|(pod, score)| wire::PodScore { pod, score }).collect())
 }
 
 /// Returns the sum of the matched blocks' weights, each by its fastest tier. If there are two tiers besides the device,
@@ -122,9 +122,10 @@ fn scores(workers: &[v1::WorkerMatch]) -> Result<Vec<wire::PodScore>, Status> {
 fn score(worker: &v1::WorkerMatch) -> f64 {
     let is_device = |tier: &&v1::TierMatch| tier.tier == "device";
     let device = worker.tiers.iter().find(is_device).map_or(0, |tier| tier.blocks);
-    let behind = worker.tiers.iter().filter(|tier| !is_device(tier) && tier.blocks > 0);
-    let least = behind.map(|tier| if tier.tier == "host" { HOST_WEIGHT } else { 1.0 }).fold(1.0, f64::min);
-    device as f64 + worker.matched_blocks.saturating_sub(device) as f64 * least
+    let off_device = worker.tiers.iter().filter(|tier| !is_device(tier) && tier.blocks > 0);
+    let min_weight =
+        off_device.map(|tier| if tier.tier == "host" { HOST_WEIGHT } else { 1.0 }).fold(1.0, f64::min);
+    device as f64 + worker.matched_blocks.saturating_sub(device) as f64 * min_weight
 }
 
 #[cfg(test)]

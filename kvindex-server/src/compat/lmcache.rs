@@ -13,19 +13,19 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-use super::fields::{Fields, Flaw, Holds, Known, List};
+use super::fields::{ElementError, FieldSchema, FieldType, List, RequestFields};
 use super::fold::instance;
-use super::ordered::{Ordered, first_of_each};
-use super::{Call, Route, named};
+use super::ordered::{OrderedMap, dedup_by_name};
+use super::{CallSpec, Route, named};
 use crate::access::{Caller, Right};
-use crate::api::{Api, ApiError, Arrived, Kind, check_json, question};
+use crate::api::{Api, ApiError, ApiErrorKind, Arrived, check_json, read_query_body};
 use crate::config::ApiLimits;
 
 /// Routes.
-pub(super) const ROUTES: [Route; 1] = [("POST", "/lookup", Call::question("lmcache_lookup"))];
+pub(super) const ROUTES: [Route; 1] = [("POST", "/lookup", CallSpec::query("lmcache_lookup"))];
 
 /// The only known field. Others are ignored, as in LMCache.
-const KNOWN: Known = &[("tokens", Holds::Tokens)];
+const FIELDS: FieldSchema = &[("tokens", FieldType::Tokens)];
 
 /// Maximum size of a body of which the invalid part is repeated in the error.
 const MAX_ECHOED: usize = 64 << 10;
@@ -39,27 +39,27 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
 struct Layout(&'static str, u64);
 
 #[derive(Debug, Serialize)]
-struct Answer {
+struct LookupAnswer {
     event_id: String,
-    layout_info: Ordered<Layout>,
+    layout_info: OrderedMap<Layout>,
 }
 
 /// An error response.
 #[derive(Debug)]
-enum Refused {
+enum LookupError {
     /// The body is invalid. Contains the error in FastAPI's format.
     Body(Value),
     /// Any other error.
     Call(ApiError),
 }
 
-impl From<ApiError> for Refused {
+impl From<ApiError> for LookupError {
     fn from(error: ApiError) -> Self {
         Self::Call(error)
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for LookupError {
     fn into_response(self) -> Response {
         match self {
             Self::Body(flaw) => {
@@ -87,28 +87,28 @@ async fn lookup(
     Extension(caller): Extension<Caller>,
     Extension(arrived): Extension<Arrived>,
     request: Request,
-) -> Result<Json<Answer>, Refused> {
+) -> Result<Json<LookupAnswer>, LookupError> {
     let model = named::model(request.headers(), api.dialects())?;
-    let tokens = question(&api, request, usize::MAX, |bytes| read(bytes, api.limits())).await?;
+    let tokens = read_query_body(&api, request, usize::MAX, |bytes| read(bytes, api.limits())).await?;
     let tenant = api.dialects().tenant.clone();
     caller.tenant(Right::Read, &tenant).map_err(ApiError::from)?;
     let event_id = event_id()?;
     if tokens.is_empty() {
-        return Ok(Json(Answer { event_id, layout_info: Ordered(Vec::new()) }));
+        return Ok(Json(LookupAnswer { event_id, layout_info: OrderedMap(Vec::new()) }));
     }
     let prompt = v1::Prompt { model, tenant, token_ids: tokens, ..v1::Prompt::default() };
-    let asked =
+    let query =
         v1::MatchRequest { prompt: Some(prompt), min_matched_blocks: 1, ..v1::MatchRequest::default() };
-    let found = api.find(&caller, &asked, arrived).await?;
-    Ok(Json(Answer { event_id, layout_info: layout(&found.workers) }))
+    let found = api.find(&caller, &query, arrived).await?;
+    Ok(Json(LookupAnswer { event_id, layout_info: layout(&found.workers) }))
 }
 
 /// Returns the best match of each instance, best first.
-fn layout(workers: &[v1::WorkerMatch]) -> Ordered<Layout> {
-    let held = workers.iter().filter(|worker| worker.matched_tokens > 0);
-    let held =
-        held.map(|worker| (instance(worker).to_owned(), Layout(location(worker), worker.matched_tokens)));
-    Ordered(first_of_each(held))
+fn layout(workers: &[v1::WorkerMatch]) -> OrderedMap<Layout> {
+    let matched = workers.iter().filter(|worker| worker.matched_tokens > 0);
+    let matched =
+        matched.map(|worker| (instance(worker).to_owned(), Layout(location(worker), worker.matched_tokens)));
+    OrderedMap(dedup_by_name(matched))
 }
 
 /// Returns LMCache's name for the slowest tier that the match needs. LMCache does not index device memory, so
@@ -127,7 +127,10 @@ fn location(worker: &v1::WorkerMatch) -> &'static str {
 fn event_id() -> Result<String, ApiError> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| {
-        ApiError::new(Kind::Internal, format!("the operating system returned no random bytes: {error}"))
+        ApiError::new(
+            ApiErrorKind::Internal,
+            format!("the operating system returned no random bytes: {error}"),
+        )
     })?;
     let random = u128::from_be_bytes(bytes);
     let versioned = random & !(0xf << 76) & !(0x3 << 62) | (0x4 << 76) | (0x2 << 62);
@@ -137,34 +140,38 @@ fn event_id() -> Result<String, ApiError> {
     Ok(format!("Lookup{}", parts.join("-")))
 }
 
-fn read(body: &Bytes, limits: &ApiLimits) -> Result<Vec<u32>, Refused> {
+fn read(body: &Bytes, limits: &ApiLimits) -> Result<Vec<u32>, LookupError> {
     check_json(body, limits)?;
     if body.trim_ascii().is_empty() {
-        return Err(flaw("missing", json!(["body"]), "Field required", Value::Null));
+        return Err(validation_error("missing", json!(["body"]), "Field required", Value::Null));
     }
-    let mut fields =
-        Fields::of_json(body, KNOWN, limits.prompt_tokens).map_err(|error| broken(body, &error))?;
-    let place = json!(["body", "tokens"]);
+    let mut fields = RequestFields::from_json(body, FIELDS, limits.prompt_tokens)
+        .map_err(|error| malformed_body(body, &error))?;
+    let loc = json!(["body", "tokens"]);
     match fields.take_list("tokens") {
-        None => Err(flaw("missing", place, "Field required", echo(body, &[]))),
-        Some(List::Tokens { values, found, flaw: None }) => {
+        None => Err(validation_error("missing", loc, "Field required", echo(body, &[]))),
+        Some(List::Tokens { values, total_len, invalid: None }) => {
             let limit = limits.prompt_tokens;
-            if found > limit {
-                Err(ApiError::over_limit("tokens", "tokens", found, limit).into())
+            if total_len > limit {
+                Err(ApiError::over_limit("tokens", "tokens", total_len, limit).into())
             } else {
                 Ok(values)
             }
         }
-        Some(List::Tokens { flaw: Some((index, why)), .. }) => Err(wrong_token(body, index, why)),
-        Some(_) => Err(flaw("list_type", place, "Input should be a valid list", echo(body, &["/tokens"]))),
+        Some(List::Tokens { invalid: Some((index, why)), .. }) => Err(invalid_token(body, index, why)),
+        Some(_) => {
+            Err(validation_error("list_type", loc, "Input should be a valid list", echo(body, &["/tokens"])))
+        }
     }
 }
 
-fn wrong_token(body: &[u8], index: usize, why: Flaw) -> Refused {
+fn invalid_token(body: &[u8], index: usize, why: ElementError) -> LookupError {
     let input = echo(body, &["/tokens", &format!("/{index}")]);
     let (kind, message) = match (&input, why) {
         // LMCache accepts any integer, but token ids have 32 bits.
-        (_, Flaw::Range) => ("int_parsing_size", "Input should be an integer from 0 to 4294967295"),
+        (_, ElementError::OutOfRange) => {
+            ("int_parsing_size", "Input should be an integer from 0 to 4294967295")
+        }
         (Value::String(_), _) => {
             ("int_parsing", "Input should be a valid integer, unable to parse string as an integer")
         }
@@ -173,36 +180,36 @@ fn wrong_token(body: &[u8], index: usize, why: Flaw) -> Refused {
         }
         _ => ("int_type", "Input should be a valid integer"),
     };
-    flaw(kind, json!(["body", "tokens", index]), message, input)
+    validation_error(kind, json!(["body", "tokens", index]), message, input)
 }
 
 /// Returns the error for a body that is not a valid JSON object.
-fn broken(body: &[u8], error: &str) -> Refused {
+fn malformed_body(body: &[u8], error: &str) -> LookupError {
     let parsed = serde_json::from_slice::<IgnoredAny>(body);
     if parsed.is_ok() && body.trim_ascii_start().first() != Some(&b'{') {
         let message = "Input should be a valid dictionary or object to extract fields from";
-        return flaw("model_attributes_type", json!(["body"]), message, echo(body, &[]));
+        return validation_error("model_attributes_type", json!(["body"]), message, echo(body, &[]));
     }
     let (line, column) = parsed.err().map_or((1, 1), |error| (error.line(), error.column()));
     let before: usize =
         body.split_inclusive(|byte| *byte == b'\n').take(line.saturating_sub(1)).map(<[u8]>::len).sum();
-    let Refused::Body(mut flaw) = flaw(
+    let LookupError::Body(mut flaw) = validation_error(
         "json_invalid",
         json!(["body", before + column.saturating_sub(1)]),
         "JSON decode error",
         json!({}),
     ) else {
-        return ApiError::new(Kind::Invalid, error).into();
+        return ApiError::new(ApiErrorKind::Invalid, error).into();
     };
     if let Some(flaw) = flaw.as_object_mut() {
         flaw.insert("ctx".into(), json!({"error": error}));
     }
-    Refused::Body(flaw)
+    LookupError::Body(flaw)
 }
 
-fn flaw(kind: &str, place: Value, message: &str, input: Value) -> Refused {
-    let parts = [("type", kind.into()), ("loc", place), ("msg", message.into()), ("input", input)];
-    Refused::Body(parts.into_iter().map(|(name, part)| (name.to_owned(), part)).collect())
+fn validation_error(kind: &str, loc: Value, message: &str, input: Value) -> LookupError {
+    let parts = [("type", kind.into()), ("loc", loc), ("msg", message.into()), ("input", input)];
+    LookupError::Body(parts.into_iter().map(|(name, part)| (name.to_owned(), part)).collect())
 }
 
 /// Returns the invalid part of a body, or null if the body is too large to be parsed again.
@@ -230,7 +237,7 @@ mod tests {
             ..v1::WorkerMatch::default()
         };
         if !instance.is_empty() {
-            worker.labels.insert(super::super::fold::INSTANCE.into(), instance.into());
+            worker.labels.insert(super::super::fold::INSTANCE_LABEL.into(), instance.into());
         }
         worker
     }

@@ -30,14 +30,14 @@ use axum::http::{Method, StatusCode, Uri};
 use kvindex_proto::v1;
 use std::sync::Arc;
 
-use crate::api::{Api, ApiError, Call, DialectCall, Kind};
+use crate::api::{Api, ApiError, ApiErrorKind, CallSpec, DialectCall};
 use crate::config::{ApiLimits, DialectsConfig};
-use indexer::Asked;
+use indexer::DialectQuery;
 pub(crate) use texts::Tokenizers;
-pub(crate) use wire::Wire;
+pub(crate) use wire::WireFormat;
 
 /// HTTP method, path and call.
-type Route<'a> = (&'static str, &'a str, Call);
+type Route<'a> = (&'static str, &'a str, CallSpec);
 
 /// Returns the calls of all enabled dialects.
 pub(crate) fn calls(config: &DialectsConfig) -> Vec<DialectCall> {
@@ -80,16 +80,16 @@ pub(crate) fn router(api: &Arc<Api>, tokenizers: Tokenizers) -> Router {
 /// # Errors
 /// Returns the HTTP status with which the request is rejected.
 pub(crate) fn prompt_of(
-    wire: Wire,
+    wire: WireFormat,
     by_hash: bool,
     body: &[u8],
     limits: &ApiLimits,
 ) -> Result<v1::Prompt, StatusCode> {
-    let asked =
-        wire.read(body, limits).and_then(|mut fields| Asked::read(wire, &mut fields, by_hash, limits));
-    asked.map(Asked::into_prompt).map_err(|refusal| refusal.status)
+    let query =
+        wire.read(body, limits).and_then(|mut fields| DialectQuery::read(wire, &mut fields, by_hash, limits));
+    query.map(DialectQuery::into_prompt).map_err(|refusal| refusal.status)
 }
 
 async fn method_not_allowed(method: Method, uri: Uri) -> ApiError {
-    ApiError::new(Kind::MethodNotAllowed, format!("{} does not support {method}", uri.path()))
+    ApiError::new(ApiErrorKind::MethodNotAllowed, format!("{} does not support {method}", uri.path()))
 }

@@ -7,16 +7,16 @@ use crate::api::ApiError;
 use crate::config::DialectsConfig;
 
 /// Header or gRPC metadata with the model, for dialects whose requests have no field for it.
-pub(super) const MODEL: &str = "x-kvindex-model";
+pub(super) const MODEL_HEADER: &str = "x-kvindex-model";
 
 /// Returns the model from the header, or else the configured one. An unreadable header is an error, because the answer
 /// would be about another model than intended.
 pub(super) fn model(headers: &HeaderMap, config: &DialectsConfig) -> Result<String, ApiError> {
-    let Some(header) = headers.get(MODEL) else { return Ok(config.model.clone()) };
-    let name = header.to_str().map_err(|_| ApiError::invalid(MODEL, "must be printable ASCII"))?;
+    let Some(header) = headers.get(MODEL_HEADER) else { return Ok(config.model.clone()) };
+    let name = header.to_str().map_err(|_| ApiError::invalid(MODEL_HEADER, "must be printable ASCII"))?;
     if name.len() > MAX_NAME_BYTES {
         let message = format!("has {} bytes, the limit is {MAX_NAME_BYTES}", name.len());
-        return Err(ApiError::invalid(MODEL, message));
+        return Err(ApiError::invalid(MODEL_HEADER, message));
     }
     Ok(if name.is_empty() { &config.model } else { name }.to_owned())
 }
@@ -32,14 +32,14 @@ mod tests {
         let config = DialectsConfig { model: "usual".into(), ..DialectsConfig::default() };
         let named = |value: &[u8]| {
             let value = HeaderValue::from_bytes(value).unwrap();
-            model(&HeaderMap::from_iter([(MODEL.parse().unwrap(), value)]), &config)
+            model(&HeaderMap::from_iter([(MODEL_HEADER.parse().unwrap(), value)]), &config)
         };
         assert_eq!(model(&HeaderMap::new(), &config).unwrap(), "usual");
         assert_eq!((named(b"").unwrap(), named(b"org/m").unwrap()), ("usual".into(), "org/m".into()));
         let refused = named("modèle".as_bytes()).unwrap_err().to_message();
         assert_eq!(
             (refused.field.as_str(), refused.message.as_str()),
-            (MODEL, "x-kvindex-model: must be printable ASCII")
+            (MODEL_HEADER, "x-kvindex-model: must be printable ASCII")
         );
         let long = named(&[b'm'; MAX_NAME_BYTES + 1]).unwrap_err().to_message();
         assert_eq!(

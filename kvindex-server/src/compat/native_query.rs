@@ -14,7 +14,7 @@ use crate::api::{Api, Arrived};
 use crate::config::ApiLimits;
 
 /// Header with the worst trust state of the workers in an answer, for which dialects' bodies have no field.
-const TRUST: &str = "x-kvindex-trust";
+const TRUST_HEADER: &str = "x-kvindex-trust";
 
 /// The caller of a request, and the time of its arrival.
 pub(super) struct RequestContext {
@@ -50,7 +50,7 @@ impl RequestContext {
 
     /// Runs a native match query. The native API rejects empty prompts, so they are replaced by a prompt of one token,
     /// and the result lists all workers without a match.
-    pub(super) async fn ask(&self, mut prompt: v1::Prompt, is_empty: bool) -> Result<QueryResult, Refusal> {
+    pub(super) async fn query(&self, mut prompt: v1::Prompt, is_empty: bool) -> Result<QueryResult, Refusal> {
         let tenant = self.tenant(Right::Read, &prompt.tenant)?;
         if is_empty {
             prompt.token_ids = vec![0];
@@ -79,11 +79,11 @@ impl QueryResult {
             v1::TrustState::Suspect => 3,
         });
         let word = worst.map(|state| match state {
-            v1::TrustState::Unspecified => v1::TrustState::Live.word(),
-            state => state.word(),
+            v1::TrustState::Unspecified => v1::TrustState::Live.name(),
+            state => state.name(),
         });
         if let Some(word) = word {
-            headers.insert(TRUST, HeaderValue::from_static(word));
+            headers.insert(TRUST_HEADER, HeaderValue::from_static(word));
         }
         headers
     }

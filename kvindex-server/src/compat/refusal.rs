@@ -26,7 +26,7 @@ impl Refusal {
     }
 
     /// Creates an error about a field. The message starts with the field's name.
-    pub(super) fn of(field: &str, reason: &'static str, message: impl AsRef<str>) -> Self {
+    pub(super) fn of_field(field: &str, reason: &'static str, message: impl AsRef<str>) -> Self {
         let message = format!("{field}: {}", message.as_ref());
         Self { field: Some(field.into()), ..Self::new(StatusCode::BAD_REQUEST, reason, message) }
     }
@@ -39,19 +39,19 @@ impl Refusal {
 
 impl From<ApiError> for Refusal {
     fn from(error: ApiError) -> Self {
-        let said = error.to_message();
+        let body = error.to_message();
         // Status and headers are those of the native answer.
         let native = error.into_response();
         // In dialects the prompt's fields are not nested.
-        let own = |text: &str| text.strip_prefix("prompt.").unwrap_or(text).to_owned();
+        let unnest = |text: &str| text.strip_prefix("prompt.").unwrap_or(text).to_owned();
         let mut headers = native.headers().clone();
         headers.remove(axum::http::header::CONTENT_TYPE);
         headers.remove(axum::http::header::CONTENT_LENGTH);
         Self {
             status: native.status(),
-            message: own(&said.message),
+            message: unnest(&body.message),
             reason: reason(native.status()),
-            field: Some(own(&said.field)).filter(|field| !field.is_empty()),
+            field: Some(unnest(&body.field)).filter(|field| !field.is_empty()),
             index: None,
             headers: Some(Box::new(headers)),
         }

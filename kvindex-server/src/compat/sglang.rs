@@ -10,14 +10,14 @@ use kvindex_proto::v1;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-use super::ordered::first_of_each;
-use super::{Call, Route, named};
-use crate::api::{Api, ApiError, bounded, origin};
+use super::ordered::dedup_by_name;
+use super::{CallSpec, Route, named};
+use crate::api::{Api, ApiError, caller_and_arrival, with_message_limits};
 use crate::config::{ApiLimits, DialectsConfig};
 
 /// Routes.
 pub(super) const ROUTES: [Route; 4] = [
-    ("POST", MATCH, Call::grpc("sglang_match_prefix")),
+    ("POST", MATCH, CallSpec::grpc("sglang_match_prefix")),
     ("POST", "/kv_indexer.v1.KVIndexer/MatchExternalKv", NOT_SERVED),
     ("POST", "/kv_indexer.v1.KVIndexer/GetExternalKvHitCounts", NOT_SERVED),
     ("POST", "/kv_indexer.v1.KVIndexer/ApplyExternalKvBatch", NOT_SERVED),
@@ -25,10 +25,10 @@ pub(super) const ROUTES: [Route; 4] = [
 
 const MATCH: &str = "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix";
 
-const NOT_SERVED: Call = Call { is_query: false, ..Call::grpc("sglang_not_served") };
+const NOT_SERVED: CallSpec = CallSpec { is_query: false, ..CallSpec::grpc("sglang_not_served") };
 
 /// Label with a worker's URL, if it differs from scheme and address.
-const URL: &str = "kvindex.io/url";
+const URL_LABEL: &str = "kvindex.io/url";
 
 /// Tiers known to SGLang's indexer. A match that continues on another tier ends there.
 const TIERS: [&str; 3] = ["device", "host", "disk"];
@@ -36,37 +36,37 @@ const TIERS: [&str; 3] = ["device", "host", "disk"];
 /// Returns the routes of the service. The transport rejects messages above the limit as out of range, which SGLang's
 /// router expects for a prompt that is too long.
 pub(super) fn router(api: &Arc<Api>) -> Router {
-    let service = KvIndexerServer::new(Indexer { api: Arc::clone(api) })
+    let service = KvIndexerServer::new(SglangIndexer { api: Arc::clone(api) })
         .max_decoding_message_size(api.limits().body_bytes)
         .max_encoding_message_size(usize::MAX);
     Router::new()
         .route_service("/kv_indexer.v1.KVIndexer/{*call}", service)
-        .layer(axum::middleware::map_request_with_state(*api.limits(), walk))
+        .layer(axum::middleware::map_request_with_state(*api.limits(), limit_message))
 }
 
 /// Bounds the messages of calls that are not served, like those of other calls without a prompt.
-async fn walk(State(limits): State<ApiLimits>, request: HttpRequest) -> HttpRequest {
+async fn limit_message(State(limits): State<ApiLimits>, request: HttpRequest) -> HttpRequest {
     let is_served = request.uri().path() == MATCH;
-    if is_served { request } else { bounded(request, NOT_SERVED.name, &limits) }
+    if is_served { request } else { with_message_limits(request, NOT_SERVED.name, &limits) }
 }
 
 #[derive(Debug)]
-struct Indexer {
+struct SglangIndexer {
     api: Arc<Api>,
 }
 
 #[tonic::async_trait]
-impl KvIndexer for Indexer {
+impl KvIndexer for SglangIndexer {
     async fn match_external_kv_prefix(
         &self,
         request: Request<wire::MatchExternalKvPrefixRequest>,
     ) -> Result<Response<wire::MatchExternalKvPrefixResponse>, Status> {
-        let (caller, arrived) = origin(&request)?;
+        let (caller, arrived) = caller_and_arrival(&request)?;
         let config = self.api.dialects();
         let model = named::model(request.metadata().as_ref(), config)?;
-        let question = question(request.into_inner(), model, config)?;
-        let hashes = question.prompt.as_ref().map_or(0, |prompt| prompt.engine_block_hashes.len());
-        let found = self.api.find(&caller, &question, arrived).await.map_err(status)?;
+        let query = to_match_request(request.into_inner(), model, config)?;
+        let hashes = query.prompt.as_ref().map_or(0, |prompt| prompt.engine_block_hashes.len());
+        let found = self.api.find(&caller, &query, arrived).await.map_err(status)?;
         Ok(Response::new(answer(&found.workers, hashes, config)))
     }
 
@@ -98,7 +98,7 @@ impl KvIndexer for Indexer {
 }
 
 /// Converts a request into a native query.
-fn question(
+fn to_match_request(
     request: wire::MatchExternalKvPrefixRequest,
     model: String,
     config: &DialectsConfig,
@@ -127,14 +127,14 @@ fn answer(
     hashes: usize,
     config: &DialectsConfig,
 ) -> wire::MatchExternalKvPrefixResponse {
-    let mut held: Vec<_> = workers
+    let mut matched: Vec<_> = workers
         .iter()
         .filter_map(|worker| Some((url(worker, config)?, (blocks(worker), worker.worker_id.clone()))))
         .filter(|(_, (blocks, _))| *blocks > 0)
         .collect();
     // The native result is sorted by the tokens of all tiers. The sort is stable, so equal entries keep that order.
-    held.sort_by_key(|(_, (blocks, _))| std::cmp::Reverse(*blocks));
-    let matches: Vec<_> = first_of_each(held)
+    matched.sort_by_key(|(_, (blocks, _))| std::cmp::Reverse(*blocks));
+    let matches: Vec<_> = dedup_by_name(matched)
         .into_iter()
         .map(|(worker_address, (matched_prefix_blocks, worker_id))| wire::ExternalKvPrefixMatch {
             worker_address,
@@ -151,8 +151,8 @@ fn answer(
 
 /// Returns the URL by which SGLang's router identifies the worker.
 fn url(worker: &v1::WorkerMatch, config: &DialectsConfig) -> Option<String> {
-    let said = worker.labels.get(URL).cloned();
-    said.or_else(|| Some(format!("{}://{}", config.sglang_scheme, worker.address.as_ref()?)))
+    let from_label = worker.labels.get(URL_LABEL).cloned();
+    from_label.or_else(|| Some(format!("{}://{}", config.sglang_scheme, worker.address.as_ref()?)))
 }
 
 fn blocks(worker: &v1::WorkerMatch) -> u32 {
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn matches_exclude_the_external_pool_and_merge_by_url() {
         let mut elsewhere = held(None, 4, &[("device", 1)]);
-        elsewhere.labels.insert(URL.into(), "https://far/".into());
+        elsewhere.labels.insert(URL_LABEL.into(), "https://far/".into());
         let workers = [
             held(Some("a:1"), 0, &[("device", 1), ("host", 2), ("external", 9)]),
             held(Some("b:1"), 1, &[("device", 3)]),

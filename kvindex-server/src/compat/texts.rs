@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::tokenizer::{TextTokenizer, TokenizerError};
 use crate::access::RETRY_AFTER;
-use crate::api::{ApiError, Kind, blocking};
+use crate::api::{ApiError, ApiErrorKind, blocking};
 use crate::config::DialectsConfig;
 
 /// Maximum time that a text waits for a slot: about as long as tokenizing a usual text takes.
@@ -20,7 +20,7 @@ const MAX_WAIT: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) struct Tokenizers {
     models: HashMap<String, Arc<TextTokenizer>>,
-    any: Option<Arc<TextTokenizer>>,
+    fallback: Option<Arc<TextTokenizer>>,
     /// One permit for each text that is tokenized at the same time.
     slots: Arc<Semaphore>,
     count: usize,
@@ -41,7 +41,7 @@ impl Tokenizers {
     pub(crate) fn open(config: &DialectsConfig, queries: usize) -> Result<Self, TokenizerError> {
         let count = (queries / 2).max(1);
         let slots = Arc::new(Semaphore::new(count));
-        let mut tokenizers = Self { models: HashMap::new(), any: None, slots, count };
+        let mut tokenizers = Self { models: HashMap::new(), fallback: None, slots, count };
         if !config.llmd {
             return Ok(tokenizers);
         }
@@ -49,7 +49,7 @@ impl Tokenizers {
             let tokenizer = Arc::new(TextTokenizer::open(&file.path)?);
             match &file.model {
                 Some(model) => drop(tokenizers.models.insert(model.clone(), tokenizer)),
-                None => tokenizers.any = Some(tokenizer),
+                None => tokenizers.fallback = Some(tokenizer),
             }
         }
         Ok(tokenizers)
@@ -57,15 +57,15 @@ impl Tokenizers {
 
     /// Returns the tokenizer of a model. Returns `None` if there is none, because another one would produce different
     /// token ids.
-    pub(super) fn of(&self, model: &str) -> Option<Arc<TextTokenizer>> {
-        self.models.get(model).or(self.any.as_ref()).cloned()
+    pub(super) fn for_model(&self, model: &str) -> Option<Arc<TextTokenizer>> {
+        self.models.get(model).or(self.fallback.as_ref()).cloned()
     }
 
     /// Returns a permission to tokenize, after a short wait if necessary.
     ///
     /// # Errors
     /// Returns an error if no slot becomes free in time.
-    pub(super) async fn turn(&self) -> Result<TokenizerSlot, ApiError> {
+    pub(super) async fn acquire_slot(&self) -> Result<TokenizerSlot, ApiError> {
         match timeout(MAX_WAIT, Arc::clone(&self.slots).acquire_owned()).await {
             Ok(Ok(slot)) => Ok(TokenizerSlot { slot }),
             Ok(Err(_)) | Err(_) => {
@@ -75,7 +75,7 @@ impl Tokenizers {
                     self.count,
                     MAX_WAIT.as_millis()
                 );
-                Err(ApiError::new(Kind::Exhausted, message).retry_after(Some(RETRY_AFTER)))
+                Err(ApiError::new(ApiErrorKind::Exhausted, message).retry_after(Some(RETRY_AFTER)))
             }
         }
     }
@@ -91,21 +91,21 @@ impl TokenizerSlot {
         tokenizer: Arc<TextTokenizer>,
         text: String,
     ) -> Result<Vec<u32>, ApiError> {
-        let made = blocking(move || {
+        let task = blocking(move || {
             let _slot = self.slot;
             tokenizer.token_ids(&text)
         });
-        made.await?.map_err(|error| refused(&error))
+        task.await?.map_err(|error| to_api_error(&error))
     }
 }
 
 /// Converts the tokenizer's error into an API error.
-pub(super) fn refused(error: &TokenizerError) -> ApiError {
+pub(super) fn to_api_error(error: &TokenizerError) -> ApiError {
     let kind = match error {
-        TokenizerError::LongText { .. } => Kind::TooLarge,
-        _ => Kind::Invalid,
+        TokenizerError::LongText { .. } => ApiErrorKind::TooLarge,
+        _ => ApiErrorKind::Invalid,
     };
-    ApiError::of_field(kind, "prompt", error.to_string())
+    ApiError::for_field(kind, "prompt", error.to_string())
 }
 
 #[cfg(test)]
@@ -130,8 +130,8 @@ mod tests {
     #[tokio::test]
     async fn cancelled_tokenization_keeps_its_slot_until_it_ends() {
         let texts = tokenizers(3);
-        let (tokenizer, text) = (texts.of("m").unwrap(), "a ".repeat(MAX_TEXT_BYTES / 2));
-        let turn = texts.turn().await.unwrap();
+        let (tokenizer, text) = (texts.for_model("m").unwrap(), "a ".repeat(MAX_TEXT_BYTES / 2));
+        let turn = texts.acquire_slot().await.unwrap();
         let gone = timeout(Duration::from_millis(1), turn.token_ids(Arc::clone(&tokenizer), text)).await;
         assert!(gone.is_err(), "half a megabyte takes longer");
         assert_eq!(texts.slots.available_permits(), 0, "tokenizing still runs");
@@ -144,13 +144,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn text_that_waits_too_long_is_refused() {
         let texts = tokenizers(4);
-        let (_one, other) = (texts.turn().await.unwrap(), texts.turn().await.unwrap());
+        let (_one, other) = (texts.acquire_slot().await.unwrap(), texts.acquire_slot().await.unwrap());
         let began = tokio::time::Instant::now();
-        let refused = texts.turn().await.unwrap_err();
+        let refused = texts.acquire_slot().await.unwrap_err();
         assert!(began.elapsed() >= MAX_WAIT && began.elapsed() < 2 * MAX_WAIT, "{:?}", began.elapsed());
         let message = refused.to_message().message;
         assert!(message.starts_with("this node tokenizes at most 2 texts at a time"), "{message}");
         drop(other);
-        assert!(texts.turn().await.is_ok());
+        assert!(texts.acquire_slot().await.is_ok());
     }
 }

@@ -11,7 +11,7 @@ pub const MAX_TEXT_BYTES: usize = 512 << 10;
 
 /// Number of words whose tokens a thread caches for each model: at most 8 MB, with words of 256 bytes. The library's
 /// default is ten times as large.
-const MAX_KEPT_WORDS: usize = 1000;
+const MAX_CACHED_WORDS: usize = 1000;
 
 /// Maximum size of a tokenizer file in bytes. Those of the largest vocabularies have tens of megabytes.
 const MAX_FILE_BYTES: u64 = 256 << 20;
@@ -80,7 +80,7 @@ impl TextTokenizer {
         // Each thread caches the first words that it converts. Malicious texts could fill the cache with a hundred
         // times their size.
         let mut model = inner.get_model().clone();
-        model.resize_cache(MAX_KEPT_WORDS);
+        model.resize_cache(MAX_CACHED_WORDS);
         inner.with_model(model);
         Ok(Self { inner })
     }
@@ -89,7 +89,7 @@ impl TextTokenizer {
     ///
     /// # Errors
     /// Returns an error if the text is longer than [`MAX_TEXT_BYTES`].
-    pub fn fits(text: &str) -> Result<(), TokenizerError> {
+    pub fn check_length(text: &str) -> Result<(), TokenizerError> {
         if text.len() <= MAX_TEXT_BYTES {
             Ok(())
         } else {
@@ -103,7 +103,7 @@ impl TextTokenizer {
     /// # Errors
     /// Returns an error if the text is too long, or if the tokenizer refuses it.
     pub fn token_ids(&self, text: &str) -> Result<Vec<u32>, TokenizerError> {
-        Self::fits(text)?;
+        Self::check_length(text)?;
         let encoded = self.inner.encode_fast(text, true);
         Ok(encoded.map_err(|error| TokenizerError::Refused(error.to_string()))?.get_ids().to_vec())
     }

@@ -5,15 +5,15 @@ use serde::Deserializer;
 use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use std::fmt;
 
-use super::fields::{Flaw, List, Scalar};
+use super::fields::{ElementError, List, Scalar};
 
 /// Reads a single value.
-pub(super) struct One {
+pub(super) struct ScalarSeed {
     /// Whether the value is inside a map. Maps nested there are not kept.
-    pub(super) is_inner: bool,
+    pub(super) is_nested: bool,
 }
 
-impl<'de> DeserializeSeed<'de> for One {
+impl<'de> DeserializeSeed<'de> for ScalarSeed {
     type Value = Scalar;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Scalar, D::Error> {
@@ -21,7 +21,7 @@ impl<'de> DeserializeSeed<'de> for One {
     }
 }
 
-impl<'de> Visitor<'de> for One {
+impl<'de> Visitor<'de> for ScalarSeed {
     type Value = Scalar;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -45,7 +45,7 @@ impl<'de> Visitor<'de> for One {
     }
 
     fn visit_f64<E>(self, _: f64) -> Result<Scalar, E> {
-        Ok(Scalar::Real)
+        Ok(Scalar::Float)
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Scalar, E> {
@@ -66,10 +66,10 @@ impl<'de> Visitor<'de> for One {
         const MAX_ENTRIES: usize = 16;
         let mut values = Vec::new();
         while let Some(name) = map.next_key::<String>()? {
-            if self.is_inner || values.len() >= MAX_ENTRIES {
+            if self.is_nested || values.len() >= MAX_ENTRIES {
                 map.next_value::<IgnoredAny>()?;
             } else {
-                values.push((name, map.next_value_seed(One { is_inner: true })?));
+                values.push((name, map.next_value_seed(ScalarSeed { is_nested: true })?));
             }
         }
         Ok(Scalar::Map(values))
@@ -77,13 +77,13 @@ impl<'de> Visitor<'de> for One {
 }
 
 /// Reads a list of numbers.
-pub(super) struct Listed {
+pub(super) struct ListSeed {
     pub(super) is_tokens: bool,
     /// Maximum numbers that are kept.
     pub(super) limit: usize,
 }
 
-impl<'de> DeserializeSeed<'de> for Listed {
+impl<'de> DeserializeSeed<'de> for ListSeed {
     type Value = List;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<List, D::Error> {
@@ -91,7 +91,7 @@ impl<'de> DeserializeSeed<'de> for Listed {
     }
 }
 
-impl<'de> Visitor<'de> for Listed {
+impl<'de> Visitor<'de> for ListSeed {
     type Value = List;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -137,52 +137,52 @@ impl<'de> Visitor<'de> for Listed {
 }
 
 fn tokens<'de, A: SeqAccess<'de>>(mut list: A, limit: usize) -> Result<List, A::Error> {
-    let (mut values, mut found, mut flaw) = (Vec::new(), 0, None);
-    while let Some(scalar) = list.next_element_seed(Number)? {
-        let token = scalar.and_then(|number| u32::try_from(number).map_err(|_| Flaw::Range));
+    let (mut values, mut total_len, mut invalid) = (Vec::new(), 0, None);
+    while let Some(scalar) = list.next_element_seed(NumberSeed)? {
+        let token = scalar.and_then(|number| u32::try_from(number).map_err(|_| ElementError::OutOfRange));
         match token {
-            Ok(token) if found < limit && flaw.is_none() => values.push(token),
+            Ok(token) if total_len < limit && invalid.is_none() => values.push(token),
             Ok(_) => {}
-            Err(why) => flaw = flaw.or(Some((found, why))),
+            Err(why) => invalid = invalid.or(Some((total_len, why))),
         }
-        found += 1;
+        total_len += 1;
     }
-    Ok(List::Tokens { values, found, flaw })
+    Ok(List::Tokens { values, total_len, invalid })
 }
 
 #[allow(clippy::cast_sign_loss)] // negative numbers stand for the hash with the same 64 bits
 fn numbers<'de, A: SeqAccess<'de>>(mut list: A, limit: usize) -> Result<List, A::Error> {
-    let (mut values, mut found, mut negative, mut flaw) = (Vec::new(), 0, None, None);
-    while let Some(scalar) = list.next_element_seed(Number)? {
+    let (mut values, mut total_len, mut negative, mut invalid) = (Vec::new(), 0, None, None);
+    while let Some(scalar) = list.next_element_seed(NumberSeed)? {
         match scalar {
             Ok(number) => {
                 if number < 0 {
-                    negative = negative.or(Some(found));
+                    negative = negative.or(Some(total_len));
                 }
-                if found < limit && flaw.is_none() {
+                if total_len < limit && invalid.is_none() {
                     values.push(if number < 0 { number as i64 as u64 } else { number as u64 });
                 }
             }
-            Err(why) => flaw = flaw.or(Some((found, why))),
+            Err(why) => invalid = invalid.or(Some((total_len, why))),
         }
-        found += 1;
+        total_len += 1;
     }
-    Ok(List::Numbers { values, found, negative, flaw })
+    Ok(List::Numbers { values, total_len, negative, invalid })
 }
 
 /// Reads one number of a list.
-struct Number;
+struct NumberSeed;
 
-impl<'de> DeserializeSeed<'de> for Number {
-    type Value = Result<i128, Flaw>;
+impl<'de> DeserializeSeed<'de> for NumberSeed {
+    type Value = Result<i128, ElementError>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
         deserializer.deserialize_any(self)
     }
 }
 
-impl<'de> Visitor<'de> for Number {
-    type Value = Result<i128, Flaw>;
+impl<'de> Visitor<'de> for NumberSeed {
+    type Value = Result<i128, ElementError>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a number")
@@ -198,32 +198,36 @@ impl<'de> Visitor<'de> for Number {
 
     fn visit_f64<E>(self, value: f64) -> Result<Self::Value, E> {
         // Integers that need more than 64 bits arrive as floating-point numbers.
-        Ok(Err(if value.fract() == 0.0 && value.abs() >= 9e15 { Flaw::Range } else { Flaw::Kind }))
+        Ok(Err(if value.fract() == 0.0 && value.abs() >= 9e15 {
+            ElementError::OutOfRange
+        } else {
+            ElementError::NotInteger
+        }))
     }
 
     fn visit_unit<E>(self) -> Result<Self::Value, E> {
-        Ok(Err(Flaw::Kind))
+        Ok(Err(ElementError::NotInteger))
     }
 
     fn visit_bool<E>(self, _: bool) -> Result<Self::Value, E> {
-        Ok(Err(Flaw::Kind))
+        Ok(Err(ElementError::NotInteger))
     }
 
     fn visit_str<E>(self, _: &str) -> Result<Self::Value, E> {
-        Ok(Err(Flaw::Kind))
+        Ok(Err(ElementError::NotInteger))
     }
 
     fn visit_bytes<E>(self, _: &[u8]) -> Result<Self::Value, E> {
-        Ok(Err(Flaw::Kind))
+        Ok(Err(ElementError::NotInteger))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
         while list.next_element::<IgnoredAny>()?.is_some() {}
-        Ok(Err(Flaw::Kind))
+        Ok(Err(ElementError::NotInteger))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
-        Ok(Err(Flaw::Kind))
+        Ok(Err(ElementError::NotInteger))
     }
 }

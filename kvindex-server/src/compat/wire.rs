@@ -7,55 +7,55 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
 use super::dynamo;
-use super::fields::{Fields, Holds, Known};
+use super::fields::{FieldSchema, FieldType, RequestFields};
 use super::refusal::Refusal;
-use crate::api::{Api, CalledAs, check_json};
+use crate::api::{Api, CallName, check_json};
 use crate::config::{ApiLimits, DialectsConfig, MooncakeJson};
 
 const MSGPACK: &str = "application/msgpack";
 
 /// All fields of these APIs.
-const KNOWN: Known = &[
-    ("model", Holds::One),
-    ("model_name", Holds::One),
-    ("modelname", Holds::One),
-    ("tenant_id", Holds::One),
-    ("routing_group", Holds::One),
-    ("instance_id", Holds::One),
-    ("lora_name", Holds::One),
-    ("lora_id", Holds::One),
-    ("cache_salt", Holds::One),
-    ("block_size", Holds::One),
-    ("token_ids", Holds::Tokens),
-    ("seq_hashes", Holds::Numbers),
-    ("block_hash", Holds::Numbers),
-    ("block_hashes", Holds::Numbers),
-    ("endpoint", Holds::One),
-    ("replay_endpoint", Holds::One),
-    ("type", Holds::One),
-    ("dp_rank", Holds::One),
-    ("additionalsalt", Holds::One),
-    ("additional_salt", Holds::One),
-    ("cache_group", Holds::One),
-    ("hash_profile", Holds::One),
+const FIELDS: FieldSchema = &[
+    ("model", FieldType::Scalar),
+    ("model_name", FieldType::Scalar),
+    ("modelname", FieldType::Scalar),
+    ("tenant_id", FieldType::Scalar),
+    ("routing_group", FieldType::Scalar),
+    ("instance_id", FieldType::Scalar),
+    ("lora_name", FieldType::Scalar),
+    ("lora_id", FieldType::Scalar),
+    ("cache_salt", FieldType::Scalar),
+    ("block_size", FieldType::Scalar),
+    ("token_ids", FieldType::Tokens),
+    ("seq_hashes", FieldType::Numbers),
+    ("block_hash", FieldType::Numbers),
+    ("block_hashes", FieldType::Numbers),
+    ("endpoint", FieldType::Scalar),
+    ("replay_endpoint", FieldType::Scalar),
+    ("type", FieldType::Scalar),
+    ("dp_rank", FieldType::Scalar),
+    ("additionalsalt", FieldType::Scalar),
+    ("additional_salt", FieldType::Scalar),
+    ("cache_group", FieldType::Scalar),
+    ("hash_profile", FieldType::Scalar),
 ];
 
 /// Message format of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wire {
+pub(crate) enum WireFormat {
     /// JSON as in Mooncake's documents.
     Rfc,
     /// JSON of Mooncake's conductor.
     Conductor,
     /// MessagePack of Mooncake's conductor.
-    Packed,
+    MsgPack,
     /// JSON of Dynamo's indexer.
     Dynamo,
 }
 
 /// An error in the conductor's format. Mooncake's documents and Dynamo only have the first field.
 #[derive(Debug, Serialize)]
-struct Said {
+struct DialectErrorBody {
     error: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
@@ -67,24 +67,25 @@ struct Said {
 
 fn is_msgpack(headers: &HeaderMap) -> bool {
     // Requests without a body have no content type, but may state the wanted one.
-    let said = headers.get(header::CONTENT_TYPE).or_else(|| headers.get(header::ACCEPT));
-    said.is_some_and(|value| value.as_bytes().starts_with(MSGPACK.as_bytes()))
+    let media_type = headers.get(header::CONTENT_TYPE).or_else(|| headers.get(header::ACCEPT));
+    media_type.is_some_and(|value| value.as_bytes().starts_with(MSGPACK.as_bytes()))
 }
 
-impl Wire {
+impl WireFormat {
     /// Returns the format that follows from the request's headers.
     pub(super) fn of(api: &Api, headers: &HeaderMap) -> Self {
         match api.dialects().mooncake {
             None => Self::Dynamo,
-            Some(_) if is_msgpack(headers) => Self::Packed,
+            Some(_) if is_msgpack(headers) => Self::MsgPack,
             Some(MooncakeJson::Rfc) => Self::Rfc,
             Some(MooncakeJson::Conductor) => Self::Conductor,
         }
     }
 
     /// Returns the format after reading the body, which shows whether it is Dynamo's.
-    pub(super) fn refined_by_body(self, fields: &Fields, served: &DialectsConfig) -> Self {
-        let is_dynamo = served.dynamo && self != Self::Packed && fields.one(dynamo::MODEL).is_some();
+    pub(super) fn refined_by_body(self, fields: &RequestFields, served: &DialectsConfig) -> Self {
+        let is_dynamo =
+            served.dynamo && self != Self::MsgPack && fields.scalar(dynamo::MODEL_FIELD).is_some();
         if is_dynamo { Self::Dynamo } else { self }
     }
 
@@ -95,7 +96,7 @@ impl Wire {
 
     /// Checks the content type. Only the conductor's format restricts it, and accepts that of forms as well, which
     /// `curl -d` sends.
-    pub(super) fn takes(self, headers: &HeaderMap) -> Result<(), Refusal> {
+    pub(super) fn check_content_type(self, headers: &HeaderMap) -> Result<(), Refusal> {
         let value = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
         let known: [&[u8]; 3] =
             [b"application/json", MSGPACK.as_bytes(), b"application/x-www-form-urlencoded"];
@@ -107,23 +108,23 @@ impl Wire {
     }
 
     /// Reads the body's fields, within the limits.
-    pub(super) fn read(self, bytes: &[u8], limits: &ApiLimits) -> Result<Fields, Refusal> {
-        let most = limits.prompt_tokens;
-        let (read, reason) = if self == Self::Packed {
-            (Fields::of_msgpack(bytes, KNOWN, most), "invalid_msgpack")
+    pub(super) fn read(self, bytes: &[u8], limits: &ApiLimits) -> Result<RequestFields, Refusal> {
+        let limit = limits.prompt_tokens;
+        let (read, reason) = if self == Self::MsgPack {
+            (RequestFields::from_msgpack(bytes, FIELDS, limit), "invalid_msgpack")
         } else {
             check_json(bytes, limits)?;
-            (Fields::of_json(bytes, KNOWN, most), "invalid_json")
+            (RequestFields::from_json(bytes, FIELDS, limit), "invalid_json")
         };
-        let word = if self == Self::Packed { "MessagePack" } else { "JSON" };
+        let format_name = if self == Self::MsgPack { "MessagePack" } else { "JSON" };
         read.map_err(|error| {
-            Refusal::new(StatusCode::BAD_REQUEST, reason, format!("Invalid {word}: {error}"))
+            Refusal::new(StatusCode::BAD_REQUEST, reason, format!("Invalid {format_name}: {error}"))
         })
     }
 
     /// Creates a response in this format.
     pub(super) fn answer(self, status: StatusCode, headers: HeaderMap, body: &impl Serialize) -> Response {
-        if self != Self::Packed {
+        if self != Self::MsgPack {
             return (status, headers, Json(body)).into_response();
         }
         match rmp_serde::to_vec_named(body) {
@@ -134,28 +135,28 @@ impl Wire {
     }
 
     /// Creates an error response in this format.
-    pub(super) fn refuse(self, refusal: Refusal) -> Response {
+    pub(super) fn error_response(self, refusal: Refusal) -> Response {
         let Refusal { status, message, reason, field, index, headers } = refusal;
-        let is_conductor = matches!(self, Self::Conductor | Self::Packed);
+        let is_conductor = matches!(self, Self::Conductor | Self::MsgPack);
         // Dynamo's web framework returns 422 for invalid fields and 400 for malformed bodies.
         let is_field = matches!(reason, "missing" | "invalid_type" | "not_array" | "out_of_range");
         let status = match status {
             StatusCode::BAD_REQUEST if self == Self::Dynamo && is_field => StatusCode::UNPROCESSABLE_ENTITY,
             status => status,
         };
-        let said = Said {
+        let body = DialectErrorBody {
             error: message,
             reason: Some(reason).filter(|_| is_conductor),
             field: field.filter(|_| is_conductor),
             index: index.filter(|_| is_conductor),
         };
-        self.answer(status, headers.map_or_else(HeaderMap::new, |headers| *headers), &said)
+        self.answer(status, headers.map_or_else(HeaderMap::new, |headers| *headers), &body)
     }
 
     /// Marks the response of a Dynamo call with the call's name for metrics, because its path is ambiguous.
-    pub(super) fn named(self, mut response: Response, name: &'static str) -> Response {
+    pub(super) fn with_call_name(self, mut response: Response, name: &'static str) -> Response {
         if self == Self::Dynamo {
-            response.extensions_mut().insert(CalledAs(name));
+            response.extensions_mut().insert(CallName(name));
         }
         response
     }

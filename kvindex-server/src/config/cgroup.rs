@@ -10,10 +10,10 @@ use super::forms::size;
 const BASE_BYTES: u64 = 320 << 20;
 /// Peak memory beyond [`BASE_BYTES`], as a multiple of the index size. Snapshots are written, received and read while
 /// the index is full, and the log holds later entries. Both values are measured in `docs/decisions/0017-memory-cap.md`.
-const TIMES: u64 = 4;
+const PEAK_FACTOR: u64 = 4;
 
 /// Divisor of the memory limit that gives the default size of the event backlog.
-const BACKLOG_PART: u64 = 8;
+const BACKLOG_DIVISOR: u64 = 8;
 
 /// cgroups v1 report a number near 2^63 if there is no limit.
 const NO_LIMIT: u64 = 1 << 60;
@@ -43,23 +43,23 @@ impl MemoryLimit {
 
     /// Returns the maximum index size for this limit.
     pub(super) fn index_bytes(&self) -> u64 {
-        self.bytes.saturating_sub(BASE_BYTES) / TIMES
+        self.bytes.saturating_sub(BASE_BYTES) / PEAK_FACTOR
     }
 
     /// Returns the maximum size of the event backlog for this limit.
     pub(super) fn backlog_bytes(&self) -> u64 {
-        self.bytes / BACKLOG_PART
+        self.bytes / BACKLOG_DIVISOR
     }
 
     /// Returns the origin of the index's maximum size, as shown in printed configurations.
     pub(super) fn index_origin(&self) -> String {
         let base = size(BASE_BYTES);
-        format!("1/{TIMES} of the memory above {base}; {} is {}", self.file.display(), size(self.bytes))
+        format!("1/{PEAK_FACTOR} of the memory above {base}; {} is {}", self.file.display(), size(self.bytes))
     }
 
     /// Returns the origin of the backlog's maximum size, as shown in printed configurations.
     pub(super) fn backlog_origin(&self) -> String {
-        format!("1/{BACKLOG_PART} of {}, {}", self.file.display(), size(self.bytes))
+        format!("1/{BACKLOG_DIVISOR} of {}, {}", self.file.display(), size(self.bytes))
     }
 }
 

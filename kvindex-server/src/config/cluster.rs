@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use kvindex_core::replication::log_store::{BackendKind, Durability};
 
-use super::forms::{Count, FilePath, Form, Listen, Optional, Size, Switch, TIMEOUT, Text, Word};
+use super::forms::{ByteSize, Count, FilePath, Listen, OneOf, Optional, Switch, TIMEOUT, Text, ValueSyntax};
 use super::keys::{FromKeys, Key, Section, Shown, section};
 use super::load::Reader;
 use super::{Config, ConfigError};
-use crate::net::{HostPort, Reach};
+use crate::net::{AddressScope, HostPort};
 
 /// Number of shards of a new cluster if none is configured.
 pub const DEFAULT_SHARDS: u16 = 8;
@@ -34,7 +34,7 @@ section! {
         /// machine.
         pub client_address: Option<String> = "server.advertise", "", Optional("", Text);
         /// Addresses of other nodes, separated by commas: host:port, or dns:host:port for all addresses of a DNS name.
-        pub peers: Vec<String> = "cluster.peers", "", Peers, essential;
+        pub peers: Vec<String> = "cluster.peers", "", PeerList, essential;
         /// Number of voting nodes; the cluster is created when this many nodes have started.
         pub size: u16 = "cluster.size", "3", Count(1..=9);
         /// Number of shards, fixed when the cluster is created; 0 for that of the existing cluster, or 8 in a new one.
@@ -42,31 +42,31 @@ section! {
         /// Directory for a cluster node's identity, log and snapshots.
         pub data_dir: PathBuf = "server.data_dir", "", FilePath, essential;
         /// Storage engine of the log: fjall, sled or memory.
-        pub log_store: BackendKind = "cluster.log_store", "fjall", Word(&LOG_STORES);
+        pub log_store: BackendKind = "cluster.log_store", "fjall", OneOf(&LOG_STORES);
         /// When log entries count as durable: fsync, async or memory.
-        pub durability: Durability = "cluster.durability", "fsync", Word(&DURABILITIES);
+        pub durability: Durability = "cluster.durability", "fsync", OneOf(&DURABILITIES);
         /// Followers also receive the engines' events, so that a failover loses none.
         pub standby: bool = "cluster.standby", "true", Switch;
         /// Interval between a leader's heartbeats; an election starts after 6 to 8 intervals without one.
         pub heartbeat: Duration = "cluster.heartbeat", "100ms", TIMEOUT;
         /// Log size after which a shard writes a snapshot.
-        pub snapshot_after: u64 = "cluster.snapshot_log", "64MiB", Size(1 << 20..=1 << 40);
+        pub snapshot_after: u64 = "cluster.snapshot_log", "64MiB", ByteSize(1 << 20..=1 << 40);
     }
 }
 
 /// Addresses of other nodes.
-struct Peers;
+struct PeerList;
 
-impl Form<Vec<String>> for Peers {
+impl ValueSyntax<Vec<String>> for PeerList {
     const PLACEHOLDER: &'static str = "LIST";
 
     fn parse(&self, text: &str) -> Result<Vec<String>, String> {
         let peers = text.split(',').map(str::trim).filter(|peer| !peer.is_empty());
         let peer = |peer: &str| {
-            let (many, name) = peer.strip_prefix("dns:").map_or(("", peer), |name| ("dns:", name));
+            let (prefix, name) = peer.strip_prefix("dns:").map_or(("", peer), |name| ("dns:", name));
             let reason = match HostPort::parse(name) {
                 Ok(HostPort { port: 0, .. }) => "has port 0".into(),
-                Ok(address) => return Ok(format!("{many}{address}")),
+                Ok(address) => return Ok(format!("{prefix}{address}")),
                 Err(error) => error.to_string(),
             };
             Err(format!(
@@ -90,7 +90,7 @@ impl FromKeys for Option<ClusterConfig> {
             return Ok(Some(keys));
         }
         let values = [
-            ("cluster.peers", Peers.print(&keys.peers)),
+            ("cluster.peers", PeerList.print(&keys.peers)),
             ("server.data_dir", FilePath.print(&keys.data_dir)),
         ];
         match values.iter().find(|(_, value)| !value.is_empty()) {
@@ -124,7 +124,7 @@ impl ClusterConfig {
         ];
         for (key, text, bound) in addresses {
             if let Some((text, reason)) =
-                text.as_ref().and_then(|text| Some((text, unreachable(text, bound)?)))
+                text.as_ref().and_then(|text| Some((text, why_unreachable(text, bound)?)))
             {
                 let reason =
                     format!("must be a host or host:port that other machines can reach; it {reason}");
@@ -137,7 +137,7 @@ impl ClusterConfig {
 
 /// Returns why other machines cannot reach an address that is announced to them. Its default port is that of `bound`. A
 /// loopback address is accepted only if `bound` is one too.
-fn unreachable(text: &str, bound: SocketAddr) -> Option<String> {
+fn why_unreachable(text: &str, bound: SocketAddr) -> Option<String> {
     let address = match HostPort::parse_or(text, bound.port()) {
         Ok(address) => address,
         Err(error) => return Some(error.to_string()),
@@ -146,6 +146,6 @@ fn unreachable(text: &str, bound: SocketAddr) -> Option<String> {
     if address.port == 0 && text.ends_with(":0") {
         return Some("has port 0".into());
     }
-    let on_loopback = Reach::of(bound.ip()) == Reach::Loopback;
-    address.host.ip().and_then(|ip| Reach::of(ip).why_not_advertisable(on_loopback)).map(Into::into)
+    let on_loopback = AddressScope::of(bound.ip()) == AddressScope::Loopback;
+    address.host.ip().and_then(|ip| AddressScope::of(ip).why_not_advertisable(on_loopback)).map(Into::into)
 }

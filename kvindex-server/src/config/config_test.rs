@@ -13,12 +13,13 @@ fn flags(given: &[&str]) -> Flags {
 }
 
 /// Loads a file with this text, and environment variables.
-fn load(text: &str, flags: &Flags) -> Result<Loaded, String> {
+fn load(text: &str, flags: &Flags) -> Result<LoadedConfig, String> {
     std::fs::write("kvindex.toml", text).unwrap();
-    Config::load_under(Some(Path::new("kvindex.toml")), flags, None).map_err(|error| error.to_string())
+    Config::load_with_memory_limit(Some(Path::new("kvindex.toml")), flags, None)
+        .map_err(|error| error.to_string())
 }
 
-fn value<'a>(loaded: &'a Loaded, key: &str) -> (&'a str, &'a str) {
+fn value<'a>(loaded: &'a LoadedConfig, key: &str) -> (&'a str, &'a str) {
     let setting = loaded.settings.iter().find(|setting| setting.key == key).unwrap();
     (&setting.value, &setting.origin)
 }
@@ -105,7 +106,9 @@ fn empty_variable_is_unset_and_unknown_one_is_reported() {
 fn sizes_default_to_shares_of_cgroup_memory() {
     Jail::expect_with(|_| {
         let memory = |mib: u64| Some(MemoryLimit { bytes: mib << 20, file: "memory.max".into() });
-        let load = |flags: &Flags, memory| Config::load_under(None, flags, Option::as_ref(&memory)).unwrap();
+        let load = |flags: &Flags, memory| {
+            Config::load_with_memory_limit(None, flags, Option::as_ref(&memory)).unwrap()
+        };
         let none = Flags::default();
         let loaded = load(&none, memory(2048));
         assert_eq!(value(&loaded, "limits.max_backlog"), ("\"256MiB\"", "1/8 of memory.max, 2GiB"));
@@ -148,7 +151,7 @@ fn flags_override_environment_which_overrides_the_file() {
         ] {
             assert!(printed.contains(lines), "{lines} not in\n{printed}");
         }
-        assert_eq!(Config::of_text(&printed).unwrap(), loaded.config);
+        assert_eq!(Config::from_toml(&printed).unwrap(), loaded.config);
         Ok(())
     });
 }
@@ -188,7 +191,7 @@ fn errors_name_key_value_origin_and_accepted_values() {
         assert!(parts.iter().all(|part| error.contains(part)), "{error}");
     }
     for text in ["limits.max_batch = [1]", "limits.max_batch = 1 1", "workers = 1"] {
-        let error = Config::of_text(text).unwrap_err().to_string();
+        let error = Config::from_toml(text).unwrap_err().to_string();
         assert!(error.contains("text"), "{error}");
     }
 }

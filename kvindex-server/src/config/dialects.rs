@@ -4,7 +4,7 @@ use kvindex_core::limits::MAX_BLOCK_SIZE;
 use std::path::{Path, PathBuf};
 
 use super::ConfigError;
-use super::forms::{Count, Form, Name, Switch, Text, Word};
+use super::forms::{BoundedName, Count, OneOf, Switch, Text, ValueSyntax};
 use super::hitrate::HitRateConfig;
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
@@ -15,18 +15,18 @@ section! {
     pub struct DialectsConfig {
         /// Serve the Mooncake indexer's API: off, rfc (JSON as in its documents) or conductor (JSON of its C++
         /// conductor); both also accept the conductor's MessagePack.
-        pub mooncake: Option<MooncakeJson> = "compat.mooncake", "off", Word(&MooncakeJson::WORDS);
+        pub mooncake: Option<MooncakeJson> = "compat.mooncake", "off", OneOf(&MooncakeJson::WORDS);
         /// Serve the API of Dynamo's standalone indexer.
         pub dynamo: bool = "compat.dynamo", "false", Switch;
         /// Serve the gRPC API of SGLang's KV indexer for SGLang's router; needs model and block_size.
         pub sglang: bool = "compat.sglang", "false", Switch;
         /// URL scheme of worker addresses in answers to SGLang's router, which compares them with its worker URLs.
-        pub sglang_scheme: String = "compat.sglang_scheme", "http", Name(usize::MAX);
+        pub sglang_scheme: String = "compat.sglang_scheme", "http", BoundedName(usize::MAX);
         /// Serve llm-d's GetPodScores (gRPC); needs llmd_tokenizers.
         pub llmd: bool = "compat.llmd", "false", Switch;
         /// Tokenizers for llm-d's text prompts, separated by commas: MODEL=PATH to a tokenizer.json, or a PATH alone
         /// for all other models.
-        pub tokenizers: Vec<TokenizerFile> = "compat.llmd_tokenizers", "", Tokenizers;
+        pub tokenizers: Vec<TokenizerFile> = "compat.llmd_tokenizers", "", TokenizerList;
         /// Serve POST /lookup of LMCache's controller; needs model.
         pub lmcache: bool = "compat.lmcache", "false", Switch;
         /// Model for dialect requests that name none.
@@ -65,9 +65,9 @@ impl MooncakeJson {
 }
 
 /// Tokenizer files, separated by commas.
-struct Tokenizers;
+struct TokenizerList;
 
-impl Form<Vec<TokenizerFile>> for Tokenizers {
+impl ValueSyntax<Vec<TokenizerFile>> for TokenizerList {
     const PLACEHOLDER: &'static str = "LIST";
 
     fn parse(&self, text: &str) -> Result<Vec<TokenizerFile>, String> {
@@ -138,14 +138,15 @@ mod tests {
             ("llmd_tokenizers = \"m=\"", "compat.llmd_tokenizers = m= (text): m= must be MODEL=PATH"),
             ("llmd_tokenizers = \"a, b\"", "b is the second"),
         ] {
-            let refused = Config::of_text(&format!("[compat]\n{text}")).unwrap_err().to_string();
+            let refused = Config::from_toml(&format!("[compat]\n{text}")).unwrap_err().to_string();
             assert!(refused.contains(expected), "{text}: {refused}");
         }
     }
 
     #[test]
     fn tokenizers_are_listed_by_model() {
-        let config = Config::of_text("compat.llmd_tokenizers = \"org/m = /t/m.json, /t/any.json\"").unwrap();
+        let config =
+            Config::from_toml("compat.llmd_tokenizers = \"org/m = /t/m.json, /t/any.json\"").unwrap();
         let [own, any] = config.dialects.tokenizers.as_slice() else { panic!("two") };
         assert_eq!((own.model.as_deref(), own.path.as_path()), (Some("org/m"), Path::new("/t/m.json")));
         assert_eq!((any.model.as_deref(), any.path.as_path()), (None, Path::new("/t/any.json")));

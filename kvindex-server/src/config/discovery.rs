@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::ConfigError;
-use super::forms::{Count, FilePath, Name, Optional, Parsed, Text, Time, Word};
+use super::forms::{BoundedName, Count, FilePath, OneOf, Optional, Parsed, Text, Time};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 use super::selector::Selector;
 use crate::net::IpFamily;
 
 /// A port's name in Kubernetes.
-const PORT: Name = Name(15);
+const PORT: BoundedName = BoundedName(15);
 
 /// The key of a label or annotation in Kubernetes: a prefix of 253 characters, a slash, and a name of 63.
-const LABEL: Name = Name(317);
+const LABEL: BoundedName = BoundedName(317);
 
 // Watches report changes immediately, so `resync` only limits how long a lost event goes unnoticed.
 section! {
@@ -22,7 +22,7 @@ section! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct DiscoveryConfig {
         /// Where to discover engines: off or kubernetes.
-        pub enabled: bool = "discovery.source", "off", Word(&[("off", false), ("kubernetes", true)]), essential, live;
+        pub enabled: bool = "discovery.source", "off", OneOf(&[("off", false), ("kubernetes", true)]), essential, live;
         /// Kubeconfig file for the API server. Without a value: KUBECONFIG, ~/.kube/config or the pod's service
         /// account.
         pub kubeconfig: Option<PathBuf> = "discovery.kubeconfig", "", Optional("", FilePath), live;
@@ -41,9 +41,9 @@ section! {
         /// Labels that describe an engine.
         pub labels: LabelKeys;
         /// Tenant of discovered engines.
-        pub tenant: String = "discovery.tenant", "default", Name(usize::MAX), live;
+        pub tenant: String = "discovery.tenant", "default", BoundedName(usize::MAX), live;
         /// Preferred address family if a pod or this node has several addresses: any, ipv4 or ipv6.
-        pub family: IpFamily = "server.ip_family", "any", Word(&IpFamily::ALL);
+        pub family: IpFamily = "server.ip_family", "any", OneOf(&IpFamily::ALL);
     }
 }
 

@@ -13,13 +13,13 @@ use jiff::SignedDuration;
 use crate::net::HostPort;
 
 /// Reads and prints values of type `T`.
-pub(super) trait Form<T> {
+pub(super) trait ValueSyntax<T> {
     /// Placeholder in `--help`.
     const PLACEHOLDER: &'static str;
     /// Whether an empty text is a value. If not, it stands for the default.
-    const TAKES_EMPTY: bool = false;
+    const ALLOWS_EMPTY: bool = false;
     /// Whether the value is printed without quotation marks.
-    const IS_BARE: bool = false;
+    const IS_UNQUOTED: bool = false;
 
     /// Parses a value.
     ///
@@ -32,17 +32,17 @@ pub(super) trait Form<T> {
 }
 
 /// Returns a value in TOML syntax. JSON's escapes are valid in TOML.
-pub(super) fn toml<T, F: Form<T>>(form: &F, value: &T) -> String {
+pub(super) fn toml<T, F: ValueSyntax<T>>(form: &F, value: &T) -> String {
     let text = form.print(value);
-    if F::IS_BARE || text == "0" { text } else { serde_json::Value::from(text).to_string() }
+    if F::IS_UNQUOTED || text == "0" { text } else { serde_json::Value::from(text).to_string() }
 }
 
 /// Any text.
 pub(super) struct Text;
 
-impl Form<String> for Text {
+impl ValueSyntax<String> for Text {
     const PLACEHOLDER: &'static str = "TEXT";
-    const TAKES_EMPTY: bool = true;
+    const ALLOWS_EMPTY: bool = true;
 
     fn parse(&self, text: &str) -> Result<String, String> {
         Ok(text.into())
@@ -54,9 +54,9 @@ impl Form<String> for Text {
 }
 
 /// A name that is not empty, with a maximum length in bytes.
-pub(super) struct Name(pub(super) usize);
+pub(super) struct BoundedName(pub(super) usize);
 
-impl Form<String> for Name {
+impl ValueSyntax<String> for BoundedName {
     const PLACEHOLDER: &'static str = "NAME";
 
     fn parse(&self, text: &str) -> Result<String, String> {
@@ -75,7 +75,7 @@ impl Form<String> for Name {
 /// The path of a file or directory.
 pub(super) struct FilePath;
 
-impl Form<PathBuf> for FilePath {
+impl ValueSyntax<PathBuf> for FilePath {
     const PLACEHOLDER: &'static str = "PATH";
 
     fn parse(&self, text: &str) -> Result<PathBuf, String> {
@@ -90,9 +90,9 @@ impl Form<PathBuf> for FilePath {
 /// `true` or `false`.
 pub(super) struct Switch;
 
-impl Form<bool> for Switch {
+impl ValueSyntax<bool> for Switch {
     const PLACEHOLDER: &'static str = "BOOL";
-    const IS_BARE: bool = true;
+    const IS_UNQUOTED: bool = true;
 
     fn parse(&self, text: &str) -> Result<bool, String> {
         text.parse().map_err(|_| "must be true or false".into())
@@ -104,9 +104,9 @@ impl Form<bool> for Switch {
 }
 
 /// One of several words.
-pub(super) struct Word<T: 'static>(pub(super) &'static [(&'static str, T)]);
+pub(super) struct OneOf<T: 'static>(pub(super) &'static [(&'static str, T)]);
 
-impl<T: Copy + PartialEq> Form<T> for Word<T> {
+impl<T: Copy + PartialEq> ValueSyntax<T> for OneOf<T> {
     const PLACEHOLDER: &'static str = "WORD";
 
     fn parse(&self, text: &str) -> Result<T, String> {
@@ -123,9 +123,9 @@ impl<T: Copy + PartialEq> Form<T> for Word<T> {
 /// A whole number in a range.
 pub(super) struct Count(pub(super) RangeInclusive<u64>);
 
-impl<T: TryFrom<u64> + Display> Form<T> for Count {
+impl<T: TryFrom<u64> + Display> ValueSyntax<T> for Count {
     const PLACEHOLDER: &'static str = "N";
-    const IS_BARE: bool = true;
+    const IS_UNQUOTED: bool = true;
 
     fn parse(&self, text: &str) -> Result<T, String> {
         let number = text.parse().ok().filter(|number| self.0.contains(number));
@@ -141,9 +141,9 @@ impl<T: TryFrom<u64> + Display> Form<T> for Count {
 /// A share from 0 to 1.
 pub(super) struct Share;
 
-impl Form<f64> for Share {
+impl ValueSyntax<f64> for Share {
     const PLACEHOLDER: &'static str = "SHARE";
-    const IS_BARE: bool = true;
+    const IS_UNQUOTED: bool = true;
 
     fn parse(&self, text: &str) -> Result<f64, String> {
         let share = text.parse().ok().filter(|share| (0.0..=1.0).contains(share));
@@ -156,7 +156,7 @@ impl Form<f64> for Share {
 }
 
 /// A number of bytes in a range, written with a unit.
-pub(super) struct Size(pub(super) RangeInclusive<u64>);
+pub(super) struct ByteSize(pub(super) RangeInclusive<u64>);
 
 /// Units of sizes. A size is printed in the first one that needs no fraction.
 const UNITS: [(&str, u64); 9] = [
@@ -185,7 +185,7 @@ fn bytes(text: &str) -> Option<u64> {
     number.trim_end().parse::<u64>().ok()?.checked_mul(*unit)
 }
 
-impl<T: TryFrom<u64> + TryInto<u64> + Copy> Form<T> for Size {
+impl<T: TryFrom<u64> + TryInto<u64> + Copy> ValueSyntax<T> for ByteSize {
     const PLACEHOLDER: &'static str = "SIZE";
 
     fn parse(&self, text: &str) -> Result<T, String> {
@@ -208,7 +208,7 @@ pub(super) struct Time(pub(super) RangeInclusive<u64>);
 /// Range of most timeouts and intervals, in milliseconds.
 pub(super) const TIMEOUT: Time = Time(10..=600_000);
 
-impl Form<Duration> for Time {
+impl ValueSyntax<Duration> for Time {
     const PLACEHOLDER: &'static str = "DURATION";
 
     fn parse(&self, text: &str) -> Result<Duration, String> {
@@ -230,7 +230,7 @@ impl Form<Duration> for Time {
 /// An address and port to listen on, with the default port.
 pub(super) struct Listen(pub(super) u16);
 
-impl Form<SocketAddr> for Listen {
+impl ValueSyntax<SocketAddr> for Listen {
     const PLACEHOLDER: &'static str = "ADDRESS";
 
     fn parse(&self, text: &str) -> Result<SocketAddr, String> {
@@ -250,7 +250,7 @@ impl Form<SocketAddr> for Listen {
 /// A value that parses itself.
 pub(super) struct Parsed;
 
-impl<T: FromStr<Err: Display> + Display> Form<T> for Parsed {
+impl<T: FromStr<Err: Display> + Display> ValueSyntax<T> for Parsed {
     const PLACEHOLDER: &'static str = "SELECTOR";
 
     fn parse(&self, text: &str) -> Result<T, String> {
@@ -265,9 +265,9 @@ impl<T: FromStr<Err: Display> + Display> Form<T> for Parsed {
 /// A value, or a text that stands for none.
 pub(super) struct Optional<F>(pub(super) &'static str, pub(super) F);
 
-impl<T, F: Form<T>> Form<Option<T>> for Optional<F> {
+impl<T, F: ValueSyntax<T>> ValueSyntax<Option<T>> for Optional<F> {
     const PLACEHOLDER: &'static str = F::PLACEHOLDER;
-    const IS_BARE: bool = F::IS_BARE;
+    const IS_UNQUOTED: bool = F::IS_UNQUOTED;
 
     fn parse(&self, text: &str) -> Result<Option<T>, String> {
         if text == self.0 { Ok(None) } else { self.1.parse(text).map(Some) }
@@ -281,7 +281,7 @@ impl<T, F: Form<T>> Form<Option<T>> for Optional<F> {
 /// A number in the inner form, or 0.
 pub(super) struct OrZero<F>(pub(super) F);
 
-impl<T: Default, F: Form<T>> Form<T> for OrZero<F> {
+impl<T: Default, F: ValueSyntax<T>> ValueSyntax<T> for OrZero<F> {
     const PLACEHOLDER: &'static str = F::PLACEHOLDER;
 
     fn parse(&self, text: &str) -> Result<T, String> {
@@ -300,8 +300,8 @@ mod tests {
 
     #[test]
     fn sizes_need_a_unit_and_are_printed_exactly() {
-        let form = OrZero(Size(1024..=1 << 44));
-        let read = |text: &str| Form::<u64>::parse(&form, text);
+        let form = OrZero(ByteSize(1024..=1 << 44));
+        let read = |text: &str| ValueSyntax::<u64>::parse(&form, text);
         for (text, bytes, printed) in [
             ("12GiB", 12 << 30, "12GiB"),
             ("1024 MiB", 1 << 30, "1GiB"),

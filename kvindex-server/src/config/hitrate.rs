@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::ConfigError;
-use super::forms::{Form, Name, Text, Word};
+use super::forms::{BoundedName, OneOf, Text, ValueSyntax};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 
@@ -11,7 +11,7 @@ use super::load::Reader;
 const MAX_LEN: usize = 128;
 
 /// Paths of kvindex's own calls and those of other dialects.
-const TAKEN: [&str; 19] = [
+const RESERVED_PATHS: [&str; 19] = [
     "/metrics",
     "/healthz",
     "/readyz",
@@ -34,7 +34,7 @@ const TAKEN: [&str; 19] = [
 ];
 
 /// Prefixes of paths that other calls use.
-const TAKEN_BEGINNINGS: [&str; 5] = ["/v1/", "/kvindex.", "/kv_indexer.", "/indexer.", "/ui"];
+const RESERVED_PREFIXES: [&str; 5] = ["/v1/", "/kvindex.", "/kv_indexer.", "/indexer.", "/ui"];
 
 section! {
     /// Path and format of the hit-rate API.
@@ -43,17 +43,17 @@ section! {
         /// Path on which an InferNex router can query hit rates; the format is a guess, see docs/dialects.md.
         pub path: String = "compat.hitrate", "", HttpPath;
         /// Request field with the model in hit-rate requests.
-        pub model_field: String = "compat.hitrate_model_field", "model", Name(MAX_LEN);
+        pub model_field: String = "compat.hitrate_model_field", "model", BoundedName(MAX_LEN);
         /// Request field with the token ids in hit-rate requests.
-        pub tokens_field: String = "compat.hitrate_tokens_field", "token_ids", Name(MAX_LEN);
+        pub tokens_field: String = "compat.hitrate_tokens_field", "token_ids", BoundedName(MAX_LEN);
         /// Request field with the list of pods in hit-rate requests.
-        pub pods_field: String = "compat.hitrate_pods_field", "pods", Name(MAX_LEN);
+        pub pods_field: String = "compat.hitrate_pods_field", "pods", BoundedName(MAX_LEN);
         /// Format of hit-rate answers: map or list.
-        pub is_list: bool = "compat.hitrate_answer", "map", Word(&FORMS);
+        pub is_list: bool = "compat.hitrate_answer", "map", OneOf(&FORMS);
         /// Identifier of pods in hit-rate answers: address, pod_ip or pod_name.
-        pub key: HitRateKey = "compat.hitrate_key", "address", Word(&KEYS);
+        pub key: HitRateKey = "compat.hitrate_key", "address", OneOf(&KEYS);
         /// Value for each pod in hit-rate answers: rate, not_rate (1 - rate) or tokens.
-        pub value: HitRateValue = "compat.hitrate_value", "rate", Word(&VALUES);
+        pub value: HitRateValue = "compat.hitrate_value", "rate", OneOf(&VALUES);
         /// Role of the workers in hit-rate answers; empty for all roles.
         pub role: String = "compat.hitrate_role", "prefill", Text;
     }
@@ -121,7 +121,7 @@ impl HitRateConfig {
 /// A path that no other call uses.
 struct HttpPath;
 
-impl Form<String> for HttpPath {
+impl ValueSyntax<String> for HttpPath {
     const PLACEHOLDER: &'static str = "PATH";
 
     fn parse(&self, path: &str) -> Result<String, String> {
@@ -132,7 +132,9 @@ impl Form<String> for HttpPath {
             "must be a path such as /hitrate, with only letters, digits and / _ - ."
         } else if path.len() > MAX_LEN {
             "must have at most 128 bytes"
-        } else if TAKEN.contains(&path) || TAKEN_BEGINNINGS.iter().any(|taken| path.starts_with(taken)) {
+        } else if RESERVED_PATHS.contains(&path)
+            || RESERVED_PREFIXES.iter().any(|taken| path.starts_with(taken))
+        {
             "is already the path of another API"
         } else {
             return Ok(path.into());
@@ -154,11 +156,14 @@ mod tests {
     #[test]
     fn path_must_be_valid_and_unused() {
         for path in ["hitrate", "/", "/a b", "/{x}", "/v1/match", "/metrics", "/query", "/lookup"] {
-            let refused = Config::of_text(&format!("compat.hitrate = \"{path}\"")).unwrap_err().to_string();
+            let refused = Config::from_toml(&format!("compat.hitrate = \"{path}\"")).unwrap_err().to_string();
             assert!(refused.starts_with(&format!("compat.hitrate = {path} (text)")), "{refused}");
         }
-        assert_eq!(Config::of_text("compat.hitrate = \"/v2/hit\"").unwrap().dialects.hitrate.path, "/v2/hit");
-        let same = Config::of_text("compat.hitrate_pods_field = \"model\"").unwrap_err().to_string();
+        assert_eq!(
+            Config::from_toml("compat.hitrate = \"/v2/hit\"").unwrap().dialects.hitrate.path,
+            "/v2/hit"
+        );
+        let same = Config::from_toml("compat.hitrate_pods_field = \"model\"").unwrap_err().to_string();
         assert!(same.contains("must differ"), "{same}");
     }
 

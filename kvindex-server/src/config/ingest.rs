@@ -4,7 +4,7 @@ use kvindex_core::GapPolicy;
 use std::time::Duration;
 
 use super::ConfigError;
-use super::forms::{Count, Size, TIMEOUT, Word};
+use super::forms::{ByteSize, Count, OneOf, TIMEOUT};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 
@@ -25,14 +25,14 @@ section! {
         pub threads: usize = "ingest.threads", "1", Count(1..=64);
         /// What to do with a worker's blocks when lost events cannot be recovered: purge or keep_as_suspect. A worker's
         /// own definition takes precedence.
-        pub gap_policy: GapPolicy = "ingest.gap_policy", "purge", Word(&GAP_POLICIES);
+        pub gap_policy: GapPolicy = "ingest.gap_policy", "purge", OneOf(&GAP_POLICIES);
         /// Time without events after which an engine's last batch is requested again.
         pub idle_poll: Duration = "ingest.idle_poll", "5s", TIMEOUT;
         /// Timeout for the first and for each further batch of a replay; ten times that in total.
         pub replay_timeout: Duration = "ingest.replay_timeout", "2s", TIMEOUT;
         /// Maximum size of event batches that wait to be applied to the index; above it the stream with most bytes
         /// drops its oldest batches. If a control group limits the memory, the default is 1/8 of that.
-        pub backlog_bytes: usize = "limits.max_backlog", "512MiB", Size(MIN_BACKLOG_BYTES..=1 << 44);
+        pub backlog_bytes: usize = "limits.max_backlog", "512MiB", ByteSize(MIN_BACKLOG_BYTES..=1 << 44);
     }
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::LazyLock;
 
-use super::forms::Form;
+use super::forms::ValueSyntax;
 use super::load::Reader;
 use super::{Config, ConfigError};
 
@@ -19,10 +19,10 @@ const SECTIONS: [&str; 9] =
 const WITHOUT_PREFIX: [&str; 2] = ["server", "limits"];
 
 /// Minimum similarity, from 0 to 1, at which a key is suggested for an unknown one.
-const ALIKE: f64 = 0.45;
+const MIN_KEY_SIMILARITY: f64 = 0.45;
 
 /// Minimum Jaro-Winkler similarity of two words that are spellings of the same one.
-const SAME_WORD: f64 = 0.85;
+const MIN_WORD_SIMILARITY: f64 = 0.85;
 
 /// Values in effect by key, in TOML syntax.
 pub(super) type Shown = BTreeMap<&'static str, String>;
@@ -44,7 +44,7 @@ pub struct Key {
 }
 
 impl Key {
-    pub(super) fn new<T, F: Form<T>>(
+    pub(super) fn new<T, F: ValueSyntax<T>>(
         name: &'static str,
         default: &'static str,
         help: &'static str,
@@ -122,8 +122,8 @@ impl Key {
             .unwrap_or(("", written));
         let written: Vec<&str> = name.split(['.', '_']).collect();
         let best = |word: &str, words: &[&str]| {
-            let likeness = words.iter().map(|other| strsim::jaro_winkler(word, other)).fold(0.0, f64::max);
-            if likeness < SAME_WORD { 0.0 } else { likeness }
+            let similarity = words.iter().map(|other| strsim::jaro_winkler(word, other)).fold(0.0, f64::max);
+            if similarity < MIN_WORD_SIMILARITY { 0.0 } else { similarity }
         };
         let score = |key: &Self| {
             let (all, own): (Vec<&str>, Vec<&str>) =
@@ -138,7 +138,10 @@ impl Key {
         };
         // Of equal ones, `max_by` returns the last.
         let scores = Self::all().iter().rev().map(|key| (score(key), key));
-        scores.max_by(|a, b| a.0.total_cmp(&b.0)).filter(|(score, _)| *score >= ALIKE).map(|(_, key)| key)
+        scores
+            .max_by(|a, b| a.0.total_cmp(&b.0))
+            .filter(|(score, _)| *score >= MIN_KEY_SIMILARITY)
+            .map(|(_, key)| key)
     }
 
     fn argument(&'static self) -> Arg {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
-use super::forms::{Count, FilePath, Optional, OrZero, Size, Switch, TIMEOUT};
+use super::forms::{ByteSize, Count, FilePath, Optional, OrZero, Switch, TIMEOUT};
 use super::keys::{FromKeys, Key, Section, Shown, section};
 use super::load::Reader;
 use super::{Config, ConfigError};
@@ -28,7 +28,7 @@ section! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct ApiLimits {
         /// Maximum size of a request.
-        pub body_bytes: usize = "limits.max_body", "64MiB", Size(1024..=1 << 30);
+        pub body_bytes: usize = "limits.max_body", "64MiB", ByteSize(1024..=1 << 30);
         /// Maximum length of a prompt in tokens.
         pub prompt_tokens: usize = "limits.max_prompt_tokens", "4194304", Count(1..=MAX_PROMPT_TOKENS as u64);
         /// Maximum queries in one batch.
@@ -44,7 +44,7 @@ section! {
         pub workers: usize = "limits.max_workers", "4096", Count(1..=MAX_WORKERS);
         /// Maximum memory of the index; above it blocks are evicted, 0 for no limit. If a control group limits the
         /// memory, the default is a quarter of what it has above 320 MiB.
-        pub index_bytes: usize = "limits.max_index", "0", OrZero(Size(MIN_INDEX_BYTES..=1 << 44)), essential;
+        pub index_bytes: usize = "limits.max_index", "0", OrZero(ByteSize(MIN_INDEX_BYTES..=1 << 44)), essential;
     }
 }
 
@@ -80,7 +80,7 @@ section! {
         /// Timeout for receiving a request's body, or one message of an open stream.
         pub body_timeout: Duration = "limits.body_timeout", "30s", TIMEOUT;
         /// Maximum size of all request bodies held in memory, at least max_body. The default rises with it.
-        pub held_bytes: usize = "limits.max_held_bodies", "512MiB", Size(1024..=1 << 44);
+        pub held_bytes: usize = "limits.max_held_bodies", "512MiB", ByteSize(1024..=1 << 44);
         /// Maximum calls that are not completely answered yet.
         pub open_calls: usize = "limits.max_open_calls", "4096", Count(1..=1 << 20);
     }
@@ -122,7 +122,7 @@ fn cores() -> usize {
 
 impl Config {
     /// Sets the limits that follow from the maximum size of the index, unless they are set. Returns their keys.
-    pub(super) fn follow_index_bytes(&mut self, from: &Reader) -> Vec<&'static str> {
+    pub(super) fn derive_limits(&mut self, from: &Reader) -> Vec<&'static str> {
         const ENTRIES: &str = "limits.max_entries";
         const WORKERS: &str = "limits.max_workers";
         let (bytes, mut keys) = (self.limits.index_bytes, Vec::new());

@@ -13,18 +13,18 @@ pub struct LiveConfig {
 
 /// Result of reloading the configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct ConfigChanges {
     /// Keys that took effect, with their new values.
-    pub taken: Vec<Setting>,
+    pub applied: Vec<Setting>,
     /// Keys whose new values take effect at the next start.
-    pub waiting: Vec<Setting>,
+    pub needs_restart: Vec<Setting>,
     /// Number of static workers that were added or changed.
-    pub workers_new: usize,
+    pub workers_changed: usize,
     /// Number of static workers that were removed.
-    pub workers_gone: usize,
+    pub workers_removed: usize,
 }
 
-impl Changes {
+impl ConfigChanges {
     /// Returns whether nothing has changed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -41,22 +41,22 @@ impl LiveConfig {
 
     /// Returns the current configuration.
     #[must_use]
-    pub fn now(&self) -> Config {
+    pub fn get(&self) -> Config {
         self.current.borrow().clone()
     }
 
     /// Subscribes to changes.
     #[must_use]
-    pub fn follow(&self) -> watch::Receiver<Config> {
+    pub fn subscribe(&self) -> watch::Receiver<Config> {
         self.current.subscribe()
     }
 
     /// Applies the changes that need no restart, and returns all changes. `settings` must be those of `new`.
-    pub fn take(&self, new: &Config, settings: &[Setting]) -> Changes {
-        let mut changes = Changes::default();
+    pub fn apply(&self, new: &Config, settings: &[Setting]) -> ConfigChanges {
+        let mut changes = ConfigChanges::default();
         self.current.send_if_modified(|current| {
             changes = current.compare(new, settings);
-            current.take_live(new);
+            current.apply_live_keys(new);
             !changes.is_empty()
         });
         changes
@@ -64,29 +64,29 @@ impl LiveConfig {
 }
 
 impl Config {
-    fn compare(&self, new: &Self, settings: &[Setting]) -> Changes {
+    fn compare(&self, new: &Self, settings: &[Setting]) -> ConfigChanges {
         let before = self.settings();
         let differs = |setting: &&Setting| {
             before.iter().any(|old| old.key == setting.key && old.value != setting.value)
         };
         let is_live = |setting: &Setting| Key::find(setting.key).is_some_and(|key| key.is_live);
-        let (taken, waiting) = settings.iter().filter(differs).cloned().partition(is_live);
+        let (applied, needs_restart) = settings.iter().filter(differs).cloned().partition(is_live);
         let missing = |these: &[WorkerDefinition], those: &[WorkerDefinition]| {
             these.iter().filter(|worker| !those.contains(worker)).count()
         };
         let is_listed =
             |worker: &&WorkerDefinition| new.workers.iter().any(|other| other.spec.id == worker.spec.id);
-        Changes {
-            taken,
-            waiting,
-            workers_new: missing(&new.workers, &self.workers),
-            workers_gone: self.workers.iter().filter(|worker| !is_listed(worker)).count(),
+        ConfigChanges {
+            applied,
+            needs_restart,
+            workers_changed: missing(&new.workers, &self.workers),
+            workers_removed: self.workers.iter().filter(|worker| !is_listed(worker)).count(),
         }
     }
 
     /// Copies the values of the keys that are marked `live`; a test compares them. All other keys configure
     /// components that are created once, when the node starts. Discovery is restarted.
-    fn take_live(&mut self, new: &Self) {
+    fn apply_live_keys(&mut self, new: &Self) {
         self.log.filter.clone_from(&new.log.filter);
         self.drain = new.drain;
         if let (Some(snapshot), Some(new)) = (&mut self.snapshot, &new.snapshot) {
@@ -108,7 +108,7 @@ mod tests {
     use std::path::Path;
 
     /// Loads a file with these lines and a snapshot path, which the snapshot interval needs.
-    fn load(lines: &str) -> crate::config::Loaded {
+    fn load(lines: &str) -> crate::config::LoadedConfig {
         let mut loaded = None;
         Jail::expect_with(|jail| {
             jail.create_file("kvindex.toml", &format!("server.snapshot_path = \"s\"\n{lines}"))?;
@@ -125,12 +125,12 @@ mod tests {
             "server.log_filter = \"debug\"\nserver.snapshot_interval = \"7s\"\nserver.drain = \"3s\"\n\
              limits.max_batch = 9\n",
         );
-        let changes = live.take(&new.config, &new.settings);
+        let changes = live.apply(&new.config, &new.settings);
         let keys = |settings: &[Setting]| settings.iter().map(|s| s.key).collect::<Vec<_>>();
         let marked = Key::all().iter().filter(|key| key.is_live && key.section() == "server");
-        assert_eq!(keys(&changes.taken).len(), marked.count());
-        assert_eq!(keys(&changes.waiting), ["limits.max_batch"]);
-        for (old, new) in live.now().settings().iter().zip(new.config.settings()) {
+        assert_eq!(keys(&changes.applied).len(), marked.count());
+        assert_eq!(keys(&changes.needs_restart), ["limits.max_batch"]);
+        for (old, new) in live.get().settings().iter().zip(new.config.settings()) {
             let is_new = *old == new;
             assert!(
                 is_new || new.key == "limits.max_batch",
@@ -139,16 +139,16 @@ mod tests {
             );
         }
         // Keys that need a restart are reported at every reload.
-        assert_eq!(keys(&live.take(&new.config, &new.settings).waiting), ["limits.max_batch"]);
+        assert_eq!(keys(&live.apply(&new.config, &new.settings).needs_restart), ["limits.max_batch"]);
     }
 
     #[test]
     fn discovery_keys_apply_on_reload() {
         let live = LiveConfig::new(load("").config);
         let new = load("[discovery]\nsource = \"kubernetes\"\npod_selector = \"a=b\"\nresync = \"5s\"\n");
-        let changes = live.take(&new.config, &new.settings);
-        assert_eq!((changes.taken.len(), changes.waiting.len()), (3, 0));
-        assert_eq!(live.now().discovery, new.config.discovery);
+        let changes = live.apply(&new.config, &new.settings);
+        assert_eq!((changes.applied.len(), changes.needs_restart.len()), (3, 0));
+        assert_eq!(live.get().discovery, new.config.discovery);
         let mut marked = Key::all().iter().filter(|key| key.section() == "discovery");
         assert!(marked.all(|key| key.is_live));
     }
@@ -160,9 +160,9 @@ mod tests {
         };
         let live = LiveConfig::new(load(&(worker("a", 1) + &worker("b", 2) + &worker("c", 3))).config);
         let new = load(&(worker("a", 1) + &worker("b", 9) + &worker("d", 4)));
-        let changes = live.take(&new.config, &new.settings);
-        assert_eq!((changes.workers_new, changes.workers_gone), (2, 1));
-        assert_eq!(live.now().workers.len(), 3);
-        assert!(live.take(&new.config, &new.settings).is_empty());
+        let changes = live.apply(&new.config, &new.settings);
+        assert_eq!((changes.workers_changed, changes.workers_removed), (2, 1));
+        assert_eq!(live.get().workers.len(), 3);
+        assert!(live.apply(&new.config, &new.settings).is_empty());
     }
 }

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::cgroup::MemoryLimit;
-use super::forms::Form;
+use super::forms::ValueSyntax;
 use super::ingest::BACKLOG;
 use super::keys::{Flags, Key, Section, Shown};
 use super::limits::INDEX_CAP;
-use super::{Config, ConfigError, DiscoveryConfig, Loaded, Setting};
+use super::{Config, ConfigError, DiscoveryConfig, LoadedConfig, Setting};
 use crate::workers::RawWorker;
 
 /// Prefix of kvindex's environment variables.
@@ -34,7 +34,7 @@ const OTHER_VARIABLES: [&str; 10] = [
 
 /// A value as written.
 #[derive(Debug)]
-struct Written {
+struct RawSetting {
     text: String,
     /// File, variable or flag.
     origin: String,
@@ -43,7 +43,7 @@ struct Written {
 /// The values as written in file, environment and flags. Keys without a value have their defaults.
 #[derive(Debug, Default)]
 pub struct Reader {
-    written: BTreeMap<&'static str, Written>,
+    written: BTreeMap<&'static str, RawSetting>,
     pub(super) workers: Vec<RawWorker>,
     file: String,
 }
@@ -55,14 +55,14 @@ impl Reader {
         if let Some(path) = file {
             let text = std::fs::read_to_string(path)
                 .map_err(|source| ConfigError::Unreadable { path: path.into(), source })?;
-            reader = Self::of_text(&text, path.display().to_string())?;
+            reader = Self::from_toml(&text, path.display().to_string())?;
         }
         for key in Key::all() {
             let variable = key.variable();
             let value = std::env::var(&variable).ok().filter(|text| !text.is_empty());
-            let value = value.map(|text| Written { text, origin: variable });
+            let value = value.map(|text| RawSetting { text, origin: variable });
             let flag = flags.values.get(key.name);
-            let flag = flag.map(|text| Written { text: text.clone(), origin: key.flag() });
+            let flag = flag.map(|text| RawSetting { text: text.clone(), origin: key.flag() });
             if let Some(written) = flag.or(value) {
                 reader.written.insert(key.name, written);
             }
@@ -70,7 +70,7 @@ impl Reader {
         Ok(reader)
     }
 
-    fn of_text(text: &str, file: String) -> Result<Self, ConfigError> {
+    fn from_toml(text: &str, file: String) -> Result<Self, ConfigError> {
         #[derive(Deserialize)]
         struct FileOnly {
             #[serde(default)]
@@ -109,19 +109,19 @@ impl Reader {
                 return Err(ConfigError::Invalid { key, value, origin, reason });
             }
         };
-        self.written.insert(key.name, Written { text, origin });
+        self.written.insert(key.name, RawSetting { text, origin });
         Ok(())
     }
 
     /// Reads the value of a key.
-    pub(super) fn read<T, F: Form<T>>(
+    pub(super) fn read<T, F: ValueSyntax<T>>(
         &self,
         key: &'static str,
         default: &str,
         form: &F,
     ) -> Result<T, ConfigError> {
         let written = self.written.get(key).map(|written| written.text.trim());
-        let text = written.filter(|text| F::TAKES_EMPTY || !text.is_empty()).unwrap_or(default);
+        let text = written.filter(|text| F::ALLOWS_EMPTY || !text.is_empty()).unwrap_or(default);
         form.parse(text).map_err(|reason| self.invalid(key, text, &reason))
     }
 
@@ -146,34 +146,34 @@ impl Config {
     ///
     /// # Errors
     /// Returns an error if the file cannot be read, a key is unknown, or a value is not accepted.
-    pub fn load(file: Option<&Path>, flags: &Flags) -> Result<Loaded, ConfigError> {
-        Self::load_under(file, flags, MemoryLimit::of_this_process().as_ref())
+    pub fn load(file: Option<&Path>, flags: &Flags) -> Result<LoadedConfig, ConfigError> {
+        Self::load_with_memory_limit(file, flags, MemoryLimit::of_this_process().as_ref())
     }
 
     /// Like [`Config::load`], with the given memory limit.
-    pub(super) fn load_under(
+    pub(super) fn load_with_memory_limit(
         file: Option<&Path>,
         flags: &Flags,
         memory: Option<&MemoryLimit>,
-    ) -> Result<Loaded, ConfigError> {
+    ) -> Result<LoadedConfig, ConfigError> {
         let reader = Reader::gather(file, flags)?;
         let mut config = Self::checked(&reader)?;
         let index = memory.filter(|_| !reader.is_set(INDEX_CAP));
         let backlog = memory.filter(|_| !reader.is_set(BACKLOG));
-        if let Some(granted) = index {
-            config.limits.cap_index(granted.index_bytes());
+        if let Some(limit) = index {
+            config.limits.cap_index(limit.index_bytes());
         }
-        let follows = config.follow_index_bytes(&reader);
-        if let Some(granted) = backlog {
-            config.ingest.limit_backlog(granted.backlog_bytes());
+        let derived = config.derive_limits(&reader);
+        if let Some(limit) = backlog {
+            config.ingest.limit_backlog(limit.backlog_bytes());
         }
         let settings = config.settings_from(|key| match (index, backlog) {
-            (Some(granted), _) if key == INDEX_CAP => granted.index_origin(),
-            (_, Some(granted)) if key == BACKLOG => granted.backlog_origin(),
-            _ if follows.contains(&key) => format!("follows from {INDEX_CAP}"),
+            (Some(limit), _) if key == INDEX_CAP => limit.index_origin(),
+            (_, Some(limit)) if key == BACKLOG => limit.backlog_origin(),
+            _ if derived.contains(&key) => format!("follows from {INDEX_CAP}"),
             _ => reader.origin(key),
         });
-        Ok(Loaded { config, unknown_variables: unknown_variables(), settings })
+        Ok(LoadedConfig { config, unknown_variables: unknown_variables(), settings })
     }
 
     /// Returns every value in effect, with `default` as the origin.
@@ -196,8 +196,8 @@ impl Config {
     ///
     /// # Errors
     /// Returns an error if a key is unknown, or a value is not accepted.
-    pub fn of_text(text: &str) -> Result<Self, ConfigError> {
-        Self::checked(&Reader::of_text(text, "text".into())?)
+    pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
+        Self::checked(&Reader::from_toml(text, "text".into())?)
     }
 }
 

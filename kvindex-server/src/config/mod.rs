@@ -38,7 +38,7 @@ pub use ingest::IngestConfig;
 pub use keys::{Flags, Key};
 use keys::{Section, Shown, section};
 pub use limits::{AccessConfig, ApiLimits};
-pub use live::{Changes, LiveConfig};
+pub use live::{ConfigChanges, LiveConfig};
 use load::Reader;
 pub use server::{LogConfig, LogFormat, NetConfig, SnapshotConfig, TraceConfig};
 pub use tls::{PeerTlsConfig, PublicTlsConfig, TlsConfig};
@@ -133,7 +133,7 @@ impl Section for Vec<WorkerDefinition> {
 /// Returns the memory limit of this process in bytes, and the control group's file that contains it, or `None` if there
 /// is no limit.
 #[must_use]
-pub fn memory_granted() -> Option<(u64, PathBuf)> {
+pub fn memory_limit() -> Option<(u64, PathBuf)> {
     cgroup::MemoryLimit::of_this_process().map(|limit| (limit.bytes, limit.file))
 }
 
@@ -196,7 +196,7 @@ pub struct Setting {
 
 /// A configuration with the origin of every value.
 #[derive(Debug)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// The checked configuration.
     pub config: Config,
     /// Unknown environment variables with kvindex's prefix, which are probably misspelled.
@@ -205,7 +205,7 @@ pub struct Loaded {
     pub settings: Vec<Setting>,
 }
 
-impl Loaded {
+impl LoadedConfig {
     /// Returns every value with its origin, one per line, as a configuration file with comments.
     #[must_use]
     pub fn print_config(&self) -> String {

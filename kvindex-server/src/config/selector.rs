@@ -22,12 +22,12 @@ pub struct Term {
     /// Key of the tested label.
     pub key: String,
     /// Condition on the label.
-    pub test: Test,
+    pub test: LabelCondition,
 }
 
 /// Condition on a label.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Test {
+pub enum LabelCondition {
     /// The label exists and has one of these values.
     In(BTreeSet<String>),
     /// The label is missing or has none of these values.
@@ -52,12 +52,12 @@ impl Selector {
     /// Returns whether the labels pass all terms.
     #[must_use]
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
-        self.terms.iter().all(|term| term.holds(labels))
+        self.terms.iter().all(|term| term.matches(labels))
     }
 
     /// Returns the terms that the labels fail.
     pub fn failing<'a>(&'a self, labels: &'a BTreeMap<String, String>) -> impl Iterator<Item = &'a Term> {
-        self.terms.iter().filter(|term| !term.holds(labels))
+        self.terms.iter().filter(|term| !term.matches(labels))
     }
 
     /// Returns all terms in the order in which they were written.
@@ -70,13 +70,13 @@ impl Selector {
 impl Term {
     /// Returns whether the labels pass this term.
     #[must_use]
-    pub fn holds(&self, labels: &BTreeMap<String, String>) -> bool {
+    pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
         let value = labels.get(&self.key);
         match &self.test {
-            Test::In(values) => value.is_some_and(|value| values.contains(value)),
-            Test::NotIn(values) => value.is_none_or(|value| !values.contains(value)),
-            Test::Exists => value.is_some(),
-            Test::Missing => value.is_none(),
+            LabelCondition::In(values) => value.is_some_and(|value| values.contains(value)),
+            LabelCondition::NotIn(values) => value.is_none_or(|value| !values.contains(value)),
+            LabelCondition::Exists => value.is_some(),
+            LabelCondition::Missing => value.is_none(),
         }
     }
 }
@@ -118,31 +118,35 @@ fn term(text: &str) -> Result<Term, SelectorError> {
         return Err(error(text, "is empty"));
     }
     if let Some(key) = text.strip_prefix('!') {
-        return named(text, key, Test::Missing);
+        return term_with_key(text, key, LabelCondition::Missing);
     }
     if let Some((head, values)) = text.strip_suffix(')').and_then(|rest| rest.split_once('(')) {
         let mut words = head.split_whitespace();
         let values = one_of(text, values)?;
         return match (words.next(), words.next(), words.next()) {
-            (Some(key), Some("in"), None) => named(text, key, Test::In(values)),
-            (Some(key), Some("notin"), None) => named(text, key, Test::NotIn(values)),
+            (Some(key), Some("in"), None) => term_with_key(text, key, LabelCondition::In(values)),
+            (Some(key), Some("notin"), None) => term_with_key(text, key, LabelCondition::NotIn(values)),
             _ => Err(error(text, "needs `in` or `notin` before the values")),
         };
     }
     for (sign, negative) in [("!=", true), ("==", false), ("=", false)] {
         if let Some((key, value)) = text.split_once(sign) {
-            let values = BTreeSet::from([checked(text, value.trim())?]);
-            return named(text, key, if negative { Test::NotIn(values) } else { Test::In(values) });
+            let values = BTreeSet::from([checked_value(text, value.trim())?]);
+            return term_with_key(
+                text,
+                key,
+                if negative { LabelCondition::NotIn(values) } else { LabelCondition::In(values) },
+            );
         }
     }
-    named(text, text, Test::Exists)
+    term_with_key(text, text, LabelCondition::Exists)
 }
 
 fn one_of(text: &str, values: &str) -> Result<BTreeSet<String>, SelectorError> {
-    values.split(',').map(|value| checked(text, value.trim())).collect()
+    values.split(',').map(|value| checked_value(text, value.trim())).collect()
 }
 
-fn named(text: &str, key: &str, test: Test) -> Result<Term, SelectorError> {
+fn term_with_key(text: &str, key: &str, test: LabelCondition) -> Result<Term, SelectorError> {
     let key = key.trim();
     let (prefix, name) = key.split_once('/').map_or((None, key), |(prefix, name)| (Some(prefix), name));
     if name.is_empty() || !is_name(name) {
@@ -154,7 +158,7 @@ fn named(text: &str, key: &str, test: Test) -> Result<Term, SelectorError> {
     Ok(Term { key: key.to_owned(), test })
 }
 
-fn checked(text: &str, value: &str) -> Result<String, SelectorError> {
+fn checked_value(text: &str, value: &str) -> Result<String, SelectorError> {
     if !value.is_empty() && !is_name(value) {
         let reason = format!(
             "has the value {value:?}; a label's value has at most {MAX_NAME} letters, digits, '-', '_' and '.', and \
@@ -186,12 +190,12 @@ impl fmt::Display for Term {
         let list = |values: &BTreeSet<String>| values.iter().cloned().collect::<Vec<_>>().join(",");
         let key = &self.key;
         match &self.test {
-            Test::In(values) if values.len() == 1 => write!(f, "{key}={}", list(values)),
-            Test::In(values) => write!(f, "{key} in ({})", list(values)),
-            Test::NotIn(values) if values.len() == 1 => write!(f, "{key}!={}", list(values)),
-            Test::NotIn(values) => write!(f, "{key} notin ({})", list(values)),
-            Test::Exists => f.write_str(key),
-            Test::Missing => write!(f, "!{key}"),
+            LabelCondition::In(values) if values.len() == 1 => write!(f, "{key}={}", list(values)),
+            LabelCondition::In(values) => write!(f, "{key} in ({})", list(values)),
+            LabelCondition::NotIn(values) if values.len() == 1 => write!(f, "{key}!={}", list(values)),
+            LabelCondition::NotIn(values) => write!(f, "{key} notin ({})", list(values)),
+            LabelCondition::Exists => f.write_str(key),
+            LabelCondition::Missing => write!(f, "!{key}"),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::ConfigError;
-use super::forms::{Count, FilePath, Listen, Optional, Share, Switch, Text, Time, Word};
+use super::forms::{Count, FilePath, Listen, OneOf, Optional, Share, Switch, Text, Time};
 use super::keys::{FromKeys, Key, Section, Shown, section};
 use super::load::Reader;
 
@@ -27,7 +27,7 @@ section! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct LogConfig {
         /// Format of log lines: text or json.
-        pub format: LogFormat = "server.log_format", "text", Word(&LOG_FORMATS);
+        pub format: LogFormat = "server.log_format", "text", OneOf(&LOG_FORMATS);
         /// Log filter, such as info or kvindex_server=debug.
         pub filter: String = "server.log_filter",
             "info,openraft=error,kube_runtime=error,kube_client=off,fjall=warn,lsm_tree=warn", Text, essential, live;
@@ -120,7 +120,7 @@ impl FromKeys for Option<TraceConfig> {
     }
 
     fn to_keys(&self) -> TraceKeys {
-        let usual = || TraceKeys::default();
-        self.clone().map_or_else(usual, |TraceConfig { endpoint, share }| TraceKeys { endpoint, share })
+        let defaults = || TraceKeys::default();
+        self.clone().map_or_else(defaults, |TraceConfig { endpoint, share }| TraceKeys { endpoint, share })
     }
 }

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use super::ConfigError;
-use super::forms::{FilePath, Optional, Text, Word};
+use super::forms::{FilePath, OneOf, Optional, Text};
 use super::keys::{FromKeys, Key, Section, Shown, section};
 use super::load::Reader;
-use crate::net::{ClientAuth, Files, Host, Named};
+use crate::net::{ClientAuth, Host, TlsFile, TlsFiles};
 
 /// Configuration of TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct TlsConfig {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicTlsConfig {
     /// Certificate, key, and the CA of client certificates if these are requested.
-    pub files: Files,
+    pub files: TlsFiles,
     /// Whether clients must present a certificate.
     pub client_auth: ClientAuth,
 }
@@ -30,7 +30,7 @@ pub struct PublicTlsConfig {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTlsConfig {
     /// Certificate, key and CA.
-    pub files: Files,
+    pub files: TlsFiles,
     /// Name in the certificate of every node; `None` for the node's address.
     pub name: Option<String>,
 }
@@ -45,7 +45,7 @@ section! {
         client_ca: Option<PathBuf> = "tls.client_ca", "", Optional("", FilePath);
         /// Whether clients must present a certificate: require or optional. Without a value: require, if client_ca is
         /// set.
-        client_auth: Option<ClientAuth> = "tls.client_auth", "", Optional("", Word(&ClientAuth::ALL));
+        client_auth: Option<ClientAuth> = "tls.client_auth", "", Optional("", OneOf(&ClientAuth::ALL));
         /// Certificate of this node for connections between nodes, PEM, valid for server and client use.
         peer_cert: Option<PathBuf> = "tls.peer_cert", "", Optional("", FilePath);
         /// Private key of peer_cert, PEM.
@@ -61,8 +61,8 @@ impl FromKeys for TlsConfig {
     type Keys = TlsKeys;
 
     fn from_keys(keys: TlsKeys, from: &Reader) -> Result<Self, ConfigError> {
-        let named = |key, path: Option<PathBuf>| path.map(|path| Named { key, path });
-        let needs = |named: &Named, needed: &str| {
+        let named = |key, path: Option<PathBuf>| path.map(|path| TlsFile { key, path });
+        let needs = |named: &TlsFile, needed: &str| {
             Err(from.invalid(named.key, &named.path.display().to_string(), &format!("needs {needed}")))
         };
         let ca = named("tls.client_ca", keys.client_ca);
@@ -73,7 +73,7 @@ impl FromKeys for TlsConfig {
         let client_auth = keys.client_auth.unwrap_or_default();
         let public = match (named("tls.cert", keys.cert), named("tls.key", keys.key), ca) {
             (Some(cert), Some(key), ca) => {
-                Some(PublicTlsConfig { files: Files { cert, key, ca }, client_auth })
+                Some(PublicTlsConfig { files: TlsFiles { cert, key, ca }, client_auth })
             }
             (None, None, None) => None,
             (None, None, Some(ca)) => return needs(&ca, "tls.cert and tls.key"),
@@ -88,7 +88,7 @@ impl FromKeys for TlsConfig {
         let name = keys.peer_name;
         let peer = match files {
             [Some(cert), Some(key), ca @ Some(_)] => {
-                Some(PeerTlsConfig { files: Files { cert, key, ca }, name })
+                Some(PeerTlsConfig { files: TlsFiles { cert, key, ca }, name })
             }
             files => {
                 let name = named("tls.peer_name", name.map(Into::into));
@@ -111,7 +111,7 @@ impl FromKeys for TlsConfig {
     }
 
     fn to_keys(&self) -> TlsKeys {
-        let files = |files: Option<&Files>| {
+        let files = |files: Option<&TlsFiles>| {
             let ca = files.and_then(|files| files.ca.as_ref()).map(|ca| ca.path.clone());
             (files.map(|files| files.cert.path.clone()), files.map(|files| files.key.path.clone()), ca)
         };

@@ -73,13 +73,13 @@ impl Condition {
 
 /// A condition with its cause and remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub(crate) struct DiscoveryFailure {
     pub(crate) condition: Condition,
     pub(crate) message: String,
     pub(crate) advice: &'static str,
 }
 
-impl Failure {
+impl DiscoveryFailure {
     /// Creates a failure with its condition's advice.
     pub(crate) fn new(condition: Condition, message: impl Into<String>) -> Self {
         Self { condition, message: message.into(), advice: condition.advice() }
@@ -89,32 +89,32 @@ impl Failure {
 /// Conditions that currently hold.
 #[derive(Debug, Default)]
 pub(crate) struct Conditions {
-    holding: BTreeSet<Condition>,
+    active: BTreeSet<Condition>,
 }
 
 impl Conditions {
     /// Records that a condition holds, and logs it if it is new.
-    pub(crate) fn begin(&mut self, failure: Failure) {
-        let Failure { condition, message, advice } = failure;
-        if self.holding.insert(condition) {
+    pub(crate) fn begin(&mut self, failure: DiscoveryFailure) {
+        let DiscoveryFailure { condition, message, advice } = failure;
+        if self.active.insert(condition) {
             tracing::warn!(condition = condition.name(), advice, "discovery: {message}");
         }
     }
 
     /// Records that a condition no longer holds, and logs that if it did before.
     pub(crate) fn end(&mut self, condition: Condition) {
-        if self.holding.remove(&condition) {
+        if self.active.remove(&condition) {
             tracing::info!(condition = condition.name(), "discovery condition cleared");
         }
     }
 
-    pub(crate) fn holds(&self, condition: Condition) -> bool {
-        self.holding.contains(&condition)
+    pub(crate) fn is_active(&self, condition: Condition) -> bool {
+        self.active.contains(&condition)
     }
 
     /// Clears all conditions without logging: another node runs discovery now.
     pub(crate) fn clear(&mut self) {
-        self.holding.clear();
+        self.active.clear();
     }
 }
 
@@ -126,11 +126,13 @@ mod tests {
     fn a_condition_holds_until_it_ends() {
         let mut conditions = Conditions::default();
         for _ in 0..2 {
-            conditions.begin(Failure::new(Condition::Forbidden, "403"));
-            assert!(conditions.holds(Condition::Forbidden) && !conditions.holds(Condition::Unreachable));
+            conditions.begin(DiscoveryFailure::new(Condition::Forbidden, "403"));
+            assert!(
+                conditions.is_active(Condition::Forbidden) && !conditions.is_active(Condition::Unreachable)
+            );
         }
         conditions.end(Condition::Forbidden);
         conditions.end(Condition::Unreachable);
-        assert!(!conditions.holds(Condition::Forbidden) && !conditions.holds(Condition::Unreachable));
+        assert!(!conditions.is_active(Condition::Forbidden) && !conditions.is_active(Condition::Unreachable));
     }
 }

@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use kvindex_core::{GapPolicy, PodRef};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::objects::{Container, ContainerRun, ObjectName, Pod, Port};
 use super::roles;
-use super::seen::{Container, ContainerRun, Name, Pod, Port};
 use super::verdict::{PodReport, Verdict};
 use crate::config::DiscoveryConfig;
 use crate::net::Endpoint;
@@ -30,7 +30,7 @@ pub(crate) struct FoundEngine {
     /// Whether the pod is ready.
     pub ready: bool,
     /// Container start, pod creation and pod UID. If two engines claim one endpoint, the greater value wins.
-    pub(super) since: (i64, i64, String),
+    pub(super) recency: (i64, i64, String),
     /// Endpoint of data-parallel rank 0 if that rank ran in this pod.
     pub(super) base: Endpoint,
 }
@@ -56,13 +56,14 @@ impl FoundEngine {
         if first == 0 {
             return;
         }
-        let moved = |endpoint: &str| Some(Endpoint::parse(endpoint).ok()?.of_rank(first).ok()?.to_string());
+        let shifted =
+            |endpoint: &str| Some(Endpoint::parse(endpoint).ok()?.for_rank(first).ok()?.to_string());
         for stream in &mut self.definition.streams {
             // The probe found a publisher on this port, so the endpoint is valid.
-            let Some(endpoint) = moved(&stream.endpoint) else { continue };
+            let Some(endpoint) = shifted(&stream.endpoint) else { continue };
             stream.endpoint = endpoint;
             stream.dp_rank.0 += first;
-            stream.replay_endpoint = stream.replay_endpoint.as_deref().and_then(moved);
+            stream.replay_endpoint = stream.replay_endpoint.as_deref().and_then(shifted);
         }
     }
 }
@@ -81,8 +82,9 @@ pub(super) fn engine_of(
         return Err(Verdict::Gone { reason: format!("the pod's phase is {}", pod.phase) });
     }
     let (container, port) = publisher(pod, config)?;
-    let Some(life) = &container.life else {
-        let why = if container.waits_for.is_empty() { "not started yet" } else { &container.waits_for };
+    let Some(run) = &container.run else {
+        let why =
+            if container.waiting_reason.is_empty() { "not started yet" } else { &container.waiting_reason };
         return Err(Verdict::NotYet {
             reason: format!("container {} is not running: {why}", container.name),
         });
@@ -90,14 +92,14 @@ pub(super) fn engine_of(
     let Some(address) = address(pod, config, &mut report.notes) else {
         return Err(Verdict::NotYet { reason: "the pod has no address yet".into() });
     };
-    let raw = raw_worker(pod, container, (address, port, life), config, report)?;
+    let raw = raw_worker(pod, container, (address, port, run), config, report)?;
     let definition = raw
         .check(gap_policy)
-        .map_err(|error| Verdict::Refused { reason: name_label(&error.field, &error.message, config) })?;
+        .map_err(|error| Verdict::Refused { reason: label_error(&error.field, &error.message, config) })?;
     report.streams = definition.streams.iter().map(|stream| stream.endpoint.clone()).collect();
-    let since = (life.started, pod.created, pod.uid.clone());
+    let since = (run.started, pod.created, pod.uid.clone());
     let base = Endpoint::Tcp { host: host(address), port };
-    Ok(FoundEngine { definition, ready: pod.ready, since, base })
+    Ok(FoundEngine { definition, ready: pod.ready, recency: since, base })
 }
 
 /// Returns the container that publishes events, and its port.
@@ -111,10 +113,10 @@ fn publisher<'a>(pod: &'a Pod, config: &DiscoveryConfig) -> Result<(&'a Containe
         return Ok(found);
     }
     let Some(number) = ports.publish_number else {
-        let there: Vec<String> = pod.containers.iter().flat_map(|c| &c.ports).map(port_text).collect();
-        let there = if there.is_empty() { "none declared".into() } else { there.join(", ") };
+        let declared: Vec<String> = pod.containers.iter().flat_map(|c| &c.ports).map(port_text).collect();
+        let declared = if declared.is_empty() { "none declared".into() } else { declared.join(", ") };
         let reason = format!(
-            "no port is named {} ({there}); rename the port, or set discovery.port_name or discovery.port",
+            "no port is named {} ({declared}); rename the port, or set discovery.port_name or discovery.port",
             ports.publish
         );
         return Err(Verdict::NoPort { reason });
@@ -148,7 +150,7 @@ fn address(pod: &Pod, config: &DiscoveryConfig, notes: &mut Vec<String>) -> Opti
     };
     let mut addresses = pod.addresses.iter().filter(usable);
     let first = *addresses.clone().next()?;
-    let preferred = addresses.find(|address| config.family.has(address)).copied();
+    let preferred = addresses.find(|address| config.family.contains(address)).copied();
     if preferred.is_none() {
         notes.push(format!("the pod has no address of the family set by server.ip_family; using {first}"));
     }
@@ -158,27 +160,28 @@ fn address(pod: &Pod, config: &DiscoveryConfig, notes: &mut Vec<String>) -> Opti
 fn raw_worker(
     pod: &Pod,
     container: &Container,
-    (address, port, life): (IpAddr, u16, &ContainerRun),
+    (address, port, run): (IpAddr, u16, &ContainerRun),
     config: &DiscoveryConfig,
     report: &mut PodReport,
 ) -> Result<RawWorker, Verdict> {
     let keys = &config.labels;
-    let said = |key: &str| pod.labels.get(key).or_else(|| pod.annotations.get(key)).map(String::as_str);
+    let label_value =
+        |key: &str| pod.labels.get(key).or_else(|| pod.annotations.get(key)).map(String::as_str);
     let refused = |reason: String| Verdict::Refused { reason };
-    let Some(model) = said(&keys.model).filter(|model| !model.is_empty()) else {
+    let Some(model) = label_value(&keys.model).filter(|model| !model.is_empty()) else {
         return Err(refused(format!("there is no label or annotation {} with the model's name", keys.model)));
     };
-    let engine = roles::engine(said(&keys.engine)).map_err(|text| {
+    let engine = roles::engine(label_value(&keys.engine)).map_err(|text| {
         refused(format!("{}={text}: unsupported engine, must be vllm or sglang", keys.engine))
     })?;
-    let ranks = match said(&keys.dp_size).unwrap_or("1").trim().parse::<u32>() {
+    let ranks = match label_value(&keys.dp_size).unwrap_or("1").trim().parse::<u32>() {
         Ok(ranks) if ranks > 0 => ranks,
         _ => {
-            let text = said(&keys.dp_size).unwrap_or_default();
+            let text = label_value(&keys.dp_size).unwrap_or_default();
             return Err(refused(format!("{}={text}: must be a number of at least 1", keys.dp_size)));
         }
     };
-    let role = roles::role(said(&keys.role));
+    let role = roles::role(label_value(&keys.role));
     if !roles::is_known(&role) {
         report.notes.push(format!("{}={role}: unknown role, passed on unchanged", keys.role));
     }
@@ -199,7 +202,7 @@ fn raw_worker(
     report.ready = pod.ready;
     report.role.clone_from(&role);
     Ok(RawWorker {
-        worker_id: worker_id(pod, container, port, life),
+        worker_id: worker_id(pod, container, port, run),
         model: model.to_owned(),
         tenant: config.tenant.clone(),
         engine: engine.to_owned(),
@@ -211,7 +214,7 @@ fn raw_worker(
         }),
         service: report.services.first().cloned(),
         role: Some(role),
-        pd_group: said(&keys.group).map(str::to_owned),
+        pd_group: label_value(&keys.group).map(str::to_owned),
         labels: labels(pod),
         endpoint: format!("tcp://{host}:{port}"),
         replay_endpoint: replay.map_or_else(String::new, |port| format!("tcp://{host}:{port}")),
@@ -223,12 +226,12 @@ fn raw_worker(
 /// Returns the labels that queries can filter by: all but those that identify a rollout's revision and those with long
 /// keys.
 fn labels(pod: &Pod) -> BTreeMap<String, String> {
-    const OF_CONTROLLERS: [&str; 3] =
+    const REVISION_LABELS: [&str; 3] =
         ["pod-template-hash", "controller-revision-hash", "pod-template-generation"];
     let kept = pod
         .labels
         .iter()
-        .filter(|(key, _)| key.len() <= MAX_LABEL && !OF_CONTROLLERS.contains(&key.as_str()));
+        .filter(|(key, _)| key.len() <= MAX_LABEL && !REVISION_LABELS.contains(&key.as_str()));
     kept.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
@@ -251,18 +254,18 @@ fn host(address: IpAddr) -> String {
 }
 
 /// Returns a readable id that differs for every start of the container.
-fn worker_id(pod: &Pod, container: &Container, port: u16, life: &ContainerRun) -> String {
-    let ContainerRun { started, restarts, id } = life;
-    let whole = format!("{}\0{}\0{id}\0{started}\0{restarts}\0{port}", pod.uid, container.name);
-    let digest = xxh3_64(whole.as_bytes()) >> 16;
-    let Name { namespace, name } = &pod.name;
+fn worker_id(pod: &Pod, container: &Container, port: u16, run: &ContainerRun) -> String {
+    let ContainerRun { started, restarts, id } = run;
+    let identity = format!("{}\0{}\0{id}\0{started}\0{restarts}\0{port}", pod.uid, container.name);
+    let digest = xxh3_64(identity.as_bytes()) >> 16;
+    let ObjectName { namespace, name } = &pod.name;
     let cut = name.char_indices().map(|(at, _)| at).take_while(|at| *at <= MAX_POD_NAME).last().unwrap_or(0);
     let name = if name.len() <= MAX_POD_NAME { name.as_str() } else { &name[..cut] };
     format!("{namespace}.{name}.{digest:012x}")
 }
 
 /// Formats an error of a definition's field with the label or setting from which the field was read.
-fn name_label(field: &str, message: &str, config: &DiscoveryConfig) -> String {
+fn label_error(field: &str, message: &str, config: &DiscoveryConfig) -> String {
     let keys = &config.labels;
     let label = match field {
         "model" => &keys.model,

@@ -16,41 +16,41 @@ use tokio::task::JoinSet;
 use super::definition::FoundEngine;
 use super::probe::{PortState, probe};
 use crate::net::Endpoint;
-use crate::node::KnownWorker;
+use crate::node::RegisteredWorker;
 
 /// Maximum pods searched at the same time.
-const AT_ONCE: usize = 32;
-/// Pause between two ports of one pod. With [`AT_ONCE`] it limits the connections per second.
-const PACE: Duration = Duration::from_millis(50);
+const MAX_CONCURRENT_SEARCHES: usize = 32;
+/// Pause between two ports of one pod. With [`MAX_CONCURRENT_SEARCHES`] it limits the connections per second.
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum pods of a deployment whose ranks are probed.
 const MAX_PODS: u32 = 64;
 /// First pause between two searches of one pod. Later pauses are a quarter of the time since the pod became ready.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a pod is no longer searched. Loading a model takes less; engines with KV events off never publish.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const GIVE_UP_AFTER: Duration = Duration::from_secs(3600);
 
 /// First ranks of all discovered engines, and running searches for them.
 #[derive(Debug, Default)]
 pub(crate) struct DpRanks {
-    engines: BTreeMap<WorkerId, Ranks>,
+    engines: BTreeMap<WorkerId, EngineRanks>,
     searches: JoinSet<(WorkerId, u32, PortState)>,
 }
 
 #[derive(Debug)]
-struct Ranks {
+struct EngineRanks {
     first: u32,
     /// State of the first rank's port; `None` before the first search.
     port: Option<PortState>,
     /// Number of ranks in the deployment at the last search.
     deployment: u32,
     /// When the pod became ready.
-    since: Instant,
-    next: Instant,
+    ready_since: Instant,
+    next_search: Instant,
 }
 
 /// Search for `ranks` consecutive publishers.
 #[derive(Debug)]
-struct Search {
+struct RankSearch {
     /// Endpoint on which rank 0 would publish.
     base: Endpoint,
     /// First rank assumed so far.
@@ -66,7 +66,7 @@ impl DpRanks {
     pub(crate) fn assign(
         &mut self,
         engines: &mut BTreeMap<WorkerId, FoundEngine>,
-        known: &[KnownWorker],
+        known: &[RegisteredWorker],
         now: Instant,
     ) {
         self.engines.retain(|worker, _| engines.contains_key(worker));
@@ -75,12 +75,12 @@ impl DpRanks {
             Some(known.get(at)?.definition.streams.first()?.dp_rank.0)
         };
         for (worker, found) in engines {
-            let engine = self.engines.entry(worker.clone()).or_insert_with(|| Ranks {
+            let engine = self.engines.entry(worker.clone()).or_insert_with(|| EngineRanks {
                 first: registered(worker).unwrap_or(0),
                 port: None,
                 deployment: 0,
-                since: now,
-                next: now,
+                ready_since: now,
+                next_search: now,
             });
             found.start_at_rank(engine.first);
         }
@@ -95,7 +95,7 @@ impl DpRanks {
     pub(crate) fn search(
         &mut self,
         found: &BTreeMap<WorkerId, FoundEngine>,
-        is_heard: impl Fn(&FoundEngine) -> bool,
+        has_events: impl Fn(&FoundEngine) -> bool,
         now: Instant,
     ) {
         let mut deployments: BTreeMap<_, u32> = BTreeMap::new();
@@ -109,29 +109,33 @@ impl DpRanks {
             let Some(state) = self.engines.get_mut(worker) else { continue };
             let deployment = deployments.get(&engine.deployment()).copied().unwrap_or(0);
             if !engine.ready {
-                (state.since, state.next) = (now, now);
+                (state.ready_since, state.next_search) = (now, now);
             } else if state.deployment != deployment {
-                (state.deployment, state.next) = (deployment, now);
+                (state.deployment, state.next_search) = (deployment, now);
             }
             let is_open = state.port == Some(PortState::Publishes);
-            let is_due = engine.ready && state.next <= now && now.duration_since(state.since) < PATIENCE;
-            if is_due && !is_open && !is_heard(engine) {
-                let most = engine.ranks().saturating_mul(MAX_PODS).min(MAX_DP_RANKS);
-                due.push((deployment.min(most), worker, engine));
+            let is_due = engine.ready
+                && state.next_search <= now
+                && now.duration_since(state.ready_since) < GIVE_UP_AFTER;
+            if is_due && !is_open && !has_events(engine) {
+                let max_ranks = engine.ranks().saturating_mul(MAX_PODS).min(MAX_DP_RANKS);
+                due.push((deployment.min(max_ranks), worker, engine));
             }
         }
         // Small deployments first, so that a large one with events off does not delay them.
         due.sort_by_key(|(ranks, ..)| *ranks);
-        for (ranks, worker, engine) in due.into_iter().take(AT_ONCE.saturating_sub(self.searches.len())) {
+        for (ranks, worker, engine) in
+            due.into_iter().take(MAX_CONCURRENT_SEARCHES.saturating_sub(self.searches.len()))
+        {
             let Some(state) = self.engines.get_mut(worker) else { continue };
             // Prevents a second search while this one runs.
-            state.next = now + PATIENCE;
+            state.next_search = now + GIVE_UP_AFTER;
             let is_free = |rank: &u32| {
                 let owner =
-                    engine.base.of_rank(*rank).map(|endpoint| owners.get(endpoint.to_string().as_str()));
+                    engine.base.for_rank(*rank).map(|endpoint| owners.get(endpoint.to_string().as_str()));
                 owner.is_ok_and(|owner| owner.is_none_or(|owner| *owner == worker))
             };
-            let search = Search {
+            let search = RankSearch {
                 base: engine.base.clone(),
                 first: state.first,
                 ranks: engine.ranks(),
@@ -151,7 +155,7 @@ impl DpRanks {
             let Ok((worker, first, port)) = searched else { continue };
             let Some(engine) = self.engines.get_mut(&worker) else { continue };
             engine.port = Some(port);
-            engine.next = Instant::now() + (engine.since.elapsed() / 4).max(PAUSE);
+            engine.next_search = Instant::now() + (engine.ready_since.elapsed() / 4).max(MIN_SEARCH_INTERVAL);
             if engine.first != first {
                 tracing::info!(%worker, first_rank = first, "found the engine's data-parallel ranks by its ports");
                 engine.first = first;
@@ -166,7 +170,7 @@ impl DpRanks {
     }
 }
 
-impl Search {
+impl RankSearch {
     /// Returns the first rank and the state of its port. The rank changes only if exactly one position fits.
     async fn run(self) -> (u32, PortState) {
         let port = self.probe(self.first).await;
@@ -196,13 +200,13 @@ impl Search {
             if self.probe(rank).await == PortState::Publishes {
                 publishing.push(rank);
             }
-            tokio::time::sleep(PACE).await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
         }
         publishing
     }
 
     async fn probe(&self, rank: u32) -> PortState {
-        match self.base.of_rank(rank) {
+        match self.base.for_rank(rank) {
             Ok(Endpoint::Tcp { host, port }) => probe(&format!("{host}:{port}")).await,
             _ => PortState::Closed,
         }

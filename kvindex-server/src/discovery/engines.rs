@@ -7,13 +7,13 @@ use std::sync::Arc;
 use kvindex_core::{GapPolicy, WorkerId};
 
 use super::definition::{FoundEngine, engine_of};
-use super::seen::{Name, Pod, Seen};
+use super::objects::{KubeObjects, ObjectName, Pod};
 use super::verdict::{PodReport, Selection, ServiceReport, Verdict};
 use crate::config::DiscoveryConfig;
 
 /// Result of evaluating the observed objects.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Found {
+pub(crate) struct Evaluation {
     /// Discovered engines by worker id.
     pub engines: BTreeMap<WorkerId, FoundEngine>,
     /// Ids of the workers of all running engine pods, selected or not.
@@ -26,49 +26,49 @@ pub(crate) struct Found {
 
 /// Evaluates all pods.
 #[must_use]
-pub(crate) fn judge(seen: &Seen, config: &DiscoveryConfig, gap_policy: GapPolicy) -> Found {
-    let behind = pods_behind_services(seen);
-    let mut judged: Vec<(PodReport, Option<FoundEngine>)> = Vec::with_capacity(seen.pods.len());
+pub(crate) fn evaluate(objects: &KubeObjects, config: &DiscoveryConfig, gap_policy: GapPolicy) -> Evaluation {
+    let by_pod = services_by_pod(objects);
+    let mut evaluated: Vec<(PodReport, Option<FoundEngine>)> = Vec::with_capacity(objects.pods.len());
     let mut running_workers = BTreeSet::new();
-    for pod in &seen.pods {
-        let services = behind.get(pod.uid.as_str());
-        let (report, engine) = judge_pod(pod, services, config, gap_policy);
+    for pod in &objects.pods {
+        let services = by_pod.get(pod.uid.as_str());
+        let (report, engine) = evaluate_pod(pod, services, config, gap_policy);
         running_workers.extend(engine.as_ref().map(|engine| engine.definition.spec.id.clone()));
         let selected = report.is_selected();
-        judged.push((report, engine.filter(|_| selected)));
+        evaluated.push((report, engine.filter(|_| selected)));
     }
-    give_addresses_to_the_latest(&mut judged);
-    let selection = selection(seen, config, &judged);
-    let (mut pods, mut engines) = (Vec::with_capacity(judged.len()), BTreeMap::new());
-    for (report, engine) in judged {
+    resolve_endpoint_conflicts(&mut evaluated);
+    let selection = selection(objects, config, &evaluated);
+    let (mut pods, mut engines) = (Vec::with_capacity(evaluated.len()), BTreeMap::new());
+    for (report, engine) in evaluated {
         pods.push(report);
         engines.extend(engine.map(|engine| (engine.definition.spec.id.clone(), engine)));
     }
     pods.sort_by(|a, b| a.pod.cmp(&b.pod));
-    Found { engines, running_workers, pods, selection }
+    Evaluation { engines, running_workers, pods, selection }
 }
 
 /// Returns the selected Services that route to each pod, by pod UID.
-fn pods_behind_services(seen: &Seen) -> BTreeMap<&str, BTreeSet<&Name>> {
-    let wanted: BTreeMap<(&str, &str), &Name> = seen
+fn services_by_pod(objects: &KubeObjects) -> BTreeMap<&str, BTreeSet<&ObjectName>> {
+    let wanted: BTreeMap<(&str, &str), &ObjectName> = objects
         .services
         .iter()
         .map(|service| ((service.name.namespace.as_str(), service.name.name.as_str()), &service.name))
         .collect();
-    let mut behind: BTreeMap<&str, BTreeSet<&Name>> = BTreeMap::new();
-    for slice in &seen.slices {
+    let mut by_pod: BTreeMap<&str, BTreeSet<&ObjectName>> = BTreeMap::new();
+    for slice in &objects.slices {
         if let Some(service) = wanted.get(&(slice.name.namespace.as_str(), slice.service.as_str())) {
             for pod in &slice.pods {
-                behind.entry(pod).or_default().insert(service);
+                by_pod.entry(pod).or_default().insert(service);
             }
         }
     }
-    behind
+    by_pod
 }
 
-fn judge_pod(
+fn evaluate_pod(
     pod: &Arc<Pod>,
-    services: Option<&BTreeSet<&Name>>,
+    services: Option<&BTreeSet<&ObjectName>>,
     config: &DiscoveryConfig,
     gap_policy: GapPolicy,
 ) -> (PodReport, Option<FoundEngine>) {
@@ -113,28 +113,28 @@ fn failed_terms(pod: &Pod, config: &DiscoveryConfig) -> Vec<String> {
 
 /// Resolves conflicts between engines that claim the same endpoint: the newest keeps it. Two pods cannot share an
 /// address, so the data of the older one is outdated.
-fn give_addresses_to_the_latest(judged: &mut [(PodReport, Option<FoundEngine>)]) {
+fn resolve_endpoint_conflicts(evaluated: &mut [(PodReport, Option<FoundEngine>)]) {
     let mut owners: BTreeMap<String, (usize, (i64, i64, String))> = BTreeMap::new();
-    for (number, (_, engine)) in judged.iter().enumerate() {
+    for (number, (_, engine)) in evaluated.iter().enumerate() {
         let Some(engine) = engine else { continue };
         for stream in &engine.definition.streams {
-            let claim = (number, engine.since.clone());
+            let claim = (number, engine.recency.clone());
             match owners.get(&stream.endpoint) {
                 Some((_, since)) if *since >= claim.1 => {}
                 _ => drop(owners.insert(stream.endpoint.clone(), claim)),
             }
         }
     }
-    for number in 0..judged.len() {
-        let Some((_, Some(engine))) = judged.get(number) else { continue };
+    for number in 0..evaluated.len() {
+        let Some((_, Some(engine))) = evaluated.get(number) else { continue };
         let mut endpoints = engine.definition.streams.iter().map(|stream| &stream.endpoint);
         let lost = endpoints.find_map(|endpoint| {
             let (owner, _) = owners.get(endpoint).filter(|(owner, _)| *owner != number)?;
             Some((endpoint.clone(), *owner))
         });
         let Some((endpoint, owner)) = lost else { continue };
-        let owner = judged.get(owner).map_or_else(String::new, |(report, _)| report.pod.clone());
-        if let Some((report, engine)) = judged.get_mut(number) {
+        let owner = evaluated.get(owner).map_or_else(String::new, |(report, _)| report.pod.clone());
+        if let Some((report, engine)) = evaluated.get_mut(number) {
             *engine = None;
             report.verdict =
                 Verdict::Refused { reason: format!("{endpoint} belongs to {owner}, which is newer") };
@@ -143,29 +143,29 @@ fn give_addresses_to_the_latest(judged: &mut [(PodReport, Option<FoundEngine>)])
 }
 
 fn selection(
-    seen: &Seen,
+    objects: &KubeObjects,
     config: &DiscoveryConfig,
-    judged: &[(PodReport, Option<FoundEngine>)],
+    evaluated: &[(PodReport, Option<FoundEngine>)],
 ) -> Selection {
-    let reports = || judged.iter().map(|(report, _)| report);
-    let of_selected = |is: fn(&Verdict) -> bool| {
+    let reports = || evaluated.iter().map(|(report, _)| report);
+    let count_selected = |is: fn(&Verdict) -> bool| {
         reports().filter(|report| report.is_selected() && is(&report.verdict)).count()
     };
-    let services = seen.services.iter().map(|service| {
+    let services = objects.services.iter().map(|service| {
         let name = &service.name;
-        let fronts = |report: &&PodReport| {
+        let is_backend = |report: &&PodReport| {
             report.namespace() == name.namespace && report.services.contains(&name.name)
         };
-        let others = seen
+        let others = objects
             .slices
             .iter()
             .filter(|slice| slice.name.namespace == name.namespace && slice.service == name.name)
-            .map(|slice| slice.others)
+            .map(|slice| slice.other_endpoints)
             .sum();
         ServiceReport {
             service: name.to_string(),
-            pods: reports().filter(fronts).count(),
-            engines: reports().filter(fronts).filter(|report| report.is_engine()).count(),
+            pods: reports().filter(is_backend).count(),
+            engines: reports().filter(is_backend).filter(|report| report.is_engine()).count(),
             others,
         }
     });
@@ -174,11 +174,11 @@ fn selection(
     Selection {
         pod_selector: config.pod_selector.as_ref().map(ToString::to_string),
         service_selector: config.service_selector.as_ref().map(ToString::to_string),
-        pods: seen.pods.len(),
+        pods: objects.pods.len(),
         selected: reports().filter(|report| report.is_selected()).count(),
-        engines: judged.iter().filter(|(_, engine)| engine.is_some()).count(),
-        starting: of_selected(|verdict| matches!(verdict, Verdict::NotYet { .. })),
-        ended: of_selected(|verdict| matches!(verdict, Verdict::Gone { .. })),
+        engines: evaluated.iter().filter(|(_, engine)| engine.is_some()).count(),
+        starting: count_selected(|verdict| matches!(verdict, Verdict::NotYet { .. })),
+        ended: count_selected(|verdict| matches!(verdict, Verdict::Gone { .. })),
         services,
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of which pods are engines, and why others are not.
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::discovery::seen::{Container, ContainerRun, Port, Service, Slice};
+use crate::discovery::objects::{Container, ContainerRun, KubeService, Port, Slice};
 use crate::net::IpFamily;
 use crate::workers::WorkerDefinition;
 
@@ -9,8 +9,8 @@ pub(crate) fn settings() -> DiscoveryConfig {
     DiscoveryConfig { pod_selector: Some("app=vllm".parse().unwrap()), ..DiscoveryConfig::default() }
 }
 
-pub(crate) fn name(text: &str) -> Name {
-    Name { namespace: "ns".into(), name: text.into() }
+pub(crate) fn name(text: &str) -> ObjectName {
+    ObjectName { namespace: "ns".into(), name: text.into() }
 }
 
 pub(crate) fn port(name: &str, number: u16) -> Port {
@@ -33,8 +33,8 @@ pub(crate) fn pod(called: &str, address: &str) -> Pod {
         containers: vec![Container {
             name: "engine".into(),
             ports: vec![port("http", 8000), port("zmq-pub", 5557), port("zmq-replay", 5600)],
-            life: Some(ContainerRun { started: 1010, restarts: 0, id: "containerd://1".into() }),
-            waits_for: String::new(),
+            run: Some(ContainerRun { started: 1010, restarts: 0, id: "containerd://1".into() }),
+            waiting_reason: String::new(),
         }],
     }
 }
@@ -42,26 +42,26 @@ pub(crate) fn pod(called: &str, address: &str) -> Pod {
 pub(crate) fn engine(called: &str, role: &str) -> (WorkerId, FoundEngine) {
     let mut pod = pod(called, "10.0.0.1");
     pod.labels.insert("openfuyao.com/pdRole".into(), role.into());
-    let found = judge(&seen(vec![pod]), &settings(), GapPolicy::Purge);
+    let found = evaluate(&seen(vec![pod]), &settings(), GapPolicy::Purge);
     found.engines.into_iter().next().unwrap()
 }
 
-pub(crate) fn seen(pods: Vec<Pod>) -> Seen {
-    Seen { pods: pods.into_iter().map(Arc::new).collect(), ..Seen::default() }
+pub(crate) fn seen(pods: Vec<Pod>) -> KubeObjects {
+    KubeObjects { pods: pods.into_iter().map(Arc::new).collect(), ..KubeObjects::default() }
 }
 
-fn found(pods: Vec<Pod>) -> Found {
-    judge(&seen(pods), &settings(), GapPolicy::Purge)
+fn found(pods: Vec<Pod>) -> Evaluation {
+    evaluate(&seen(pods), &settings(), GapPolicy::Purge)
 }
 
 /// Returns the verdict on one pod after changing the pod and the settings.
 fn verdict(change: impl FnOnce(&mut Pod, &mut DiscoveryConfig)) -> PodReport {
     let (mut pod, mut settings) = (pod("p", "10.0.0.1"), settings());
     change(&mut pod, &mut settings);
-    judge(&seen(vec![pod]), &settings, GapPolicy::Purge).pods.remove(0)
+    evaluate(&seen(vec![pod]), &settings, GapPolicy::Purge).pods.remove(0)
 }
 
-fn only(found: &Found) -> &WorkerDefinition {
+fn only(found: &Evaluation) -> &WorkerDefinition {
     assert_eq!(found.engines.len(), 1, "{:?}", found.pods);
     &found.engines.values().next().unwrap().definition
 }
@@ -120,9 +120,9 @@ fn worker_id_identifies_one_container_run() {
     }
     let others: [&dyn Fn(&mut Pod); 5] = [
         &|pod| pod.uid = "another".into(),
-        &|pod| pod.containers[0].life.as_mut().unwrap().restarts = 1,
-        &|pod| pod.containers[0].life.as_mut().unwrap().started = 1011,
-        &|pod| pod.containers[0].life.as_mut().unwrap().id = "containerd://2".into(),
+        &|pod| pod.containers[0].run.as_mut().unwrap().restarts = 1,
+        &|pod| pod.containers[0].run.as_mut().unwrap().started = 1011,
+        &|pod| pod.containers[0].run.as_mut().unwrap().id = "containerd://2".into(),
         &|pod| pod.containers[0].ports[1].number = 5558,
     ];
     let mut all: BTreeSet<WorkerId> = others.into_iter().map(id).collect();
@@ -133,7 +133,7 @@ fn worker_id_identifies_one_container_run() {
 #[test]
 fn worker_id_of_a_long_pod_name_is_bounded() {
     let mut long = pod("p", "10.0.0.1");
-    long.name = Name { namespace: "n".repeat(63), name: "p".repeat(253) };
+    long.name = ObjectName { namespace: "n".repeat(63), name: "p".repeat(253) };
     let id = only(&found(vec![long])).spec.id.clone();
     assert!(id.as_str().len() <= kvindex_core::limits::MAX_NAME_BYTES, "{}", id.as_str().len());
 }
@@ -162,8 +162,8 @@ fn excluded_pods_have_a_reason() {
         (
             "crashed",
             |p, _| {
-                p.containers[0].life = None;
-                p.containers[0].waits_for = "CrashLoopBackOff".into();
+                p.containers[0].run = None;
+                p.containers[0].waiting_reason = "CrashLoopBackOff".into();
             },
             "not_yet",
             "CrashLoopBackOff",
@@ -192,7 +192,7 @@ fn excluded_pods_have_a_reason() {
     for (case, change, word, part) in cases {
         let report = verdict(change);
         let reason = report.verdict.reason();
-        assert_eq!((report.verdict.word(), reason.contains(part)), (word, true), "{case}: {reason}");
+        assert_eq!((report.verdict.name(), reason.contains(part)), (word, true), "{case}: {reason}");
     }
 }
 
@@ -246,7 +246,7 @@ fn preferred_ip_family_is_used_if_available() {
         (IpFamily::Ipv6, "tcp://[fd00::1]:5557"),
     ] {
         let settings = DiscoveryConfig { family, ..settings() };
-        let found = judge(&seen(vec![both.clone()]), &settings, GapPolicy::Purge);
+        let found = evaluate(&seen(vec![both.clone()]), &settings, GapPolicy::Purge);
         assert_eq!(only(&found).streams[0].endpoint, endpoint);
     }
     let report = verdict(|_, settings| settings.family = IpFamily::Ipv6);
@@ -257,24 +257,24 @@ fn preferred_ip_family_is_used_if_available() {
     assert_eq!(report.streams, ["tcp://10.0.0.2:5557"], "a link-local address has no zone here");
 }
 
-fn service(called: &str, pods: &[&str]) -> (Service, Slice) {
+fn service(called: &str, pods: &[&str]) -> (KubeService, Slice) {
     let slice = Slice {
         name: name(&format!("{called}-x")),
         service: called.into(),
         pods: pods.iter().map(|pod| format!("uid-{pod}")).collect(),
-        others: 0,
+        other_endpoints: 0,
     };
-    (Service { name: name(called) }, slice)
+    (KubeService { name: name(called) }, slice)
 }
 
-fn behind(services: Vec<(Service, Slice)>, pods: Vec<Pod>, settings: &DiscoveryConfig) -> Found {
+fn behind(services: Vec<(KubeService, Slice)>, pods: Vec<Pod>, settings: &DiscoveryConfig) -> Evaluation {
     let (services, slices): (Vec<_>, Vec<_>) = services.into_iter().unzip();
-    let seen = Seen {
+    let seen = KubeObjects {
         services: services.into_iter().map(Arc::new).collect(),
         slices: slices.into_iter().map(Arc::new).collect(),
         ..seen(pods)
     };
-    judge(&seen, settings, GapPolicy::Purge)
+    evaluate(&seen, settings, GapPolicy::Purge)
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn slices_of_other_services_are_ignored() {
     let (_, others) = service("others", &["p"]);
     let found = behind(vec![(mine, others)], vec![pod("p", "10.0.0.1")], &settings);
     assert_eq!((found.engines.len(), found.selection.selected), (0, 0));
-    assert_eq!(found.selection.why_nothing().unwrap(), "no pod is selected by Service ns/mine");
+    assert_eq!(found.selection.no_engines_reason().unwrap(), "no pod is selected by Service ns/mine");
 }
 
 #[test]
@@ -319,11 +319,11 @@ fn service_with_only_a_proxy_pod_is_explained() {
     let pods = || vec![proxy.clone(), pod("prefill", "10.0.0.3")];
     let found = behind(vec![service("pd", &["proxy"])], pods(), &settings);
     assert_eq!((found.engines.len(), found.selection.selected), (0, 1));
-    let why = found.selection.why_nothing().unwrap();
+    let why = found.selection.no_engines_reason().unwrap();
     assert!(why.contains("ns/pd") && why.contains("discovery.pod_selector"), "{why}");
     let with_pods = DiscoveryConfig { pod_selector: Some("app=vllm".parse().unwrap()), ..settings };
     let found = behind(vec![service("pd", &["proxy"])], pods(), &with_pods);
-    assert_eq!((found.engines.len(), found.selection.why_nothing()), (1, None));
+    assert_eq!((found.engines.len(), found.selection.no_engines_reason()), (1, None));
 }
 
 #[test]
@@ -333,11 +333,11 @@ fn selection_has_no_error_while_pods_start_or_end() {
         change(&mut pod);
         pod
     };
-    let created = || changed(|pod| pod.containers[0].life = None);
+    let created = || changed(|pod| pod.containers[0].run = None);
     let crashed = || {
         changed(|pod| {
-            pod.containers[0].life = None;
-            pod.containers[0].waits_for = "CrashLoopBackOff".into();
+            pod.containers[0].run = None;
+            pod.containers[0].waiting_reason = "CrashLoopBackOff".into();
         })
     };
     let nowhere = || changed(|pod| pod.addresses.clear());
@@ -353,17 +353,17 @@ fn selection_has_no_error_while_pods_start_or_end() {
         vec![proxy(), created()],
     ] {
         let selection = found(pods).selection;
-        assert_eq!((selection.engines, selection.why_nothing()), (0, None), "{selection:?}");
+        assert_eq!((selection.engines, selection.no_engines_reason()), (0, None), "{selection:?}");
     }
     for pods in [vec![proxy()], vec![unnamed()], vec![proxy(), deleted()]] {
-        assert!(found(pods).selection.why_nothing().is_some());
+        assert!(found(pods).selection.no_engines_reason().is_some());
     }
 }
 
 #[test]
 fn shared_address_belongs_to_the_newest_pod() {
     let (old, mut new) = (pod("old", "10.0.0.1"), pod("new", "10.0.0.1"));
-    new.containers[0].life.as_mut().unwrap().started = 2000;
+    new.containers[0].run.as_mut().unwrap().started = 2000;
     for pods in [vec![old.clone(), new.clone()], vec![new.clone(), old.clone()]] {
         let found = found(pods);
         assert!(only(&found).spec.id.as_str().starts_with("ns.new."), "{:?}", found.pods);

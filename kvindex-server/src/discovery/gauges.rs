@@ -9,9 +9,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::condition::{Condition, Conditions};
-use super::engines::Found;
-use super::reconciler::Applied;
-use super::states::{EngineState, States};
+use super::engines::Evaluation;
+use super::reconciler::ChangesetResult;
+use super::states::{EngineState, EngineStates};
 use super::verdict::Verdict;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -25,7 +25,7 @@ struct VerdictLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StateLabels {
+struct EngineStateLabels {
     state: &'static str,
 }
 
@@ -36,17 +36,17 @@ struct ChangeLabels {
 
 /// Metrics of discovery. Clones share the values.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Gauges {
+pub(crate) struct DiscoveryMetrics {
     active: Gauge,
     conditions: Family<ConditionLabels, Gauge>,
     pods: Family<VerdictLabels, Gauge>,
-    engines: Family<StateLabels, Gauge>,
+    engines: Family<EngineStateLabels, Gauge>,
     changes: Family<ChangeLabels, Counter>,
     kept: Gauge,
     failing: Gauge,
 }
 
-impl Gauges {
+impl DiscoveryMetrics {
     pub(crate) fn describe(&self, registry: &mut Registry) {
         let r = registry.sub_registry_with_prefix("discovery");
         r.register("active", "1 on the node that runs discovery", self.active.clone());
@@ -75,55 +75,58 @@ impl Gauges {
         self.clear();
     }
 
-    pub(crate) fn active(&self, active: bool) {
+    pub(crate) fn set_active(&self, active: bool) {
         self.active.set(i64::from(active));
     }
 
-    pub(crate) fn conditions(&self, conditions: &Conditions) {
+    pub(crate) fn set_conditions(&self, conditions: &Conditions) {
         for condition in Condition::ALL {
             let labels = ConditionLabels { condition: condition.name() };
-            self.conditions.get_or_create(&labels).set(i64::from(conditions.holds(condition)));
+            self.conditions.get_or_create(&labels).set(i64::from(conditions.is_active(condition)));
         }
     }
 
-    pub(crate) fn found(&self, found: &Found, kept: usize) {
-        for verdict in Verdict::OF_SELECTED {
+    pub(crate) fn set_pods(&self, found: &Evaluation, kept: usize) {
+        for verdict in Verdict::SELECTED_NAMES {
             let selected = found.pods.iter().filter(|report| report.is_selected());
-            let count = selected.filter(|report| report.verdict.word() == verdict).count();
+            let count = selected.filter(|report| report.verdict.name() == verdict).count();
             self.pods.get_or_create(&VerdictLabels { verdict }).set(clamp(count));
         }
         self.kept.set(clamp(kept));
     }
 
-    pub(crate) fn states(&self, states: &States) {
+    pub(crate) fn set_states(&self, states: &EngineStates) {
         for state in EngineState::ALL {
-            self.engines.get_or_create(&StateLabels { state: state.name() }).set(clamp(states.count(state)));
+            self.engines
+                .get_or_create(&EngineStateLabels { state: state.name() })
+                .set(clamp(states.count(state)));
         }
     }
 
-    pub(crate) fn rolled(&self, rolled: &Applied) {
-        let changes = [("entered", rolled.entered), ("left", rolled.left), ("failed", rolled.failed.len())];
+    pub(crate) fn count_changes(&self, result: &ChangesetResult) {
+        let changes =
+            [("entered", result.registered), ("left", result.unregistered), ("failed", result.failed.len())];
         for (change, count) in changes {
             self.changes.get_or_create(&ChangeLabels { change }).inc_by(count as u64);
         }
     }
 
-    pub(crate) fn failing(&self, failing: Option<Duration>) {
+    pub(crate) fn set_failing(&self, failing: Option<Duration>) {
         let seconds = failing.map_or(0, |failing| failing.as_secs().max(1));
         self.failing.set(i64::try_from(seconds).unwrap_or(i64::MAX));
     }
 
     /// Resets the gauges, because another node runs discovery now. Counters keep their values.
     pub(crate) fn clear(&self) {
-        self.active(false);
-        self.conditions(&Conditions::default());
-        self.states(&States::default());
-        for verdict in Verdict::OF_SELECTED {
+        self.set_active(false);
+        self.set_conditions(&Conditions::default());
+        self.set_states(&EngineStates::default());
+        for verdict in Verdict::SELECTED_NAMES {
             self.pods.get_or_create(&VerdictLabels { verdict }).set(0);
         }
         self.kept.set(0);
-        self.failing(None);
-        self.rolled(&Applied::default());
+        self.set_failing(None);
+        self.count_changes(&ChangesetResult::default());
     }
 }
 

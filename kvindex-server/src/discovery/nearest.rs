@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::config::selector::{Selector, Test};
+use crate::config::selector::{LabelCondition, Selector};
 
 /// Minimum Jaro-Winkler similarity at which another key is suggested.
-const ALIKE: f64 = 0.8;
+const MIN_SIMILARITY: f64 = 0.8;
 /// Maximum values or keys that are listed.
-const SHOWN: usize = 5;
+const MAX_SHOWN: usize = 5;
 
 /// A term of a selector, with its matches or similar labels.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -31,28 +31,32 @@ pub(crate) fn nearest(selector: &Selector, all: &[&BTreeMap<String, String>]) ->
         *values.entry(key).or_default().entry(value).or_default() += 1;
     }
     let near = |term: &crate::config::selector::Term| {
-        let matching = all.iter().filter(|labels| term.holds(labels)).count();
-        let hint = if matching > 0 { String::new() } else { instead(&term.key, &term.test, &values) };
+        let matching = all.iter().filter(|labels| term.matches(labels)).count();
+        let hint = if matching > 0 { String::new() } else { suggest(&term.key, &term.test, &values) };
         NearTerm { term: term.to_string(), matching, hint }
     };
     selector.terms().iter().map(near).collect()
 }
 
-fn instead(key: &str, test: &Test, values: &BTreeMap<&str, BTreeMap<&str, usize>>) -> String {
+fn suggest(key: &str, test: &LabelCondition, values: &BTreeMap<&str, BTreeMap<&str, usize>>) -> String {
     if values.is_empty() {
         return "found no labels".into();
     }
-    if let Some(there) = values.get(key) {
+    if let Some(existing) = values.get(key) {
         let wanted = match test {
-            Test::In(wanted) => wanted.iter().next().map_or("", String::as_str),
+            LabelCondition::In(wanted) => wanted.iter().next().map_or("", String::as_str),
             _ => "",
         };
-        let mut there: Vec<(&str, usize)> = there.iter().map(|(value, count)| (*value, *count)).collect();
-        let likeness = |value: &str| strsim::jaro_winkler(value, wanted);
-        there.sort_by(|a, b| likeness(b.0).total_cmp(&likeness(a.0)).then(b.1.cmp(&a.1)));
-        let more = there.len().saturating_sub(SHOWN);
-        let mut shown: Vec<String> =
-            there.iter().take(SHOWN).map(|(value, count)| format!("{key}={value} ({count})")).collect();
+        let mut existing: Vec<(&str, usize)> =
+            existing.iter().map(|(value, count)| (*value, *count)).collect();
+        let similarity = |value: &str| strsim::jaro_winkler(value, wanted);
+        existing.sort_by(|a, b| similarity(b.0).total_cmp(&similarity(a.0)).then(b.1.cmp(&a.1)));
+        let more = existing.len().saturating_sub(MAX_SHOWN);
+        let mut shown: Vec<String> = existing
+            .iter()
+            .take(MAX_SHOWN)
+            .map(|(value, count)| format!("{key}={value} ({count})"))
+            .collect();
         if more > 0 {
             shown.push(format!("{more} more values"));
         }
@@ -60,15 +64,15 @@ fn instead(key: &str, test: &Test, values: &BTreeMap<&str, BTreeMap<&str, usize>
     }
     // Deployments use the same names with different prefixes.
     let name = |key: &str| key.rsplit('/').next().unwrap_or(key).to_ascii_lowercase();
-    let likeness = |known: &str| strsim::jaro_winkler(&name(known), &name(key));
-    let alike = values.keys().filter(|known| likeness(known) >= ALIKE);
-    match alike.max_by(|a, b| likeness(a).total_cmp(&likeness(b))) {
+    let similarity = |known: &str| strsim::jaro_winkler(&name(known), &name(key));
+    let candidates = values.keys().filter(|known| similarity(known) >= MIN_SIMILARITY);
+    match candidates.max_by(|a, b| similarity(a).total_cmp(&similarity(b))) {
         Some(known) => {
             let shown = values.get(known).and_then(|values| values.keys().next()).unwrap_or(&"");
             format!("no label {key}; did you mean {known} (such as {known}={shown})?")
         }
         None => {
-            let keys: Vec<&str> = values.keys().copied().take(SHOWN).collect();
+            let keys: Vec<&str> = values.keys().copied().take(MAX_SHOWN).collect();
             format!("no label {key} or a similar one; found {}", keys.join(", "))
         }
     }

@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 
 use kvindex_core::WorkerId;
 
-use super::engines::Found;
+use super::engines::Evaluation;
 use super::reconciler::Removal;
-use super::view::Current;
-use crate::node::{KnownWorker, Origin};
+use super::view::WatchHealth;
+use crate::node::{RegisteredWorker, WorkerOrigin};
 use crate::workers::WorkerDefinition;
 
 /// Changes, in the order in which they must be applied: a worker leaves an endpoint before another one takes it over.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Plan {
+pub(crate) struct ReconcilePlan {
     /// Workers to unregister, with their endpoints.
-    pub(crate) leave: Vec<Removal>,
+    pub(crate) unregister: Vec<Removal>,
     /// Workers to register, or to update with a new definition.
-    pub(crate) enter: Vec<WorkerDefinition>,
+    pub(crate) register: Vec<WorkerDefinition>,
     /// Number of workers that have no engine but stay registered, because the watches are not current or the settings
     /// have not found any engine yet.
     pub(crate) kept: usize,
@@ -26,9 +26,9 @@ pub(crate) struct Plan {
 }
 
 #[cfg(test)]
-impl Plan {
+impl ReconcilePlan {
     pub(crate) fn is_empty(&self) -> bool {
-        self.leave.is_empty() && self.enter.is_empty()
+        self.unregister.is_empty() && self.register.is_empty()
     }
 }
 
@@ -37,26 +37,33 @@ impl Plan {
 /// A worker is unregistered only if the watches that show its absence are current: the pod watch if its pod is gone,
 /// also the Service watches if its pod is no longer selected. While the settings are `untried` and find no engine, only
 /// workers whose pods have ended are unregistered, because the selector may be wrong.
-pub(crate) fn plan(found: &Found, known: &[KnownWorker], current: Current, untried: bool) -> Plan {
-    let mut plan = Plan::default();
-    let holds = untried && found.engines.is_empty();
+pub(crate) fn plan(
+    found: &Evaluation,
+    known: &[RegisteredWorker],
+    current: WatchHealth,
+    untried: bool,
+) -> ReconcilePlan {
+    let mut plan = ReconcilePlan::default();
+    let may_be_misconfigured = untried && found.engines.is_empty();
     let mut unchanged = BTreeSet::new();
     for known in known {
         let id = &known.definition.spec.id;
         match (found.engines.get(id), known.origin) {
-            (Some(engine), Origin::Discovered) if engine.definition == known.definition => {
+            (Some(engine), WorkerOrigin::Discovered) if engine.definition == known.definition => {
                 unchanged.insert(id);
             }
-            (Some(_), Origin::Discovered) | (None, Origin::Static | Origin::Registered) => {}
-            (Some(_), Origin::Static | Origin::Registered) => {
+            (Some(_), WorkerOrigin::Discovered) | (None, WorkerOrigin::Static | WorkerOrigin::Registered) => {
+            }
+            (Some(_), WorkerOrigin::Static | WorkerOrigin::Registered) => {
                 unchanged.insert(id);
                 plan.foreign.push(id.clone());
             }
-            (None, Origin::Discovered) => {
-                let running_workers = found.running_workers.contains(id);
-                let is_held = holds && (running_workers || !is_seen(found, &known.definition));
-                if current.pods && (current.selection || !running_workers) && !is_held {
-                    plan.leave.push(Removal::of(&known.definition));
+            (None, WorkerOrigin::Discovered) => {
+                let is_running = found.running_workers.contains(id);
+                let is_protected =
+                    may_be_misconfigured && (is_running || !pod_exists(found, &known.definition));
+                if current.pods && (current.selection || !is_running) && !is_protected {
+                    plan.unregister.push(Removal::of(&known.definition));
                 } else {
                     plan.kept += 1;
                 }
@@ -64,14 +71,14 @@ pub(crate) fn plan(found: &Found, known: &[KnownWorker], current: Current, untri
         }
     }
     if current.pods {
-        let entering = found.engines.iter().filter(|(id, _)| !unchanged.contains(id));
-        plan.enter = entering.map(|(_, engine)| engine.definition.clone()).collect();
+        let changed = found.engines.iter().filter(|(id, _)| !unchanged.contains(id));
+        plan.register = changed.map(|(_, engine)| engine.definition.clone()).collect();
     }
     plan
 }
 
 /// Returns whether the worker's pod exists, as an engine or not.
-fn is_seen(found: &Found, definition: &WorkerDefinition) -> bool {
+fn pod_exists(found: &Evaluation, definition: &WorkerDefinition) -> bool {
     let Some(pod) = &definition.spec.pod else { return false };
     let name = format!("{}/{}", pod.namespace, pod.name);
     found.pods.iter().any(|report| report.pod == name)

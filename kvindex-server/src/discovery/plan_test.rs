@@ -1,19 +1,19 @@
 //! Tests of which workers are registered, unregistered and kept.
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::discovery::engines::judge;
+use crate::discovery::engines::evaluate;
 use crate::discovery::engines::tests::{pod, seen, settings};
-use crate::discovery::seen::Pod;
+use crate::discovery::objects::Pod;
 use kvindex_core::{GapPolicy, Registration};
 
-const CURRENT: Current = Current { pods: true, selection: true };
+const CURRENT: WatchHealth = WatchHealth { pods: true, selection: true };
 
-fn found(pods: Vec<Pod>) -> Found {
-    judge(&seen(pods), &settings(), GapPolicy::Purge)
+fn found(pods: Vec<Pod>) -> Evaluation {
+    evaluate(&seen(pods), &settings(), GapPolicy::Purge)
 }
 
-fn known(found: &Found, origin: Origin) -> Vec<KnownWorker> {
-    let known = |definition: &WorkerDefinition| KnownWorker {
+fn known(found: &Evaluation, origin: WorkerOrigin) -> Vec<RegisteredWorker> {
+    let known = |definition: &WorkerDefinition| RegisteredWorker {
         definition: definition.clone(),
         origin,
         since: 0,
@@ -23,26 +23,26 @@ fn known(found: &Found, origin: Origin) -> Vec<KnownWorker> {
 }
 
 /// Returns how many workers are registered, unregistered and kept.
-fn numbers(plan: &Plan) -> (usize, usize, usize) {
-    (plan.enter.len(), plan.leave.len(), plan.kept)
+fn numbers(plan: &ReconcilePlan) -> (usize, usize, usize) {
+    (plan.register.len(), plan.unregister.len(), plan.kept)
 }
 
 #[test]
 fn found_workers_are_registered_once() {
     let there = found(vec![pod("a", "10.0.0.1"), pod("b", "10.0.0.2")]);
     assert_eq!(numbers(&plan(&there, &[], CURRENT, false)), (2, 0, 0));
-    assert!(plan(&there, &known(&there, Origin::Discovered), CURRENT, false).is_empty());
+    assert!(plan(&there, &known(&there, WorkerOrigin::Discovered), CURRENT, false).is_empty());
 }
 
 #[test]
 fn restarted_container_replaces_its_worker_at_the_same_address() {
     let before = found(vec![pod("a", "10.0.0.1")]);
     let mut again = pod("a", "10.0.0.1");
-    again.containers[0].life.as_mut().unwrap().restarts = 1;
-    let plan = plan(&found(vec![again]), &known(&before, Origin::Discovered), CURRENT, false);
+    again.containers[0].run.as_mut().unwrap().restarts = 1;
+    let plan = plan(&found(vec![again]), &known(&before, WorkerOrigin::Discovered), CURRENT, false);
     assert_eq!(numbers(&plan), (1, 1, 0));
-    assert!(plan.leave[0].endpoints.contains(&plan.enter[0].streams[0].endpoint));
-    assert_ne!(plan.leave[0].worker, plan.enter[0].spec.id);
+    assert!(plan.unregister[0].endpoints.contains(&plan.register[0].streams[0].endpoint));
+    assert_ne!(plan.unregister[0].worker, plan.register[0].spec.id);
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn changed_labels_update_the_worker() {
     let before = found(vec![pod("a", "10.0.0.1")]);
     let mut relabelled = pod("a", "10.0.0.1");
     relabelled.labels.insert("openfuyao.com/pdRole".into(), "decode".into());
-    let plan = plan(&found(vec![relabelled]), &known(&before, Origin::Discovered), CURRENT, false);
+    let plan = plan(&found(vec![relabelled]), &known(&before, WorkerOrigin::Discovered), CURRENT, false);
     assert_eq!(numbers(&plan), (1, 0, 0));
 }
 
@@ -58,16 +58,16 @@ fn changed_labels_update_the_worker() {
 fn no_worker_is_removed_while_the_pod_watch_fails() {
     let before = found(vec![pod("a", "10.0.0.1")]);
     let gone = found(vec![pod("b", "10.0.0.1")]);
-    let stale = Current { pods: false, selection: true };
-    assert_eq!(numbers(&plan(&gone, &known(&before, Origin::Discovered), stale, false)), (0, 0, 1));
-    assert_eq!(numbers(&plan(&gone, &known(&before, Origin::Discovered), CURRENT, false)), (1, 1, 0));
+    let stale = WatchHealth { pods: false, selection: true };
+    assert_eq!(numbers(&plan(&gone, &known(&before, WorkerOrigin::Discovered), stale, false)), (0, 0, 1));
+    assert_eq!(numbers(&plan(&gone, &known(&before, WorkerOrigin::Discovered), CURRENT, false)), (1, 1, 0));
 }
 
 #[test]
 fn failing_service_watch_removes_only_ended_pods() {
     let before = found(vec![pod("a", "10.0.0.1")]);
-    let known = known(&before, Origin::Discovered);
-    let stale = Current { pods: true, selection: false };
+    let known = known(&before, WorkerOrigin::Discovered);
+    let stale = WatchHealth { pods: true, selection: false };
     let mut unselected = pod("a", "10.0.0.1");
     unselected.labels.remove("app");
     assert_eq!(numbers(&plan(&found(vec![unselected.clone()]), &known, stale, false)), (0, 0, 1));
@@ -81,7 +81,7 @@ fn failing_service_watch_removes_only_ended_pods() {
 #[test]
 fn static_and_registered_workers_are_not_changed() {
     let there = found(vec![pod("a", "10.0.0.1")]);
-    for origin in [Origin::Static, Origin::Registered] {
+    for origin in [WorkerOrigin::Static, WorkerOrigin::Registered] {
         assert_eq!(numbers(&plan(&found(vec![]), &known(&there, origin), CURRENT, false)), (0, 0, 0));
         let plan = plan(&there, &known(&there, origin), CURRENT, false);
         assert_eq!((numbers(&plan), plan.foreign.len()), ((0, 0, 0), 1));
@@ -91,7 +91,7 @@ fn static_and_registered_workers_are_not_changed() {
 #[test]
 fn untried_settings_remove_only_ended_pods() {
     let before = found(vec![pod("a", "10.0.0.1")]);
-    let known = known(&before, Origin::Discovered);
+    let known = known(&before, WorkerOrigin::Discovered);
     assert_eq!(numbers(&plan(&found(vec![]), &known, CURRENT, true)), (0, 0, 1));
     assert_eq!(numbers(&plan(&found(vec![]), &known, CURRENT, false)), (0, 1, 0));
     let mut unselected = pod("a", "10.0.0.1");

@@ -10,9 +10,9 @@ use tokio::net::TcpStream;
 use crate::net::dial;
 
 /// Timeout of the connection attempt, and again of the handshake.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 /// Length of the greeting that both peers send first (ZMTP 3.1).
-const GREETING: usize = 64;
+const GREETING_BYTES: usize = 64;
 
 /// State of an engine's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,10 +27,10 @@ pub(crate) enum PortState {
 
 /// Connects to `host:port` and returns the state of the port.
 pub(crate) async fn probe(address: &str) -> PortState {
-    match dial(address, PATIENCE).await {
-        Err(error) if error.silent => PortState::Unreachable,
+    match dial(address, TIMEOUT).await {
+        Err(error) if error.timed_out => PortState::Unreachable,
         Err(_) => PortState::Closed,
-        Ok(stream) => match tokio::time::timeout(PATIENCE, is_publisher(stream)).await {
+        Ok(stream) => match tokio::time::timeout(TIMEOUT, is_publisher(stream)).await {
             Ok(Ok(true)) => PortState::Publishes,
             _ => PortState::Closed,
         },
@@ -39,7 +39,7 @@ pub(crate) async fn probe(address: &str) -> PortState {
 
 /// Exchanges greetings and reads the first command, in which a ZeroMQ socket names its type.
 async fn is_publisher(mut stream: TcpStream) -> io::Result<bool> {
-    let mut greeting = [0; GREETING];
+    let mut greeting = [0; GREETING_BYTES];
     // Signature, version 3.1, mechanism.
     (greeting[0], greeting[9], greeting[10], greeting[11]) = (0xff, 0x7f, 3, 1);
     greeting[12..16].copy_from_slice(b"NULL");

@@ -10,17 +10,17 @@ use kvindex_core::replication::{Role, ShardId};
 use tokio::sync::{Mutex, watch};
 
 use crate::cluster::{Cluster, ClusterError, WorkerError};
-use crate::node::{KnownWorker, Node, Origin};
+use crate::node::{Node, RegisteredWorker, WorkerOrigin};
 use crate::workers::WorkerDefinition;
 
 /// Maximum number of concurrent changes in a cluster. Each waits for a quorum, and they share its round trips.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_CHANGES: usize = 64;
 /// The leader of this shard runs discovery.
-const LEADER_OF: ShardId = ShardId(0);
+const DISCOVERY_SHARD: ShardId = ShardId(0);
 /// Reason if another worker still uses the endpoint.
-const NOT_FREE: &str = "deferred: the previous worker at this address is still registered";
+const ENDPOINT_IN_USE: &str = "deferred: the previous worker at this address is still registered";
 /// Reason if another change in the same shard has just failed.
-const PUT_OFF: &str = "deferred: the worker's shard does not accept changes";
+const SHARD_UNAVAILABLE: &str = "deferred: the worker's shard does not accept changes";
 
 /// Applies changes of workers.
 #[derive(Debug, Clone)]
@@ -29,16 +29,16 @@ pub(crate) struct Reconciler {
     cluster: Option<Arc<Cluster>>,
     stopping: watch::Receiver<bool>,
     /// Held while a single node changes workers. The changes continue even if the caller is cancelled.
-    under_way: Arc<Mutex<()>>,
+    in_progress: Arc<Mutex<()>>,
 }
 
 /// Workers to remove, and workers to register afterwards.
 #[derive(Debug, Clone)]
 pub(crate) struct Changeset {
-    pub(crate) leave: Vec<Removal>,
-    pub(crate) enter: Vec<WorkerDefinition>,
+    pub(crate) unregister: Vec<Removal>,
+    pub(crate) register: Vec<WorkerDefinition>,
     /// Source of the change.
-    pub(crate) origin: Origin,
+    pub(crate) origin: WorkerOrigin,
 }
 
 /// A worker to remove, with its endpoints.
@@ -59,9 +59,9 @@ impl Removal {
 
 /// Result of a [`Changeset`].
 #[derive(Debug, Default)]
-pub(crate) struct Applied {
-    pub(crate) left: usize,
-    pub(crate) entered: usize,
+pub(crate) struct ChangesetResult {
+    pub(crate) unregistered: usize,
+    pub(crate) registered: usize,
     /// The failed changes, with the reason.
     pub(crate) failed: Vec<FailedChange>,
 }
@@ -70,12 +70,12 @@ pub(crate) struct Applied {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FailedChange {
     pub(crate) worker: WorkerId,
-    pub(crate) why: String,
+    pub(crate) reason: String,
 }
 
 impl std::fmt::Display for FailedChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.worker, self.why)
+        write!(f, "{}: {}", self.worker, self.reason)
     }
 }
 
@@ -85,13 +85,13 @@ impl Reconciler {
         cluster: Option<Arc<Cluster>>,
         stopping: watch::Receiver<bool>,
     ) -> Self {
-        Self { node, cluster, stopping, under_way: Arc::default() }
+        Self { node, cluster, stopping, in_progress: Arc::default() }
     }
 
     /// Returns true if this node runs discovery.
-    pub(crate) fn is_ours(&self) -> bool {
+    pub(crate) fn runs_discovery(&self) -> bool {
         let Some(cluster) = &self.cluster else { return true };
-        let status = cluster.replica().and_then(|replica| replica.shard_status(LEADER_OF));
+        let status = cluster.replica().and_then(|replica| replica.shard_status(DISCOVERY_SHARD));
         status.is_some_and(|status| status.role == Role::Leader)
     }
 
@@ -103,33 +103,36 @@ impl Reconciler {
         self.cluster.as_ref()
     }
 
-    pub(crate) fn known(&self) -> Vec<KnownWorker> {
-        self.node.known_workers()
+    pub(crate) fn known_workers(&self) -> Vec<RegisteredWorker> {
+        self.node.registered_workers()
     }
 
     /// Applies the changes: removals first, then registrations. A worker is not registered while a worker that could
     /// not be removed uses its endpoint: both would receive the events of one engine.
-    pub(crate) async fn carry_out(&self, turnover: Changeset) -> Applied {
-        if turnover.leave.is_empty() && turnover.enter.is_empty() {
-            return Applied::default();
+    pub(crate) async fn apply(&self, changeset: Changeset) -> ChangesetResult {
+        if changeset.unregister.is_empty() && changeset.register.is_empty() {
+            return ChangesetResult::default();
         }
         match &self.cluster {
-            Some(cluster) => in_cluster(&self.node, cluster, turnover).await,
+            Some(cluster) => apply_in_cluster(&self.node, cluster, changeset).await,
             None => {
                 let (node, stopping) = (Arc::clone(&self.node), self.stopping.clone());
-                let under_way = Arc::clone(&self.under_way).lock_owned().await;
-                let workers = turnover.leave.iter().map(|leaving| leaving.worker.clone());
-                let entering = turnover.enter.iter().map(|definition| definition.spec.id.clone());
-                let all: Vec<WorkerId> = workers.chain(entering).collect();
+                let guard = Arc::clone(&self.in_progress).lock_owned().await;
+                let workers = changeset.unregister.iter().map(|removal| removal.worker.clone());
+                let additions = changeset.register.iter().map(|definition| definition.spec.id.clone());
+                let all: Vec<WorkerId> = workers.chain(additions).collect();
                 // This blocks on sockets. After a panic it is unknown which changes were made, so all of them count as
                 // failed.
                 let done = tokio::task::spawn_blocking(move || {
-                    let _under_way = under_way;
-                    alone(&node, turnover, &stopping)
+                    let _guard = guard;
+                    apply_locally(&node, changeset, &stopping)
                 });
                 done.await.unwrap_or_else(|error| {
-                    let undone = |worker| FailedChange { worker, why: error.to_string() };
-                    Applied { failed: all.into_iter().map(undone).collect(), ..Applied::default() }
+                    let failure = |worker| FailedChange { worker, reason: error.to_string() };
+                    ChangesetResult {
+                        failed: all.into_iter().map(failure).collect(),
+                        ..ChangesetResult::default()
+                    }
                 })
             }
         }
@@ -137,28 +140,28 @@ impl Reconciler {
 
     /// Resolves once no change is running. Ingest must not stop earlier: a worker registered while it stops could not
     /// be followed, and would be removed with its blocks.
-    pub(crate) async fn settled(&self) {
-        drop(self.under_way.lock().await);
+    pub(crate) async fn wait_idle(&self) {
+        drop(self.in_progress.lock().await);
     }
 }
 
-fn alone(node: &Node, turnover: Changeset, stopping: &watch::Receiver<bool>) -> Applied {
-    let mut rolled = Applied::default();
-    for leaving in turnover.leave {
-        rolled.left += usize::from(node.unregister(&leaving.worker));
+fn apply_locally(node: &Node, changeset: Changeset, stopping: &watch::Receiver<bool>) -> ChangesetResult {
+    let mut outcome = ChangesetResult::default();
+    for removal in changeset.unregister {
+        outcome.unregistered += usize::from(node.unregister(&removal.worker));
     }
-    for definition in turnover.enter {
+    for definition in changeset.register {
         let worker = definition.spec.id.clone();
         if *stopping.borrow() {
-            rolled.failed.push(FailedChange { worker, why: "deferred: the node is stopping".into() });
+            outcome.failed.push(FailedChange { worker, reason: "deferred: the node is stopping".into() });
             continue;
         }
-        match node.register(&definition, turnover.origin, true) {
-            Ok(_) => rolled.entered += 1,
-            Err(error) => rolled.failed.push(FailedChange { worker, why: error.to_string() }),
+        match node.register(&definition, changeset.origin, true) {
+            Ok(_) => outcome.registered += 1,
+            Err(error) => outcome.failed.push(FailedChange { worker, reason: error.to_string() }),
         }
     }
-    rolled
+    outcome
 }
 
 /// Shards in which a change has failed for lack of a quorum. Each further change there would time out too.
@@ -177,85 +180,86 @@ impl FailedShards<'_> {
     }
 
     /// Marks the worker's shard as failed, unless the change was refused: this does not affect other workers.
-    fn note(&self, worker: &WorkerId, error: &ClusterError) {
+    fn record_error(&self, worker: &WorkerId, error: &ClusterError) {
         if !matches!(error, ClusterError::Refused(_)) {
             self.shards.lock().insert(self.shard_of(worker));
         }
     }
 }
 
-async fn in_cluster(node: &Node, cluster: &Cluster, turnover: Changeset) -> Applied {
-    let mut rolled = Applied::default();
-    let hopeless = FailedShards { cluster, shards: parking_lot::Mutex::default() };
-    let mut taken = BTreeSet::new();
-    let leaving = turnover.leave.into_iter().map(|leaving| leave(cluster, &hopeless, leaving));
-    let mut left = stream::iter(leaving).buffer_unordered(AT_ONCE);
-    while let Some(result) = left.next().await {
+async fn apply_in_cluster(node: &Node, cluster: &Cluster, changeset: Changeset) -> ChangesetResult {
+    let mut outcome = ChangesetResult::default();
+    let failed_shards = FailedShards { cluster, shards: parking_lot::Mutex::default() };
+    let mut used_endpoints = BTreeSet::new();
+    let removal =
+        changeset.unregister.into_iter().map(|removal| unregister(cluster, &failed_shards, removal));
+    let mut removed = stream::iter(removal).buffer_unordered(MAX_CONCURRENT_CHANGES);
+    while let Some(result) = removed.next().await {
         match result {
-            Ok(was_known) => rolled.left += usize::from(was_known),
-            Err((leaving, why)) => {
-                rolled.failed.push(FailedChange { worker: leaving.worker, why });
-                taken.extend(leaving.endpoints);
+            Ok(was_known) => outcome.unregistered += usize::from(was_known),
+            Err((removal, reason)) => {
+                outcome.failed.push(FailedChange { worker: removal.worker, reason });
+                used_endpoints.extend(removal.endpoints);
             }
         }
     }
-    let mut entering = Vec::new();
-    let mut coming = 0;
-    for definition in turnover.enter {
+    let mut additions = Vec::new();
+    let mut new_workers = 0;
+    for definition in changeset.register {
         let worker = &definition.spec.id;
-        let is_free = definition.streams.iter().all(|stream| !taken.contains(&stream.endpoint));
+        let is_free = definition.streams.iter().all(|stream| !used_endpoints.contains(&stream.endpoint));
         // Concurrent registrations would all find the last free slot.
-        let refused = node.check_worker_limit(worker, coming).err().map(|error| error.to_string());
-        let why = if is_free { refused } else { Some(NOT_FREE.into()) };
-        match why {
+        let refused = node.check_worker_limit(worker, new_workers).err().map(|error| error.to_string());
+        let reason = if is_free { refused } else { Some(ENDPOINT_IN_USE.into()) };
+        match reason {
             None => {
-                coming += usize::from(!node.knows(worker));
-                entering.push(enter(cluster, &hopeless, definition, turnover.origin));
+                new_workers += usize::from(!node.is_registered(worker));
+                additions.push(register(cluster, &failed_shards, definition, changeset.origin));
             }
-            Some(why) => rolled.failed.push(FailedChange { worker: worker.clone(), why }),
+            Some(reason) => outcome.failed.push(FailedChange { worker: worker.clone(), reason }),
         }
     }
-    let mut entered = stream::iter(entering).buffer_unordered(AT_ONCE);
-    while let Some(result) = entered.next().await {
+    let mut added = stream::iter(additions).buffer_unordered(MAX_CONCURRENT_CHANGES);
+    while let Some(result) = added.next().await {
         match result {
-            Ok(()) => rolled.entered += 1,
-            Err(undone) => rolled.failed.push(undone),
+            Ok(()) => outcome.registered += 1,
+            Err(failure) => outcome.failed.push(failure),
         }
     }
-    rolled
+    outcome
 }
 
-async fn leave(
+async fn unregister(
     cluster: &Cluster,
-    hopeless: &FailedShards<'_>,
-    leaving: Removal,
+    failed_shards: &FailedShards<'_>,
+    removal: Removal,
 ) -> Result<bool, (Removal, String)> {
-    if hopeless.has(&leaving.worker) {
-        return Err((leaving, PUT_OFF.into()));
+    if failed_shards.has(&removal.worker) {
+        return Err((removal, SHARD_UNAVAILABLE.into()));
     }
-    cluster.unregister(leaving.worker.clone()).await.map_err(|error| {
-        hopeless.note(&leaving.worker, &error);
-        (leaving, error.to_string())
+    cluster.unregister(removal.worker.clone()).await.map_err(|error| {
+        failed_shards.record_error(&removal.worker, &error);
+        (removal, error.to_string())
     })
 }
 
-async fn enter(
+async fn register(
     cluster: &Cluster,
-    hopeless: &FailedShards<'_>,
+    failed_shards: &FailedShards<'_>,
     definition: WorkerDefinition,
-    origin: Origin,
+    origin: WorkerOrigin,
 ) -> Result<(), FailedChange> {
     let worker = definition.spec.id.clone();
-    if hopeless.has(&worker) {
-        return Err(FailedChange { worker, why: PUT_OFF.into() });
+    if failed_shards.has(&worker) {
+        return Err(FailedChange { worker, reason: SHARD_UNAVAILABLE.into() });
     }
     match cluster.register(definition, origin, true).await {
         Ok(_) => Ok(()),
         Err(error) => {
             if let WorkerError::Cluster(error) = &error {
-                hopeless.note(&worker, error);
+                failed_shards.record_error(&worker, error);
             }
-            Err(FailedChange { worker, why: error.to_string() })
+            Err(FailedChange { worker, reason: error.to_string() })
         }
     }
 }
@@ -278,11 +282,15 @@ mod tests {
         let enter = |id: &str| {
             let raw = RawWorker { worker_id: id.into(), model: "m".into(), ..RawWorker::default() };
             let enter = vec![raw.check(GapPolicy::Purge).unwrap()];
-            reconciler.carry_out(Changeset { leave: Vec::new(), enter, origin: Origin::Static })
+            reconciler.apply(Changeset {
+                unregister: Vec::new(),
+                register: enter,
+                origin: WorkerOrigin::Static,
+            })
         };
-        assert_eq!(enter("a").await.entered, 1);
+        assert_eq!(enter("a").await.registered, 1);
         stop.send_replace(true);
         let refused = enter("b").await;
-        assert_eq!((refused.entered, refused.failed.len(), reconciler.known().len()), (0, 1, 1));
+        assert_eq!((refused.registered, refused.failed.len(), reconciler.known_workers().len()), (0, 1, 1));
     }
 }

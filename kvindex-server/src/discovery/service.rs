@@ -11,29 +11,29 @@ use kvindex_core::{GapPolicy, StreamId, WorkerId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::condition::{Condition, Conditions, Failure};
+use super::condition::{Condition, Conditions, DiscoveryFailure};
 use super::definition::FoundEngine;
 use super::dp_ranks::DpRanks;
-use super::engines::{Found, judge};
-use super::gauges::Gauges;
-use super::kubernetes::{self, Connection, Watching};
+use super::engines::{Evaluation, evaluate};
+use super::gauges::DiscoveryMetrics;
+use super::kubernetes::{self, KubeClient, KubeWatches};
 use super::plan::plan;
-use super::reconciler::{Applied, Changeset, Reconciler};
-use super::states::States;
+use super::reconciler::{Changeset, ChangesetResult, Reconciler};
+use super::states::EngineStates;
 use super::survey;
 use crate::cluster::Cluster;
 use crate::config::{Config, DiscoveryConfig};
-use crate::node::{Node, Origin};
+use crate::node::{Node, WorkerOrigin};
 
 /// Time to wait for further changes, so that they are processed together.
-const SETTLE: Duration = Duration::from_millis(50);
+const DEBOUNCE: Duration = Duration::from_millis(50);
 /// Interval of comparisons without a change in Kubernetes: a worker may have been unregistered by hand, or the leader
 /// may have changed.
-const LOOK: Duration = Duration::from_secs(2);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for finding similar labels.
-const SURVEY: Duration = Duration::from_secs(10);
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum failed changes listed in one log line.
-const NAMED: usize = 3;
+const MAX_LOGGED: usize = 3;
 
 /// Discovers engines until the node stops.
 #[derive(Debug)]
@@ -43,17 +43,17 @@ pub(crate) struct Discovery {
     /// Configuration in effect, with later changes.
     live: watch::Receiver<Config>,
     reconciler: Reconciler,
-    gauges: Gauges,
+    gauges: DiscoveryMetrics,
     conditions: Conditions,
-    states: States,
+    states: EngineStates,
     dp_ranks: DpRanks,
     /// Workers from other sources that have the id of a discovered engine, as far as they have been logged.
     foreign: BTreeSet<WorkerId>,
     /// Last settings that found engines on this node. Other settings do not unregister all workers at once if they find
     /// none, because a selector may be mistyped.
-    tried: Option<DiscoveryConfig>,
+    last_good_config: Option<DiscoveryConfig>,
     /// Since when the watches have been complete with the current settings.
-    since: Option<Instant>,
+    synced_since: Option<Instant>,
 }
 
 /// Starts the discovery task. It is idle while the settings disable discovery.
@@ -72,20 +72,20 @@ pub(crate) fn start(
         gap_policy,
         live,
         reconciler: Reconciler::new(Arc::clone(node), cluster, stopping.clone()),
-        gauges: Gauges::default(),
+        gauges: DiscoveryMetrics::default(),
         conditions: Conditions::default(),
-        states: States::default(),
+        states: EngineStates::default(),
         dp_ranks: DpRanks::default(),
         foreign: BTreeSet::new(),
-        tried: None,
-        since: None,
+        last_good_config: None,
+        synced_since: None,
     };
     tokio::spawn(async move {
         tokio::select! {
             () = discovery.run() => {}
             _ = stopping.wait_for(|stop| *stop) => {}
         }
-        discovery.reconciler.settled().await;
+        discovery.reconciler.wait_idle().await;
     })
 }
 
@@ -101,25 +101,25 @@ impl Discovery {
                 return;
             }
             self.config = self.live.borrow_and_update().discovery.clone();
-            if self.reconciler.is_ours() {
-                self.gauges.active(true);
-                self.look().await;
-                self.stop_looking();
+            if self.reconciler.runs_discovery() {
+                self.gauges.set_active(true);
+                self.discover().await;
+                self.reset();
             } else {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(RECONCILE_INTERVAL).await;
             }
         }
     }
 
     /// Runs discovery until another node takes over or the settings change.
-    async fn look(&mut self) {
+    async fn discover(&mut self) {
         match kubernetes::connect(&self.config).await {
             Ok(connection) => self.follow(&connection).await,
             Err(failure) => {
                 self.conditions.begin(failure);
-                self.gauges.conditions(&self.conditions);
-                while self.goes_on() {
-                    tokio::time::sleep(LOOK).await;
+                self.gauges.set_conditions(&self.conditions);
+                while self.should_continue() {
+                    tokio::time::sleep(RECONCILE_INTERVAL).await;
                     if kubernetes::connect(&self.config).await.is_ok() {
                         return;
                     }
@@ -128,12 +128,12 @@ impl Discovery {
         }
     }
 
-    fn goes_on(&self) -> bool {
-        self.reconciler.is_ours() && self.live.borrow().discovery == self.config
+    fn should_continue(&self) -> bool {
+        self.reconciler.runs_discovery() && self.live.borrow().discovery == self.config
     }
 
     /// Resets conditions, states and gauges, which may not apply to the next run.
-    fn stop_looking(&mut self) {
+    fn reset(&mut self) {
         tracing::info!("discovery stopped: it moved to another node or restarts");
         self.conditions.clear();
         self.states.clear();
@@ -143,88 +143,91 @@ impl Discovery {
     }
 
     /// Updates the workers on every change until another node takes over, or the settings or the API server change.
-    async fn follow(&mut self, connection: &Connection) {
+    async fn follow(&mut self, connection: &KubeClient) {
         self.conditions.end(Condition::NotConfigured);
         let (server, namespace) = (&connection.server, connection.namespace());
         tracing::info!(server, namespace, "discovering engines in Kubernetes");
-        let watching = kubernetes::watch(connection, &self.config);
-        self.since = None;
-        while self.goes_on() {
-            self.pass(connection, &watching).await;
-            if !watching.failures().is_empty() && self.names_other_objects(connection).await {
+        let watches = kubernetes::watch(connection, &self.config);
+        self.synced_since = None;
+        while self.should_continue() {
+            self.reconcile(connection, &watches).await;
+            if !watches.failures().is_empty() && self.kubeconfig_changed(connection).await {
                 return;
             }
             tokio::select! {
-                () = watching.changed() => tokio::time::sleep(SETTLE).await,
+                () = watches.changed() => tokio::time::sleep(DEBOUNCE).await,
                 () = self.dp_ranks.changed() => {}
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
             }
         }
     }
 
     /// Returns true if the kubeconfig now points to another API server or namespace. Workers found at the old one stay
     /// registered until engines are found at the new one.
-    async fn names_other_objects(&mut self, connection: &Connection) -> bool {
+    async fn kubeconfig_changed(&mut self, connection: &KubeClient) -> bool {
         let now = kubernetes::connect(&self.config).await;
         let moved = now.is_ok_and(|now| !now.has_same_objects(connection));
         if moved {
-            self.tried = None;
+            self.last_good_config = None;
         }
         moved
     }
 
-    async fn pass(&mut self, connection: &Connection, watching: &Watching) {
+    async fn reconcile(&mut self, connection: &KubeClient, watches: &KubeWatches) {
         let now = Instant::now();
-        let (seen, current, failing) =
-            watching.look(|view| (view.seen(), view.current(), view.failing_for(now)));
-        self.log_failures(&watching.failures());
-        self.gauges.failing(failing);
-        if let Some(seen) = seen {
-            let mut found = judge(&seen, &self.config, self.gap_policy);
-            drop(seen);
-            let known = self.reconciler.known();
+        let (objects, current, failing) =
+            watches.with_view(|view| (view.objects(), view.current(), view.failing_for(now)));
+        self.log_failures(&watches.failures());
+        self.gauges.set_failing(failing);
+        if let Some(objects) = objects {
+            let mut found = evaluate(&objects, &self.config, self.gap_policy);
+            drop(objects);
+            let known = self.reconciler.known_workers();
             self.dp_ranks.assign(&mut found.engines, &known, now);
             if !found.engines.is_empty() {
-                self.tried = Some(self.config.clone());
+                self.last_good_config = Some(self.config.clone());
             }
             if current.pods && current.selection {
-                self.since.get_or_insert(now);
+                self.synced_since.get_or_insert(now);
             }
             let plan = plan(&found, &known, current, self.is_untried(now));
             self.log_foreign(&plan.foreign);
             let kept = plan.kept;
-            self.gauges.found(&found, plan.kept);
-            let (leave, enter) = (plan.leave, plan.enter);
-            let rolled =
-                self.reconciler.carry_out(Changeset { leave, enter, origin: Origin::Discovered }).await;
-            self.log_rolled(&rolled);
+            self.gauges.set_pods(&found, plan.kept);
+            let (unregister, register) = (plan.unregister, plan.register);
+            let result = self
+                .reconciler
+                .apply(Changeset { unregister, register, origin: WorkerOrigin::Discovered })
+                .await;
+            self.log_changes(&result);
             // This may send another request to the API server, which must not delay the changes above.
             if current.pods && current.selection {
                 self.log_selection(&found, kept, connection).await;
             }
-            self.look_at_engines(&found, now);
+            self.update_engine_states(&found, now);
         }
-        self.gauges.conditions(&self.conditions);
+        self.gauges.set_conditions(&self.conditions);
     }
 
-    fn log_failures(&mut self, failures: &[Failure]) {
+    fn log_failures(&mut self, failures: &[DiscoveryFailure]) {
         for condition in [Condition::Unauthorized, Condition::Forbidden, Condition::Unreachable] {
-            let of_it: Vec<&Failure> =
+            let matching: Vec<&DiscoveryFailure> =
                 failures.iter().filter(|failure| failure.condition == condition).collect();
-            match of_it.first() {
+            match matching.first() {
                 None => self.conditions.end(condition),
                 Some(first) => {
-                    let messages: Vec<&str> = of_it.iter().map(|failure| failure.message.as_str()).collect();
+                    let messages: Vec<&str> =
+                        matching.iter().map(|failure| failure.message.as_str()).collect();
                     let message =
                         format!("{}; workers stay registered until this is resolved", messages.join("; "));
-                    self.conditions.begin(Failure { message, ..(*first).clone() });
+                    self.conditions.begin(DiscoveryFailure { message, ..(*first).clone() });
                 }
             }
         }
     }
 
-    async fn log_selection(&mut self, found: &Found, kept: usize, connection: &Connection) {
-        let why = found.selection.why_nothing();
+    async fn log_selection(&mut self, found: &Evaluation, kept: usize, connection: &KubeClient) {
+        let why = found.selection.no_engines_reason();
         let condition = match found.selection.selected {
             0 => Condition::SelectsNothing,
             _ => Condition::FindsNoEngine,
@@ -235,8 +238,8 @@ impl Discovery {
             }
         }
         let Some(mut why) = why else { return };
-        if !self.conditions.holds(condition) {
-            let near = tokio::time::timeout(SURVEY, survey::nearest_labels(&self.config));
+        if !self.conditions.is_active(condition) {
+            let near = tokio::time::timeout(SURVEY_TIMEOUT, survey::nearest_labels(&self.config));
             let near = near.await.ok().and_then(Result::ok).unwrap_or_default();
             why = format!("{why} in namespace {}{near}", connection.namespace());
         }
@@ -246,15 +249,15 @@ impl Discovery {
                 "{why}; {kept} workers stay registered until these settings have been in effect for {until} s"
             );
         }
-        self.conditions.begin(Failure::new(condition, why));
+        self.conditions.begin(DiscoveryFailure::new(condition, why));
     }
 
     /// Returns whether the current settings have found no engine yet and have been in use for less than a resync
     /// interval.
     fn is_untried(&self, now: Instant) -> bool {
-        let is_young =
-            self.since.is_none_or(|since| now.saturating_duration_since(since) < self.config.resync);
-        is_young && self.tried.as_ref() != Some(&self.config)
+        let is_recent =
+            self.synced_since.is_none_or(|since| now.saturating_duration_since(since) < self.config.resync);
+        is_recent && self.last_good_config.as_ref() != Some(&self.config)
     }
 
     fn log_foreign(&mut self, foreign: &[WorkerId]) {
@@ -264,24 +267,24 @@ impl Discovery {
         self.foreign = foreign.iter().cloned().collect();
     }
 
-    fn log_rolled(&mut self, rolled: &Applied) {
-        self.gauges.rolled(rolled);
-        let Applied { left, entered, failed } = rolled;
+    fn log_changes(&mut self, result: &ChangesetResult) {
+        self.gauges.count_changes(result);
+        let ChangesetResult { unregistered: left, registered: entered, failed } = result;
         if left + entered > 0 {
             tracing::info!(entered, left, failed = failed.len(), "updated workers from Kubernetes");
         }
-        let named: Vec<String> = failed.iter().take(NAMED).map(ToString::to_string).collect();
+        let named: Vec<String> = failed.iter().take(MAX_LOGGED).map(ToString::to_string).collect();
         if failed.is_empty() {
             self.conditions.end(Condition::NotRegistered);
         } else {
             let message = format!("{} worker changes failed: {}", failed.len(), named.join("; "));
-            self.conditions.begin(Failure::new(Condition::NotRegistered, message));
+            self.conditions.begin(DiscoveryFailure::new(Condition::NotRegistered, message));
         }
     }
 
-    fn look_at_engines(&mut self, found: &Found, now: Instant) {
+    fn update_engine_states(&mut self, found: &Evaluation, now: Instant) {
         let node = self.reconciler.node();
-        let is_heard = |engine: &FoundEngine| {
+        let has_events = |engine: &FoundEngine| {
             let worker = &engine.definition.spec.id;
             let mut streams = engine.definition.streams.iter();
             streams.any(|source| {
@@ -289,8 +292,8 @@ impl Discovery {
                 node.stream_stamp(&stream).is_some_and(|stamp| stamp.applied.is_some())
             })
         };
-        self.dp_ranks.search(&found.engines, is_heard, now);
-        self.states.look(&found.engines, is_heard, |worker| self.dp_ranks.port(worker), now);
-        self.gauges.states(&self.states);
+        self.dp_ranks.search(&found.engines, has_events, now);
+        self.states.update(&found.engines, has_events, |worker| self.dp_ranks.port(worker), now);
+        self.gauges.set_states(&self.states);
     }
 }

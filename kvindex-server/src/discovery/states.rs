@@ -44,41 +44,41 @@ impl EngineState {
 
 /// States of all discovered engines.
 #[derive(Debug, Default)]
-pub(crate) struct States {
-    engines: BTreeMap<WorkerId, Seen>,
+pub(crate) struct EngineStates {
+    engines: BTreeMap<WorkerId, TrackedEngine>,
 }
 
 #[derive(Debug)]
-struct Seen {
+struct TrackedEngine {
     state: EngineState,
     /// When the pod became ready; `None` if it is not ready.
     ready: Option<Instant>,
 }
 
-impl States {
+impl EngineStates {
     /// Updates the state of every engine. `has_events` returns whether any event of the engine has been applied, `port`
     /// returns the state of its event port.
-    pub(crate) fn look(
+    pub(crate) fn update(
         &mut self,
         found: &BTreeMap<WorkerId, FoundEngine>,
-        is_heard: impl Fn(&FoundEngine) -> bool,
+        has_events: impl Fn(&FoundEngine) -> bool,
         port: impl Fn(&WorkerId) -> Option<PortState>,
         now: Instant,
     ) {
         self.engines.retain(|worker, _| found.contains_key(worker));
         for (worker, engine) in found {
             let known = self.engines.get(worker);
-            let ready = engine.ready.then(|| known.and_then(|seen| seen.ready).unwrap_or(now));
-            let state = judge(engine, is_heard(engine), ready.map(|since| now.duration_since(since)));
-            if known.map(|seen| seen.state) != Some(state) {
+            let ready = engine.ready.then(|| known.and_then(|tracked| tracked.ready).unwrap_or(now));
+            let state = classify(engine, has_events(engine), ready.map(|since| now.duration_since(since)));
+            if known.map(|tracked| tracked.state) != Some(state) {
                 log_state(worker, state, port(worker));
             }
-            self.engines.insert(worker.clone(), Seen { state, ready });
+            self.engines.insert(worker.clone(), TrackedEngine { state, ready });
         }
     }
 
     pub(crate) fn count(&self, state: EngineState) -> usize {
-        self.engines.values().filter(|seen| seen.state == state).count()
+        self.engines.values().filter(|tracked| tracked.state == state).count()
     }
 
     pub(crate) fn clear(&mut self) {
@@ -86,9 +86,9 @@ impl States {
     }
 }
 
-fn judge(engine: &FoundEngine, is_heard: bool, ready: Option<Duration>) -> EngineState {
+fn classify(engine: &FoundEngine, has_events: bool, ready: Option<Duration>) -> EngineState {
     let decodes = engine.definition.spec.role.as_deref() == Some(DECODE);
-    match (is_heard, decodes, ready) {
+    match (has_events, decodes, ready) {
         (true, true, _) => EngineState::EmittingDecode,
         (true, false, _) => EngineState::Emitting,
         (false, true, Some(_)) => EngineState::SilentDecode,
@@ -133,13 +133,13 @@ mod tests {
 
     /// Returns the state after each of `steps`, given as (seconds, ready, events applied).
     fn states(role: &str, steps: &[(u64, bool, bool)]) -> Vec<EngineState> {
-        let (mut states, start) = (States::default(), Instant::now());
+        let (mut states, start) = (EngineStates::default(), Instant::now());
         let mut reached = Vec::new();
         for (seconds, ready, applied) in steps {
             let (id, mut engine) = engine("p", role);
             engine.ready = *ready;
             let found = BTreeMap::from([(id, engine)]);
-            states.look(&found, |_| *applied, |_| None, start + Duration::from_secs(*seconds));
+            states.update(&found, |_| *applied, |_| None, start + Duration::from_secs(*seconds));
             reached.push(states.engines.values().next().unwrap().state);
         }
         reached
@@ -165,11 +165,11 @@ mod tests {
 
     #[test]
     fn removed_engines_are_not_counted() {
-        let mut states = States::default();
+        let mut states = EngineStates::default();
         let found = BTreeMap::from([engine("p", "prefill")]);
-        states.look(&found, |_| true, |_| None, Instant::now());
+        states.update(&found, |_| true, |_| None, Instant::now());
         assert_eq!(states.count(EngineState::Emitting), 1);
-        states.look(&BTreeMap::new(), |_| true, |_| None, Instant::now());
+        states.update(&BTreeMap::new(), |_| true, |_| None, Instant::now());
         assert_eq!(states.count(EngineState::Emitting), 0);
     }
 }

@@ -16,13 +16,13 @@ use tokio::task::JoinHandle;
 use super::reconciler::{Changeset, FailedChange, Reconciler, Removal};
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::node::{Node, Origin};
+use crate::node::{Node, WorkerOrigin};
 use crate::workers::WorkerDefinition;
 
 /// First and longest delay before failed changes are retried.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 /// Maximum number of workers named in one log line.
-const NAMED: usize = 3;
+const MAX_LOGGED: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct WaitLabels {
@@ -37,14 +37,14 @@ pub(crate) struct StaticWorkers {
     /// The last list that was read; `None` before the first.
     listed: Option<Vec<WorkerDefinition>>,
     /// Listed workers that are not registered yet.
-    enter: Vec<WorkerDefinition>,
+    to_register: Vec<WorkerDefinition>,
     /// Workers that are no longer listed and not removed yet.
-    leave: BTreeMap<WorkerId, Removal>,
+    to_unregister: BTreeMap<WorkerId, Removal>,
     /// Registered workers whose engines cannot be followed.
     unfollowed: Vec<FailedChange>,
-    pause: Duration,
+    backoff: Duration,
     /// Workers with failed changes at the last log line.
-    told: BTreeSet<WorkerId>,
+    last_logged: BTreeSet<WorkerId>,
     waiting: Family<WaitLabels, Gauge>,
 }
 
@@ -65,31 +65,31 @@ impl StaticWorkers {
             reconciler: Reconciler::new(Arc::clone(node), cluster, stopping),
             config,
             listed: None,
-            enter: Vec::new(),
-            leave: BTreeMap::new(),
+            to_register: Vec::new(),
+            to_unregister: BTreeMap::new(),
             unfollowed: Vec::new(),
-            pause: PAUSE.0,
-            told: BTreeSet::new(),
+            backoff: BACKOFF.0,
+            last_logged: BTreeSet::new(),
             waiting,
         }
     }
 
     /// Reads the current list and tries to apply it once. A single node does so before it subscribes to engines, so
     /// that it does not follow workers that were removed from the file while it was down.
-    pub(crate) async fn begin(&mut self) {
-        self.take_list();
-        self.round().await;
+    pub(crate) async fn apply_once(&mut self) {
+        self.reload_list();
+        self.apply_pending().await;
     }
 
     /// Applies the list until the node stops.
-    pub(crate) fn keep(mut self, mut stopping: watch::Receiver<bool>) -> JoinHandle<()> {
+    pub(crate) fn spawn(mut self, mut stopping: watch::Receiver<bool>) -> JoinHandle<()> {
         tokio::spawn(async move {
             let reconciler = self.reconciler.clone();
             tokio::select! {
                 () = self.run() => {}
                 _ = stopping.wait_for(|stop| *stop) => {}
             }
-            reconciler.settled().await;
+            reconciler.wait_idle().await;
         })
     }
 
@@ -98,56 +98,59 @@ impl StaticWorkers {
             cluster.until_joined().await;
         }
         loop {
-            self.take_list();
-            self.round().await;
+            self.reload_list();
+            self.apply_pending().await;
             tokio::select! {
                 changed = self.config.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(self.pause) => {}
+                () = tokio::time::sleep(self.backoff) => {}
             }
         }
     }
 
     /// Plans the changes for a new list. All listed workers are registered again: this has no effect on registered
     /// ones, and restores those that were unregistered by hand.
-    fn take_list(&mut self) {
-        let now = self.config.borrow_and_update().workers.clone();
-        if self.listed.as_ref() == Some(&now) {
+    fn reload_list(&mut self) {
+        let workers = self.config.borrow_and_update().workers.clone();
+        if self.listed.as_ref() == Some(&workers) {
             return;
         }
-        let before = self.listed.replace(now.clone()).unwrap_or_default();
-        self.leave.extend(before.iter().map(leaving));
+        let before = self.listed.replace(workers.clone()).unwrap_or_default();
+        self.to_unregister.extend(before.iter().map(removal_entry));
         if self.reconciler.cluster().is_none() {
             // This includes workers restored from a snapshot. In a cluster, the files of other nodes may list them.
-            let known = self.reconciler.known();
-            let of_files = known.iter().filter(|known| known.origin == Origin::Static);
-            self.leave.extend(of_files.map(|known| leaving(&known.definition)));
+            let known = self.reconciler.known_workers();
+            let from_config = known.iter().filter(|known| known.origin == WorkerOrigin::Static);
+            self.to_unregister.extend(from_config.map(|known| removal_entry(&known.definition)));
         }
-        for worker in &now {
-            self.leave.remove(&worker.spec.id);
+        for worker in &workers {
+            self.to_unregister.remove(&worker.spec.id);
         }
-        self.enter = now;
-        self.pause = PAUSE.0;
+        self.to_register = workers;
+        self.backoff = BACKOFF.0;
     }
 
     /// Tries all pending changes.
-    async fn round(&mut self) {
+    async fn apply_pending(&mut self) {
         // Workers that were registered by another source since then no longer belong to the file.
-        let others = self.reconciler.known().into_iter().filter(|known| known.origin != Origin::Static);
+        let others =
+            self.reconciler.known_workers().into_iter().filter(|known| known.origin != WorkerOrigin::Static);
         for known in others {
-            self.leave.remove(&known.definition.spec.id);
+            self.to_unregister.remove(&known.definition.spec.id);
         }
-        let (leave, enter) = (self.leave.values().cloned().collect(), self.enter.clone());
-        let rolled = self.reconciler.carry_out(Changeset { leave, enter, origin: Origin::Static }).await;
-        let failed: BTreeSet<&WorkerId> = rolled.failed.iter().map(|undone| &undone.worker).collect();
-        self.leave.retain(|worker, _| failed.contains(worker));
-        self.enter.retain(|definition| failed.contains(&definition.spec.id));
+        let (unregister, register) =
+            (self.to_unregister.values().cloned().collect(), self.to_register.clone());
+        let result =
+            self.reconciler.apply(Changeset { unregister, register, origin: WorkerOrigin::Static }).await;
+        let failed: BTreeSet<&WorkerId> = result.failed.iter().map(|change| &change.worker).collect();
+        self.to_unregister.retain(|worker, _| failed.contains(worker));
+        self.to_register.retain(|definition| failed.contains(&definition.spec.id));
         self.unfollowed = self.follow_missing().await;
-        self.pause = if rolled.failed.is_empty() && self.unfollowed.is_empty() {
-            PAUSE.1
+        self.backoff = if result.failed.is_empty() && self.unfollowed.is_empty() {
+            BACKOFF.1
         } else {
-            (self.pause * 2).min(PAUSE.1)
+            (self.backoff * 2).min(BACKOFF.1)
         };
-        self.log_failures(&rolled.failed);
+        self.log_failures(&result.failed);
     }
 
     /// Retries engines that could not be followed. In a cluster, the stream assignment does this.
@@ -156,38 +159,41 @@ impl StaticWorkers {
             return Vec::new();
         }
         let node = Arc::clone(self.reconciler.node());
-        let missing = tokio::task::spawn_blocking(move || node.follow_missing()).await.unwrap_or_default();
-        let undone = |(worker, error): (WorkerId, crate::ingest::IngestError)| FailedChange {
+        let missing = tokio::task::spawn_blocking(move || node.subscribe_missing()).await.unwrap_or_default();
+        let to_failure = |(worker, error): (WorkerId, crate::ingest::IngestError)| FailedChange {
             worker,
-            why: error.to_string(),
+            reason: error.to_string(),
         };
-        missing.into_iter().map(undone).collect()
+        missing.into_iter().map(to_failure).collect()
     }
 
     /// Updates the metric, and logs one line if the set of affected workers has changed.
     fn log_failures(&mut self, failed: &[FailedChange]) {
-        let counts =
-            [("enter", self.enter.len()), ("leave", self.leave.len()), ("follow", self.unfollowed.len())];
+        let counts = [
+            ("enter", self.to_register.len()),
+            ("leave", self.to_unregister.len()),
+            ("follow", self.unfollowed.len()),
+        ];
         for (change, count) in counts {
             let gauge = self.waiting.get_or_create(&WaitLabels { change });
             gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
         }
-        let undone: Vec<&FailedChange> = failed.iter().chain(&self.unfollowed).collect();
-        let waiting = undone.iter().map(|undone| undone.worker.clone()).collect();
-        if self.told == waiting {
+        let pending: Vec<&FailedChange> = failed.iter().chain(&self.unfollowed).collect();
+        let waiting = pending.iter().map(|pending| pending.worker.clone()).collect();
+        if self.last_logged == waiting {
             return;
         }
-        self.told = waiting;
-        if undone.is_empty() {
+        self.last_logged = waiting;
+        if pending.is_empty() {
             tracing::info!("all changes of static workers are applied");
             return;
         }
-        let named: Vec<String> = undone.iter().take(NAMED).map(ToString::to_string).collect();
-        let waiting = self.told.len();
+        let named: Vec<String> = pending.iter().take(MAX_LOGGED).map(ToString::to_string).collect();
+        let waiting = self.last_logged.len();
         tracing::warn!(waiting, "changes of static workers failed; retrying: {}", named.join("; "));
     }
 }
 
-fn leaving(definition: &WorkerDefinition) -> (WorkerId, Removal) {
+fn removal_entry(definition: &WorkerDefinition) -> (WorkerId, Removal) {
     (definition.spec.id.clone(), Removal::of(definition))
 }

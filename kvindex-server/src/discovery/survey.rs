@@ -6,8 +6,8 @@ use std::fmt::Write;
 use kvindex_core::GapPolicy;
 use serde::Serialize;
 
-use super::condition::Failure;
-use super::engines::judge;
+use super::condition::DiscoveryFailure;
+use super::engines::evaluate;
 use super::kubernetes::{self, Labels};
 use super::nearest::{NearTerm, nearest};
 use super::verdict::{PodReport, Selection};
@@ -45,9 +45,9 @@ pub struct SurveyError {
     pub advice: &'static str,
 }
 
-impl From<Failure> for SurveyError {
-    fn from(failure: Failure) -> Self {
-        let Failure { condition, message, advice } = failure;
+impl From<DiscoveryFailure> for SurveyError {
+    fn from(failure: DiscoveryFailure) -> Self {
+        let DiscoveryFailure { condition, message, advice } = failure;
         Self { condition: condition.name(), message, advice }
     }
 }
@@ -58,9 +58,9 @@ impl From<Failure> for SurveyError {
 /// Returns an error if no cluster is configured, or if the API server does not respond or denies access.
 pub async fn survey(config: &DiscoveryConfig) -> Result<Survey, SurveyError> {
     let connection = kubernetes::connect(config).await?;
-    let (seen, services) = kubernetes::list_all(&connection, config).await?;
-    let found = judge(&seen, config, GapPolicy::default());
-    let pods: Vec<&Labels> = seen.pods.iter().map(|pod| &pod.labels).collect();
+    let (objects, services) = kubernetes::list_all(&connection, config).await?;
+    let found = evaluate(&objects, config, GapPolicy::default());
+    let pods: Vec<&Labels> = objects.pods.iter().map(|pod| &pod.labels).collect();
     Ok(Survey {
         server: connection.server.clone(),
         api_version: connection.version().await?,
@@ -77,16 +77,16 @@ fn terms(selector: Option<&Selector>, labels: &[&Labels]) -> Vec<NearTerm> {
 }
 
 /// Returns the same text as [`Survey::nearest_text`], based on the labels of one page of pods and Services.
-pub(super) async fn nearest_labels(config: &DiscoveryConfig) -> Result<String, Failure> {
+pub(super) async fn nearest_labels(config: &DiscoveryConfig) -> Result<String, DiscoveryFailure> {
     let connection = kubernetes::connect(config).await?;
-    let (pods, services) = kubernetes::some_labels(&connection, config).await?;
+    let (pods, services) = kubernetes::sample_labels(&connection, config).await?;
     let (pods, services): (Vec<_>, Vec<_>) = (pods.iter().collect(), services.iter().collect());
     let pod_terms = terms(config.pod_selector.as_ref(), &pods);
     let service_terms = terms(config.service_selector.as_ref(), &services);
-    Ok(text_of(&pod_terms, &service_terms, pods.is_empty()))
+    Ok(format_suggestions(&pod_terms, &service_terms, pods.is_empty()))
 }
 
-fn text_of(pod_terms: &[NearTerm], service_terms: &[NearTerm], is_without_pods: bool) -> String {
+fn format_suggestions(pod_terms: &[NearTerm], service_terms: &[NearTerm], is_without_pods: bool) -> String {
     let mut text = String::new();
     for (kind, terms) in [("pod", pod_terms), ("Service", service_terms)] {
         for term in terms.iter().filter(|term| term.matching == 0) {
@@ -103,6 +103,6 @@ impl Survey {
     /// Returns the selector terms without matches, each with similar existing labels, to be appended to a sentence.
     #[must_use]
     pub fn nearest_text(&self) -> String {
-        text_of(&self.pod_terms, &self.service_terms, self.selection.pods == 0)
+        format_suggestions(&self.pod_terms, &self.service_terms, self.selection.pods == 0)
     }
 }

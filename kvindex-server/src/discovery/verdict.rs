@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::seen::Pod;
+use super::objects::Pod;
 
 /// A pod with discovery's verdict.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -96,7 +96,7 @@ impl PodReport {
 impl Verdict {
     /// Returns the verdict's name in metrics.
     #[must_use]
-    pub fn word(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
             Self::Engine { .. } => "engine",
             Self::NotSelected { .. } => "not_selected",
@@ -108,7 +108,7 @@ impl Verdict {
     }
 
     /// Names of all verdicts on selected pods.
-    pub const OF_SELECTED: [&'static str; 5] = ["engine", "no_port", "not_yet", "gone", "refused"];
+    pub const SELECTED_NAMES: [&'static str; 5] = ["engine", "no_port", "not_yet", "gone", "refused"];
 
     /// Returns the reason as text; for an engine, the worker's id.
     #[must_use]
@@ -162,9 +162,9 @@ impl Selection {
     /// Returns why the settings find no engine and how to correct them. Returns `None` if they find engines, or if the
     /// selected pods are starting or ending.
     #[must_use]
-    pub fn why_nothing(&self) -> Option<String> {
-        let is_passing = self.selected > 0 && self.selected == self.ended;
-        if self.engines + self.starting > 0 || is_passing {
+    pub fn no_engines_reason(&self) -> Option<String> {
+        let all_ended = self.selected > 0 && self.selected == self.ended;
+        if self.engines + self.starting > 0 || all_ended {
             return None;
         }
         if self.selected > 0 {

@@ -5,95 +5,95 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::seen::{Name, Pod, Seen, Service, Slice};
+use super::objects::{KubeObjects, KubeService, ObjectName, Pod, Slice};
 
 /// Objects of all watched kinds.
 #[derive(Debug, Default)]
 pub(crate) struct View {
-    pub(crate) pods: Kind<Pod>,
-    pub(crate) services: Kind<Service>,
-    pub(crate) slices: Kind<Slice>,
+    pub(crate) pods: ObjectCache<Pod>,
+    pub(crate) services: ObjectCache<KubeService>,
+    pub(crate) slices: ObjectCache<Slice>,
 }
 
 /// Objects of one kind.
 #[derive(Debug)]
-pub(crate) struct Kind<T> {
-    known: BTreeMap<Name, Arc<T>>,
+pub(crate) struct ObjectCache<T> {
+    objects: BTreeMap<ObjectName, Arc<T>>,
     /// List that is being received. It replaces `objects` when it is complete.
-    coming: Option<BTreeMap<Name, Arc<T>>>,
-    standing: Standing,
+    partial_list: Option<BTreeMap<ObjectName, Arc<T>>>,
+    state: SyncState,
 }
 
 /// Whether the objects of one kind are complete and current.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Standing {
+enum SyncState {
     /// Not watched, because the settings do not need this kind.
     Unwatched,
     /// No complete list has been received yet.
     Incomplete,
     /// Complete and current.
-    Whole,
+    Synced,
     /// The watch has been failing since then. The objects were complete before.
     Failing { since: Instant },
 }
 
-impl<T> Default for Kind<T> {
+impl<T> Default for ObjectCache<T> {
     fn default() -> Self {
-        Self { known: BTreeMap::new(), coming: None, standing: Standing::Unwatched }
+        Self { objects: BTreeMap::new(), partial_list: None, state: SyncState::Unwatched }
     }
 }
 
-impl<T> Kind<T> {
+impl<T> ObjectCache<T> {
     /// Marks this kind as watched, without a complete list yet.
     pub(crate) fn watch(&mut self) {
-        self.standing = Standing::Incomplete;
+        self.state = SyncState::Incomplete;
     }
 
     pub(crate) fn begin_list(&mut self) {
-        self.coming = Some(BTreeMap::new());
+        self.partial_list = Some(BTreeMap::new());
     }
 
-    pub(crate) fn listed(&mut self, name: Name, item: T) {
-        self.coming.get_or_insert_default().insert(name, Arc::new(item));
+    pub(crate) fn add_to_list(&mut self, name: ObjectName, item: T) {
+        self.partial_list.get_or_insert_default().insert(name, Arc::new(item));
     }
 
     /// Replaces the known objects with the received list.
     pub(crate) fn end_list(&mut self) {
-        self.known = self.coming.take().unwrap_or_default();
-        self.standing = Standing::Whole;
+        self.objects = self.partial_list.take().unwrap_or_default();
+        self.state = SyncState::Synced;
     }
 
-    pub(crate) fn changed(&mut self, name: Name, item: T) {
-        self.known.insert(name, Arc::new(item));
+    pub(crate) fn upsert(&mut self, name: ObjectName, item: T) {
+        self.objects.insert(name, Arc::new(item));
     }
 
-    pub(crate) fn gone(&mut self, name: &Name) {
-        self.known.remove(name);
+    pub(crate) fn remove(&mut self, name: &ObjectName) {
+        self.objects.remove(name);
     }
 
     /// Discards a partial list and marks the known objects as possibly outdated from `now` on.
-    pub(crate) fn failed(&mut self, now: Instant) {
-        self.coming = None;
-        if self.standing == Standing::Whole {
-            self.standing = Standing::Failing { since: now };
+    pub(crate) fn mark_failing(&mut self, now: Instant) {
+        self.partial_list = None;
+        if self.state == SyncState::Synced {
+            self.state = SyncState::Failing { since: now };
         }
     }
 
     fn items(&self) -> Vec<Arc<T>> {
-        self.known.values().cloned().collect()
+        self.objects.values().cloned().collect()
     }
 
-    fn has_been_whole(&self) -> bool {
-        self.standing != Standing::Incomplete
+    fn has_synced(&self) -> bool {
+        self.state != SyncState::Incomplete
     }
 
     fn is_current(&self) -> bool {
-        matches!(self.standing, Standing::Whole | Standing::Unwatched)
+        matches!(self.state, SyncState::Synced | SyncState::Unwatched)
     }
 
     fn failing_for(&self, now: Instant) -> Option<Duration> {
-        match self.standing {
-            Standing::Failing { since } => Some(now.saturating_duration_since(since)),
+        match self.state {
+            SyncState::Failing { since } => Some(now.saturating_duration_since(since)),
             _ => None,
         }
     }
@@ -101,10 +101,9 @@ impl<T> Kind<T> {
 
 impl View {
     /// Returns all objects, or `None` until each watched kind has been complete once.
-    pub(crate) fn seen(&self) -> Option<Seen> {
-        let whole =
-            self.pods.has_been_whole() && self.services.has_been_whole() && self.slices.has_been_whole();
-        whole.then(|| Seen {
+    pub(crate) fn objects(&self) -> Option<KubeObjects> {
+        let synced = self.pods.has_synced() && self.services.has_synced() && self.slices.has_synced();
+        synced.then(|| KubeObjects {
             pods: self.pods.items(),
             services: self.services.items(),
             slices: self.slices.items(),
@@ -112,8 +111,8 @@ impl View {
     }
 
     /// Returns whether the pods, and the Services that select them, are current.
-    pub(crate) fn current(&self) -> Current {
-        Current {
+    pub(crate) fn current(&self) -> WatchHealth {
+        WatchHealth {
             pods: self.pods.is_current(),
             selection: self.services.is_current() && self.slices.is_current(),
         }
@@ -129,7 +128,7 @@ impl View {
 
 /// Conclusions that the state of the watches allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Current {
+pub(crate) struct WatchHealth {
     /// Whether pods missing from the view are gone.
     pub(crate) pods: bool,
     /// Whether pods that no Service in the view selects are not selected.
@@ -140,16 +139,16 @@ pub(crate) struct Current {
 mod tests {
     use super::*;
 
-    fn name(text: &str) -> Name {
-        Name { namespace: "ns".into(), name: text.into() }
+    fn name(text: &str) -> ObjectName {
+        ObjectName { namespace: "ns".into(), name: text.into() }
     }
 
-    fn service(text: &str) -> Service {
-        Service { name: name(text) }
+    fn service(text: &str) -> KubeService {
+        KubeService { name: name(text) }
     }
 
     fn names(view: &View) -> Option<Vec<String>> {
-        let seen = view.seen()?;
+        let seen = view.objects()?;
         Some(seen.services.iter().map(|service| service.name.name.clone()).collect())
     }
 
@@ -159,9 +158,9 @@ mod tests {
         view.services.watch();
         assert_eq!(names(&view), None);
         view.services.begin_list();
-        view.services.listed(name("a"), service("a"));
+        view.services.add_to_list(name("a"), service("a"));
         assert_eq!(names(&view), None, "the list is incomplete");
-        view.services.failed(Instant::now());
+        view.services.mark_failing(Instant::now());
         assert_eq!((names(&view), view.failing_for(Instant::now())), (None, None));
         view.services.begin_list();
         view.services.end_list();
@@ -173,21 +172,21 @@ mod tests {
         let mut view = View::default();
         view.services.watch();
         view.services.begin_list();
-        view.services.listed(name("a"), service("a"));
+        view.services.add_to_list(name("a"), service("a"));
         view.services.end_list();
         assert!(view.current().selection && view.current().pods);
         view.services.begin_list();
-        view.services.listed(name("b"), service("b"));
+        view.services.add_to_list(name("b"), service("b"));
         assert_eq!(names(&view), Some(vec!["a".into()]));
         let now = Instant::now();
-        view.services.failed(now);
-        assert_eq!(view.current(), Current { pods: true, selection: false });
-        view.services.failed(now + Duration::from_secs(1));
+        view.services.mark_failing(now);
+        assert_eq!(view.current(), WatchHealth { pods: true, selection: false });
+        view.services.mark_failing(now + Duration::from_secs(1));
         let later = now + Duration::from_secs(5);
         assert_eq!(view.failing_for(later), Some(Duration::from_secs(5)), "counted from the first failure");
         assert_eq!(names(&view), Some(vec!["a".into()]), "an incomplete list has no effect");
         view.services.begin_list();
-        view.services.listed(name("b"), service("b"));
+        view.services.add_to_list(name("b"), service("b"));
         view.services.end_list();
         assert_eq!((names(&view), view.failing_for(later)), (Some(vec!["b".into()]), None));
     }
@@ -198,10 +197,10 @@ mod tests {
         view.services.watch();
         view.services.begin_list();
         view.services.end_list();
-        view.services.changed(name("a"), service("a"));
-        view.services.changed(name("b"), service("b"));
-        view.services.gone(&name("a"));
-        view.services.gone(&name("a"));
+        view.services.upsert(name("a"), service("a"));
+        view.services.upsert(name("b"), service("b"));
+        view.services.remove(&name("a"));
+        view.services.remove(&name("a"));
         assert_eq!(names(&view), Some(vec!["b".into()]));
     }
 }

@@ -6,26 +6,26 @@ use kvindex_core::{Batch, BatchSeq, Command, GapPolicy, Generation, Registration
 use super::limits::{MAX_BLOCKS_PER_COMMAND, MAX_BYTES_PER_COMMAND, MAX_ROUND_SIZE};
 
 /// A stream, and the worker registration for which it is followed.
-pub type Followed<'a> = (&'a StreamId, Registration);
+pub type RegisteredStream<'a> = (&'a StreamId, Registration);
 
 /// Commands of one poll round, in order.
 #[derive(Debug, Default)]
 pub struct Batcher {
     commands: Vec<Command>,
     /// Size of the last command; `None` if it takes no more batches.
-    open: Option<Size>,
-    size: Size,
+    open: Option<CommandSize>,
+    size: CommandSize,
 }
 
 /// Number of blocks, and size of the log entry in bytes.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct Size {
+struct CommandSize {
     blocks: usize,
     bytes: usize,
 }
 
-impl Size {
-    fn with(self, other: Self) -> Self {
+impl CommandSize {
+    fn plus(self, other: Self) -> Self {
         Self { blocks: self.blocks + other.blocks, bytes: self.bytes + other.bytes }
     }
 }
@@ -34,14 +34,14 @@ impl Batcher {
     /// Adds one sealed batch with the digest of its payload. A batch over the command limits gets a command of its own.
     pub fn batch(
         &mut self,
-        (stream, registration): Followed<'_>,
+        (stream, registration): RegisteredStream<'_>,
         generation: Generation,
         (batch, digest): (Batch, u64),
         at_ms: u64,
     ) {
-        let size = Size { blocks: batch.blocks(), bytes: batch.entry_bytes() };
-        self.size = self.size.with(size);
-        if let Some(open) = self.open.map(|open| open.with(size))
+        let size = CommandSize { blocks: batch.blocks(), bytes: batch.entry_bytes() };
+        self.size = self.size.plus(size);
+        if let Some(open) = self.open.map(|open| open.plus(size))
             && open.blocks <= MAX_BLOCKS_PER_COMMAND
             && open.bytes <= MAX_BYTES_PER_COMMAND
             && let Some(Command::Events(events)) = self.commands.last_mut()
@@ -69,7 +69,7 @@ impl Batcher {
     /// Adds the start of a new generation.
     pub fn new_generation(
         &mut self,
-        (stream, registration): Followed<'_>,
+        (stream, registration): RegisteredStream<'_>,
         generation: Generation,
         at_ms: u64,
     ) {
@@ -81,7 +81,7 @@ impl Batcher {
     /// Adds a gap: the batches `first` to `last` are lost.
     pub fn gap(
         &mut self,
-        (stream, registration): Followed<'_>,
+        (stream, registration): RegisteredStream<'_>,
         generation: Generation,
         (first, last): (BatchSeq, BatchSeq),
         policy: GapPolicy,
@@ -100,7 +100,7 @@ impl Batcher {
 
     /// Removes and returns all commands.
     pub fn take(&mut self) -> Vec<Command> {
-        (self.open, self.size) = (None, Size::default());
+        (self.open, self.size) = (None, CommandSize::default());
         std::mem::take(&mut self.commands)
     }
 }

@@ -16,25 +16,25 @@ const HEADROOM: usize = 64;
 pub(super) struct Budget {
     limit: usize,
     /// Buffered bytes at the last call of [`Budget::enforce_limit`].
-    held: usize,
+    buffered: usize,
     /// Bytes received since then.
-    came: usize,
+    received: usize,
     counters: Arc<IngestCounters>,
 }
 
 impl Budget {
     pub(super) fn new(limit: usize, counters: Arc<IngestCounters>) -> Self {
-        Self { limit, held: 0, came: 0, counters }
+        Self { limit, buffered: 0, received: 0, counters }
     }
 
     /// Adds received bytes.
     pub(super) fn receive(&mut self, bytes: usize) {
-        self.came = self.came.saturating_add(bytes);
+        self.received = self.received.saturating_add(bytes);
     }
 
     /// Returns true if no more data may be read before [`Budget::enforce_limit`] is called.
-    pub(super) fn is_spent(&self) -> bool {
-        self.held.saturating_add(self.came) >= self.limit
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.buffered.saturating_add(self.received) >= self.limit
     }
 
     /// Recalculates the buffered bytes, including `in_flight` bytes of commands in flight, and drops batches if they
@@ -42,21 +42,21 @@ impl Budget {
     pub(super) fn enforce_limit<'a, B: Clone + 'a>(
         &mut self,
         followers: impl Iterator<Item = &'a mut Follower<B>>,
-        under_way: usize,
+        in_flight: usize,
     ) {
         let counters = &*self.counters;
-        let mut holders: Vec<_> = followers.filter(|follower| follower.kept_bytes() > 0).collect();
-        let mut held = under_way + holders.iter().map(|holder| holder.kept_bytes()).sum::<usize>();
-        if held > self.limit {
-            let enough = self.limit - self.limit / HEADROOM;
-            let sizes = holders.iter().enumerate().map(|(at, holder)| (holder.kept_bytes(), at));
+        let mut holders: Vec<_> = followers.filter(|follower| follower.buffered_bytes() > 0).collect();
+        let mut buffered = in_flight + holders.iter().map(|holder| holder.buffered_bytes()).sum::<usize>();
+        if buffered > self.limit {
+            let target = self.limit - self.limit / HEADROOM;
+            let sizes = holders.iter().enumerate().map(|(at, holder)| (holder.buffered_bytes(), at));
             let mut largest: BinaryHeap<(usize, usize)> = sizes.collect();
-            while held > enough
+            while buffered > target
                 && let Some((bytes, at)) = largest.pop()
                 && let Some(is_lost) = holders[at].drop_oldest()
             {
-                let left = holders[at].kept_bytes();
-                held -= bytes - left;
+                let left = holders[at].buffered_bytes();
+                buffered -= bytes - left;
                 if is_lost {
                     counters.backlog_dropped.add(1);
                     counters.backlog_dropped_bytes.add((bytes - left) as u64);
@@ -64,15 +64,15 @@ impl Budget {
                 largest.push((left, at));
             }
         }
-        counters.held_bytes.change(self.held, held);
-        (self.held, self.came) = (held, 0);
+        counters.held_bytes.change(self.buffered, buffered);
+        (self.buffered, self.received) = (buffered, 0);
     }
 }
 
 impl Drop for Budget {
     /// Removes this thread's share from the gauge.
     fn drop(&mut self) {
-        self.counters.held_bytes.change(self.held, 0);
+        self.counters.held_bytes.change(self.buffered, 0);
     }
 }
 
@@ -89,7 +89,7 @@ mod tests {
     }
 
     fn sizes(followers: &[Follower<()>]) -> Vec<usize> {
-        followers.iter().map(Follower::kept_bytes).collect()
+        followers.iter().map(Follower::buffered_bytes).collect()
     }
 
     proptest! {
@@ -98,7 +98,7 @@ mod tests {
         fn largest_stream_drops_its_oldest_batches(
             received in prop::collection::vec((0usize..6, 0usize..60_000), 1..300),
             limit in 50_000usize..1_000_000,
-            under_way in 0usize..50_000,
+            in_flight in 0usize..50_000,
         ) {
             let counters = Arc::new(IngestCounters::default());
             let mut budget = Budget::new(limit, Arc::clone(&counters));
@@ -117,12 +117,12 @@ mod tests {
                 }
                 let before = sizes(&followers);
                 let dropped = counters.backlog_dropped.get();
-                budget.enforce_limit(followers.iter_mut(), under_way);
+                budget.enforce_limit(followers.iter_mut(), in_flight);
                 let after = sizes(&followers);
-                let held = under_way + after.iter().sum::<usize>();
+                let held = in_flight + after.iter().sum::<usize>();
                 prop_assert!(held <= limit);
                 prop_assert_eq!(counters.held_bytes.get(), held as u64);
-                if under_way + before.iter().sum::<usize>() <= limit {
+                if in_flight + before.iter().sum::<usize>() <= limit {
                     prop_assert_eq!(&before, &after);
                     prop_assert_eq!(counters.backlog_dropped.get(), dropped);
                 }

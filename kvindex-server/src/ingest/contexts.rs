@@ -8,25 +8,25 @@ use super::limits::MAX_STREAMS_PER_CONTEXT;
 /// ZeroMQ contexts, each with its number of streams. libzmq allows 1023 sockets per context and a stream uses up to
 /// five, so the streams are spread over several contexts.
 #[derive(Default)]
-pub(super) struct Contexts {
+pub(super) struct ContextPool {
     all: Vec<(zmq::Context, usize)>,
     /// Contexts before this index accept no more streams.
-    first: usize,
+    first_usable: usize,
     links_opened: u64,
 }
 
 /// File descriptors that libzmq needs for a context with one socket. With fewer, libzmq aborts the process.
 const CONTEXT_DESCRIPTORS: usize = 16;
 
-impl Contexts {
-    /// Reserves a place for one stream. Returns the index of the context (for [`Contexts::release`]), the context, and
+impl ContextPool {
+    /// Reserves a place for one stream. Returns the index of the context (for [`ContextPool::release`]), the context, and
     /// a number for the stream's monitor that is unique in it.
     ///
     /// # Errors
     /// If a new context is needed and the process or the machine has too few file descriptors left.
-    pub(super) fn take(&mut self) -> io::Result<(usize, zmq::Context, u64)> {
+    pub(super) fn acquire(&mut self) -> io::Result<(usize, zmq::Context, u64)> {
         self.links_opened += 1;
-        let mut usable = self.all.iter_mut().enumerate().skip(self.first);
+        let mut usable = self.all.iter_mut().enumerate().skip(self.first_usable);
         if let Some((number, (context, streams))) =
             usable.find(|(_, (_, streams))| *streams < MAX_STREAMS_PER_CONTEXT)
         {
@@ -40,10 +40,10 @@ impl Contexts {
 
     /// Assigns later streams to new contexts, because a hung thread may hold a lock of its streams' contexts.
     pub(super) fn retire(&mut self) {
-        self.first = self.all.len();
+        self.first_usable = self.all.len();
     }
 
-    /// Releases a place reserved by [`Contexts::take`].
+    /// Releases a place reserved by [`ContextPool::acquire`].
     pub(super) fn release(&mut self, number: usize) {
         self.all.get_mut(number).into_iter().for_each(|(_, streams)| *streams = streams.saturating_sub(1));
     }

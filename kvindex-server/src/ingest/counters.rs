@@ -10,7 +10,7 @@ use super::decode::{DecodeError, DecodedBatch};
 #[derive(Debug, Default)]
 pub struct IngestCounters {
     /// Duration of each sink call until its result was reported.
-    pub taken: Durations,
+    pub sink_durations: Durations,
     /// Batches received live.
     pub received: Counter,
     /// Batches received by replay.

@@ -23,17 +23,17 @@ mod supervisor;
 mod supervisor_test;
 mod warnings;
 
-pub use batcher::{Batcher, Followed};
+pub use batcher::{Batcher, RegisteredStream};
 pub use counters::{Counter, IngestCounters};
 pub use opening::IngestError;
 pub use profile_check::HashCheck;
 pub use sequencer::Resume;
 pub use service::{
-    Applied, Begin, FellBack, Fresh, Handle, IngestConfig, Lane, NotTaken, Service, Sink, Subscription,
-    Wiring, start,
+    FallbackFn, Handle, IngestConfig, IngestHooks, Ingester, IsFreshFn, LaneFn, PositionFn, RejectedCommands,
+    Sink, StartMode, Subscription, start,
 };
 #[cfg(test)]
 pub(crate) use standby::SETTLED_MS;
 pub use status::StreamStatus;
-pub use subscriber::Taken;
+pub use subscriber::SinkCompletion;
 pub use warnings::{Warning, Warnings};

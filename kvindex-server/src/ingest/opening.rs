@@ -6,8 +6,8 @@ use kvindex_core::StreamId;
 use super::limits::MAX_ENDPOINT_BYTES;
 use super::replay::open_dealer;
 use super::service::Subscription;
-use super::subscriber::Link;
-use super::supervisor::caught;
+use super::subscriber::EngineLink;
+use super::supervisor::catch_panic;
 use crate::net::Endpoint;
 
 /// Errors of the ingest service.
@@ -32,7 +32,7 @@ pub enum IngestError {
         message: String,
     },
     /// An address that kvindex cannot bind.
-    #[error("{field}: cannot bind {endpoint:?}: {}", why_not_bound(*.source))]
+    #[error("{field}: cannot bind {endpoint:?}: {}", bind_error_text(*.source))]
     NotBound {
         /// `endpoint`.
         field: &'static str,
@@ -76,16 +76,16 @@ pub(super) fn open(
     context: &zmq::Context,
     source: &Subscription,
     endpoint: &Endpoint,
-    name: u64,
-) -> Result<Link, IngestError> {
+    link_id: u64,
+) -> Result<EngineLink, IngestError> {
     if let Some(replay) = &source.replay_endpoint {
-        let opened = caught(|| open_dealer(context, replay).map(drop)).map_err(IngestError::System)?;
+        let opened = catch_panic(|| open_dealer(context, replay).map(drop)).map_err(IngestError::System)?;
         opened.map_err(|error| bad_endpoint("replay_endpoint", replay, error))?;
     }
-    let opened =
-        caught(|| Link::open(context, endpoint, &source.topic, name)).map_err(IngestError::System)?;
+    let opened = catch_panic(|| EngineLink::open(context, endpoint, &source.topic, link_id))
+        .map_err(IngestError::System)?;
     opened.map_err(|error| match error {
-        source if endpoint.binds() && !is_ours(source) => {
+        source if endpoint.binds() && !is_internal_error(source) => {
             IngestError::NotBound { field: "endpoint", endpoint: endpoint.to_string(), source }
         }
         error => bad_endpoint("endpoint", &source.endpoint, error),
@@ -103,11 +103,11 @@ fn bad_endpoint(field: &'static str, endpoint: &str, source: zmq::Error) -> Inge
 
 /// Returns true if a bind failed for a reason other than the address: no sockets are left, or the service is shutting
 /// down.
-fn is_ours(error: zmq::Error) -> bool {
+fn is_internal_error(error: zmq::Error) -> bool {
     matches!(error, zmq::Error::EMFILE | zmq::Error::ETERM | zmq::Error::ENOTSOCK | zmq::Error::EMTHREAD)
 }
 
-fn why_not_bound(error: zmq::Error) -> String {
+fn bind_error_text(error: zmq::Error) -> String {
     match error {
         zmq::Error::EADDRINUSE => {
             "the address is in use, by another stream's endpoint or another program on this machine".into()

@@ -34,15 +34,15 @@ impl HashCheck {
 
 /// Blocks compared per event. One equal block is a match, because 64 equal bits are no coincidence. More may never
 /// arrive, because prompts that share their first block announce it only once.
-const BLOCKS: usize = 8;
+const BLOCKS_PER_EVENT: usize = 8;
 
 /// Events compared of each kind: plain ones, and keyed ones (with a salt, images or the like). The hash input of keyed
 /// events changed between releases, and a wrong SGLang format may show in only a few plain events.
-const EVENTS: usize = 64;
+const EVENTS_PER_KIND: usize = 64;
 
 /// Number of inconclusive differences that count as a mismatch if no block was equal before. It is low, so that a wrong
 /// profile is detected soon; an equal block later reverts the result.
-const DOUBTS: usize = 4;
+const MISMATCH_THRESHOLD: usize = 4;
 
 /// The check of one stream.
 #[derive(Debug)]
@@ -53,14 +53,14 @@ pub(super) struct ProfileCheck {
     state: HashCheck,
     plain_events: usize,
     keyed_events: usize,
-    doubts: usize,
+    differences: usize,
     /// True after a difference that proves the profile wrong.
-    proven: bool,
+    proven_wrong: bool,
 }
 
 /// A new state of the check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Verdict {
+pub(super) struct CheckUpdate {
     pub(super) state: HashCheck,
     /// The block difference that led to it, if any.
     pub(super) difference: Option<Difference>,
@@ -69,7 +69,15 @@ pub(super) struct Verdict {
 impl ProfileCheck {
     pub(super) fn new(profile: HashProfile, release_known: bool) -> Self {
         let state = HashCheck::Unchecked;
-        Self { profile, release_known, state, plain_events: 0, keyed_events: 0, doubts: 0, proven: false }
+        Self {
+            profile,
+            release_known,
+            state,
+            plain_events: 0,
+            keyed_events: 0,
+            differences: 0,
+            proven_wrong: false,
+        }
     }
 
     /// Starts over, because a restarted engine may use another hash seed.
@@ -78,53 +86,53 @@ impl ProfileCheck {
     }
 
     /// Checks a batch. Returns a verdict if the state changed. Once enough events were compared, nothing is hashed.
-    pub(super) fn look(&mut self, batch: &EventBatch) -> Option<Verdict> {
+    pub(super) fn check_batch(&mut self, batch: &EventBatch) -> Option<CheckUpdate> {
         let seen_enough =
-            self.plain_events.min(self.keyed_events) >= EVENTS && self.state == HashCheck::Matches;
-        if seen_enough || self.proven {
+            self.plain_events.min(self.keyed_events) >= EVENTS_PER_KIND && self.state == HashCheck::Matches;
+        if seen_enough || self.proven_wrong {
             return None;
         }
         let before = self.state;
         for event in &batch.events {
             if let KvEvent::BlockStored(stored) = event
-                && self.wants(stored)
-                && let Some(compared) = self.profile.compare(stored, self.release_known, BLOCKS)
+                && self.should_compare(stored)
+                && let Some(compared) = self.profile.compare(stored, self.release_known, BLOCKS_PER_EVENT)
             {
-                let known = self.state;
-                self.take(&compared);
-                if self.state != known && self.state == HashCheck::Differs {
-                    return Some(Verdict { state: self.state, difference: compared.difference });
+                let previous = self.state;
+                self.record(&compared);
+                if self.state != previous && self.state == HashCheck::Differs {
+                    return Some(CheckUpdate { state: self.state, difference: compared.difference });
                 }
             }
         }
-        (self.state != before).then_some(Verdict { state: self.state, difference: None })
+        (self.state != before).then_some(CheckUpdate { state: self.state, difference: None })
     }
 
-    fn wants(&self, stored: &BlockStored) -> bool {
+    fn should_compare(&self, stored: &BlockStored) -> bool {
         let keyed =
             !stored.extra_keys.is_empty() || stored.cache_salt.is_some() || !stored.lookahead.is_empty();
         let seen = if keyed { self.keyed_events } else { self.plain_events };
-        seen < EVENTS || self.state != HashCheck::Matches
+        seen < EVENTS_PER_KIND || self.state != HashCheck::Matches
     }
 
-    fn take(&mut self, compared: &Comparison) {
+    fn record(&mut self, compared: &Comparison) {
         let seen = if compared.keyed { &mut self.keyed_events } else { &mut self.plain_events };
         *seen += 1;
         if compared.equal > 0 {
             self.state = HashCheck::Matches;
         }
         if let Some(difference) = compared.difference {
-            self.doubts += 1;
-            self.proven |= difference.proof;
-            let doubtful = self.state == HashCheck::Unchecked && self.doubts >= DOUBTS;
-            if self.proven || doubtful {
+            self.differences += 1;
+            self.proven_wrong |= difference.conclusive;
+            let likely_wrong = self.state == HashCheck::Unchecked && self.differences >= MISMATCH_THRESHOLD;
+            if self.proven_wrong || likely_wrong {
                 self.state = HashCheck::Differs;
             }
         }
     }
 }
 
-impl Verdict {
+impl CheckUpdate {
     /// Logs the verdict.
     pub(super) fn log(&self, stream: &StreamId) {
         let hash_check = self.state.name();

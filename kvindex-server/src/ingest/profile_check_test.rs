@@ -25,7 +25,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Returns the verdicts for each engine of a case, in order.
-fn verdicts(recording: &Recording, profile: HashProfile) -> Vec<Vec<Verdict>> {
+fn verdicts(recording: &Recording, profile: HashProfile) -> Vec<Vec<CheckUpdate>> {
     let engines = recording.header.engines.iter();
     engines
         .map(|engine| {
@@ -35,7 +35,7 @@ fn verdicts(recording: &Recording, profile: HashProfile) -> Vec<Vec<Verdict>> {
                 if record.seq == 0 {
                     check.restart();
                 }
-                check.look(&decode(&record.payload).unwrap().batch)
+                check.check_batch(&decode(&record.payload).unwrap().batch)
             });
             verdicts.collect()
         })
@@ -43,7 +43,8 @@ fn verdicts(recording: &Recording, profile: HashProfile) -> Vec<Vec<Verdict>> {
 }
 
 fn last_states(recording: &Recording, profile: HashProfile) -> Vec<HashCheck> {
-    let last = |verdicts: Vec<Verdict>| verdicts.last().map_or(HashCheck::Unchecked, |verdict| verdict.state);
+    let last =
+        |verdicts: Vec<CheckUpdate>| verdicts.last().map_or(HashCheck::Unchecked, |verdict| verdict.state);
     verdicts(recording, profile).into_iter().map(last).collect()
 }
 
@@ -144,7 +145,7 @@ fn difference_is_reported_once_with_both_hashes() {
     let recording = recording("basic");
     let wrong = parse(&recording.header, ("sha256", Some("0"), None));
     for verdicts in verdicts(&recording, wrong) {
-        let [Verdict { state: HashCheck::Differs, difference: Some(difference) }] = verdicts[..] else {
+        let [CheckUpdate { state: HashCheck::Differs, difference: Some(difference) }] = verdicts[..] else {
             panic!("{verdicts:?}");
         };
         assert_ne!(difference.expected, difference.announced);
@@ -159,7 +160,7 @@ fn restarted_engine_is_checked_again() {
     for recording in [first, second] {
         check.restart();
         for record in recording.records.iter().filter(|record| record.engine == 0) {
-            let verdict = check.look(&decode(&record.payload).unwrap().batch);
+            let verdict = check.check_batch(&decode(&record.payload).unwrap().batch);
             states.extend(verdict.map(|verdict| verdict.state));
         }
     }
@@ -183,12 +184,13 @@ fn events_without_salts_need_several_differences() {
         .filter(is_root)
         .map(|root| EventBatch { events: vec![root], ..EventBatch::default() })
         .collect();
-    let states: Vec<_> = roots.iter().map(|root| check.look(root).map(|verdict| verdict.state)).collect();
+    let states: Vec<_> =
+        roots.iter().map(|root| check.check_batch(root).map(|verdict| verdict.state)).collect();
     let reported = states.iter().position(Option::is_some);
-    assert_eq!((reported, states.iter().flatten().count()), (Some(DOUBTS - 1), 1), "{states:?}");
+    assert_eq!((reported, states.iter().flatten().count()), (Some(MISMATCH_THRESHOLD - 1), 1), "{states:?}");
     check.profile = parse(&recording.header, right);
-    let back = roots.iter().find_map(|root| check.look(root));
-    assert_eq!(back, Some(Verdict { state: HashCheck::Matches, difference: None }));
+    let back = roots.iter().find_map(|root| check.check_batch(root));
+    assert_eq!(back, Some(CheckUpdate { state: HashCheck::Matches, difference: None }));
 }
 
 #[test]
@@ -207,7 +209,7 @@ fn repeated_image_is_no_proof_with_pickle_hashes() {
     };
     let proof = |algorithm, identifiers| {
         let profile = HashProfile::parse(algorithm, Some("0"), None, Some((0, 33, 0))).unwrap();
-        profile.compare(&event(identifiers), true, BLOCKS).unwrap().difference.unwrap().proof
+        profile.compare(&event(identifiers), true, BLOCKS_PER_EVENT).unwrap().difference.unwrap().conclusive
     };
     assert!(proof("sha256", ["a", "b"]) && proof("sha256_cbor", ["a", "a"]));
     assert!(!proof("sha256", ["a", "a"]));

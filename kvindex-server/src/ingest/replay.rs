@@ -9,7 +9,7 @@ use kvindex_core::BatchSeq;
 use super::limits::MAX_FRAME_BYTES;
 
 /// A message of a replay.
-pub(super) enum Answer {
+pub(super) enum ReplayMessage {
     /// A batch.
     Batch {
         /// Sequence number.
@@ -20,9 +20,9 @@ pub(super) enum Answer {
     /// The end marker.
     End,
     /// Any other message: the socket uses a different protocol.
-    Garbage,
+    Invalid,
     /// No message is available.
-    Nothing,
+    WouldBlock,
 }
 
 /// A running replay.
@@ -64,27 +64,27 @@ impl ReplayRequest {
     }
 
     /// Returns the next message without blocking. A batch that was not received before extends the deadline.
-    pub(super) fn next(&mut self, now_ms: u64) -> zmq::Result<Answer> {
+    pub(super) fn next(&mut self, now_ms: u64) -> zmq::Result<ReplayMessage> {
         let Some(mut frames) = receive(&self.socket)? else {
-            return Ok(Answer::Nothing);
+            return Ok(ReplayMessage::WouldBlock);
         };
         // The empty delimiter is followed by 2 or 3 frames; the sequence number is always the last but one.
         let delimited = frames.first().is_some_and(|frame| frame.is_empty());
         if !delimited || !(3..=4).contains(&frames.len()) {
-            return Ok(Answer::Garbage);
+            return Ok(ReplayMessage::Invalid);
         }
         let (Some(payload), Some(seq)) = (frames.pop(), frames.pop()) else {
-            return Ok(Answer::Garbage);
+            return Ok(ReplayMessage::Invalid);
         };
         Ok(match (<[u8; 8]>::try_from(&*seq).map(u64::from_be_bytes), payload.is_empty()) {
-            (Ok(END_SEQ), true) => Answer::End,
-            (Ok(END_SEQ), false) | (Err(_), _) => Answer::Garbage,
+            (Ok(END_SEQ), true) => ReplayMessage::End,
+            (Ok(END_SEQ), false) | (Err(_), _) => ReplayMessage::Invalid,
             (Ok(seq), _) => {
                 if self.newest.is_none_or(|newest| seq > newest) {
                     self.newest = Some(seq);
                     self.deadline_ms = now_ms.saturating_add(self.timeout_ms);
                 }
-                Answer::Batch { seq, payload }
+                ReplayMessage::Batch { seq, payload }
             }
         })
     }

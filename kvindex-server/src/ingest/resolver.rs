@@ -14,55 +14,55 @@ use tokio::time::Instant;
 use crate::net::{HostPort, race, resolve};
 
 /// Capacity of the request queue. A stream has at most one open request, and repeats a lost one.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 
 /// Time limit for one lookup.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Shortest and longest pause between two lookups for one engine, in milliseconds. Same as ZeroMQ's reconnect
 /// intervals.
-const AGAIN_MS: (u64, u64) = (100, 5_000);
+const BACKOFF_MS: (u64, u64) = (100, 5_000);
 
 /// Time after which an unanswered request counts as lost, in milliseconds.
-const LOST_MS: u64 = 2 * PATIENCE.as_millis() as u64;
+const LOST_AFTER_MS: u64 = 2 * LOOKUP_TIMEOUT.as_millis() as u64;
 
 /// A lookup request.
 pub(super) struct Lookup {
     pub(super) host: HostPort,
     /// Called with the address that accepted a connection, or `None`.
-    pub(super) answer: Box<dyn FnOnce(Option<SocketAddr>) + Send>,
+    pub(super) respond: Box<dyn FnOnce(Option<SocketAddr>) + Send>,
 }
 
 /// Starts the resolver thread. It ends when all senders are dropped.
 pub(super) fn start() -> io::Result<mpsc::Sender<Lookup>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
-    let (lookups, asked) = mpsc::channel(QUEUE);
+    let (lookups, requests) = mpsc::channel(QUEUE_CAPACITY);
     std::thread::Builder::new().name("ingest-resolver".into()).spawn(move || {
-        runtime.block_on(answer(asked));
+        runtime.block_on(respond(requests));
         // Do not wait for DNS lookups that still run.
         runtime.shutdown_background();
     })?;
     Ok(lookups)
 }
 
-async fn answer(mut asked: mpsc::Receiver<Lookup>) {
-    let mut under_way = JoinSet::new();
+async fn respond(mut requests: mpsc::Receiver<Lookup>) {
+    let mut in_flight = JoinSet::new();
     loop {
         tokio::select! {
-            ask = asked.recv() => match ask {
-                Some(Lookup { host, answer }) => {
-                    under_way.spawn(async move { answer(search(&host).await) });
+            request = requests.recv() => match request {
+                Some(Lookup { host, respond }) => {
+                    in_flight.spawn(async move { respond(find_reachable(&host).await) });
                 }
                 None => return,
             },
-            Some(_) = under_way.join_next() => {}
+            Some(_) = in_flight.join_next() => {}
         }
     }
 }
 
 /// Returns the first address that accepts a TCP connection. The connection is closed without sending data.
-async fn search(host: &HostPort) -> Option<SocketAddr> {
-    let deadline = Instant::now() + PATIENCE;
+async fn find_reachable(host: &HostPort) -> Option<SocketAddr> {
+    let deadline = Instant::now() + LOOKUP_TIMEOUT;
     let found = match resolve(host, deadline).await {
         Ok(targets) => {
             let connect = |target| async move { TcpStream::connect(target).await.map(|_| target) };
@@ -78,46 +78,46 @@ async fn search(host: &HostPort) -> Option<SocketAddr> {
 pub(super) struct ResolvedEndpoint {
     host: HostPort,
     /// The address that ZeroMQ connects to.
-    told: Option<SocketAddr>,
-    asked_ms: Option<u64>,
+    address: Option<SocketAddr>,
+    requested_ms: Option<u64>,
     next_ms: u64,
-    pause_ms: u64,
+    backoff_ms: u64,
 }
 
 impl ResolvedEndpoint {
     pub(super) fn new(host: HostPort) -> Self {
-        Self { host, told: None, asked_ms: None, next_ms: 0, pause_ms: AGAIN_MS.0 }
+        Self { host, address: None, requested_ms: None, next_ms: 0, backoff_ms: BACKOFF_MS.0 }
     }
 
     /// Returns the host to look up, if a lookup is due. None is due while the engine is connected.
-    pub(super) fn question(&mut self, connected: bool, now_ms: u64) -> Option<HostPort> {
+    pub(super) fn due_lookup(&mut self, connected: bool, now_ms: u64) -> Option<HostPort> {
         if connected {
-            (self.next_ms, self.pause_ms) = (now_ms, AGAIN_MS.0);
+            (self.next_ms, self.backoff_ms) = (now_ms, BACKOFF_MS.0);
             return None;
         }
-        let waits = self.asked_ms.is_some_and(|at| now_ms < at.saturating_add(LOST_MS));
-        if waits || now_ms < self.next_ms {
+        let is_pending = self.requested_ms.is_some_and(|at| now_ms < at.saturating_add(LOST_AFTER_MS));
+        if is_pending || now_ms < self.next_ms {
             return None;
         }
-        self.asked_ms = Some(now_ms);
-        self.next_ms = now_ms.saturating_add(self.pause_ms);
-        self.pause_ms = (self.pause_ms * 2).min(AGAIN_MS.1);
+        self.requested_ms = Some(now_ms);
+        self.next_ms = now_ms.saturating_add(self.backoff_ms);
+        self.backoff_ms = (self.backoff_ms * 2).min(BACKOFF_MS.1);
         Some(self.host.clone())
     }
 
     /// Stores a lookup result. Returns the address if ZeroMQ must connect to a new one.
-    pub(super) fn found(&mut self, address: Option<SocketAddr>) -> Option<SocketAddr> {
-        self.asked_ms = None;
-        let address = address.filter(|address| self.told != Some(*address))?;
-        self.told = Some(address);
+    pub(super) fn set_resolved(&mut self, address: Option<SocketAddr>) -> Option<SocketAddr> {
+        self.requested_ms = None;
+        let address = address.filter(|address| self.address != Some(*address))?;
+        self.address = Some(address);
         Some(address)
     }
 
     /// Returns the resolved address with the port of `other` if both have the same host name. Used for the replay
     /// socket.
-    pub(super) fn beside(&self, other: &HostPort) -> Option<SocketAddr> {
-        let told = self.told.filter(|_| other.host == self.host.host)?;
-        Some(SocketAddr::new(told.ip(), other.port))
+    pub(super) fn same_host_address(&self, other: &HostPort) -> Option<SocketAddr> {
+        let resolved = self.address.filter(|_| other.host == self.host.host)?;
+        Some(SocketAddr::new(resolved.ip(), other.port))
     }
 }
 
@@ -139,34 +139,34 @@ mod tests {
         let mut resolved = resolved();
         let mut asked = Vec::new();
         for now in (0..20_000).step_by(10) {
-            if resolved.question(false, now).is_some() {
+            if resolved.due_lookup(false, now).is_some() {
                 asked.push(now);
-                assert_eq!(resolved.found(None), None);
+                assert_eq!(resolved.set_resolved(None), None);
             }
         }
         assert_eq!(asked, [0, 100, 300, 700, 1500, 3100, 6300, 11_300, 16_300]);
         // After a disconnect the next lookup is immediate.
-        assert_eq!(resolved.question(true, 20_000), None);
-        assert!(resolved.question(false, 20_010).is_some());
+        assert_eq!(resolved.due_lookup(true, 20_000), None);
+        assert!(resolved.due_lookup(false, 20_010).is_some());
     }
 
     #[test]
     fn one_lookup_runs_at_a_time_until_it_expires() {
         let mut resolved = resolved();
-        assert!(resolved.question(false, 0).is_some());
-        assert!(resolved.question(false, LOST_MS - 1).is_none());
-        assert!(resolved.question(false, LOST_MS).is_some());
+        assert!(resolved.due_lookup(false, 0).is_some());
+        assert!(resolved.due_lookup(false, LOST_AFTER_MS - 1).is_none());
+        assert!(resolved.due_lookup(false, LOST_AFTER_MS).is_some());
     }
 
     #[test]
     fn new_address_replaces_the_old_one() {
         let mut resolved = resolved();
         let (a, b) = (address("10.0.0.1:5557"), address("[fd00::1]:5557"));
-        assert_eq!(resolved.found(Some(a)), Some(a));
-        assert_eq!(resolved.found(Some(a)), None, "ZeroMQ connects again by itself");
-        assert_eq!(resolved.found(None), None);
-        assert_eq!(resolved.found(Some(b)), Some(b));
-        let replay = |text: &str| resolved.beside(&HostPort::parse(text).unwrap());
+        assert_eq!(resolved.set_resolved(Some(a)), Some(a));
+        assert_eq!(resolved.set_resolved(Some(a)), None, "ZeroMQ connects again by itself");
+        assert_eq!(resolved.set_resolved(None), None);
+        assert_eq!(resolved.set_resolved(Some(b)), Some(b));
+        let replay = |text: &str| resolved.same_host_address(&HostPort::parse(text).unwrap());
         assert_eq!(replay("engine:5558"), Some(address("[fd00::1]:5558")));
         assert_eq!(replay("other:5558"), None);
     }
@@ -177,8 +177,8 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         // `localhost` may also resolve to ::1, where no socket listens.
         let host = HostPort::parse(&format!("localhost:{port}")).unwrap();
-        assert_eq!(search(&host).await, Some(listener.local_addr().unwrap()));
+        assert_eq!(find_reachable(&host).await, Some(listener.local_addr().unwrap()));
         drop(listener);
-        assert_eq!(search(&host).await, None);
+        assert_eq!(find_reachable(&host).await, None);
     }
 }

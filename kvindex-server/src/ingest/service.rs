@@ -13,51 +13,51 @@ use kvindex_core::mirror::HashProfile;
 use kvindex_core::{Command, EngineProfile, GapPolicy, Registration, StreamId};
 use parking_lot::Mutex;
 
-use super::batcher::Followed;
-use super::contexts::{Contexts, new_context};
+use super::batcher::RegisteredStream;
+use super::contexts::{ContextPool, new_context};
 use super::counters::IngestCounters;
 use super::opening::{IngestError, check_endpoint, check_text, open};
 use super::resolver::{self, Lookup};
 use super::sequencer::{Resume, SequencerConfig};
 use super::standby::Follower;
 use super::status::{Clock, SharedStatus, StreamStatus};
-use super::subscriber::{Link, Order, Searches, Stream, Subscriber, Taken};
-use super::supervisor::{self, Failed, Heartbeat, Watch, caught};
+use super::subscriber::{ControlMessage, EngineLink, ResolverChannels, SinkCompletion, Stream, Subscriber};
+use super::supervisor::{self, FailedStream, HangDetector, Heartbeat, catch_panic};
 use crate::net::Endpoint;
 
 /// Submits the commands of one poll round and lane, in order. Called from the ingest threads, one call at a time for
-/// each lane. The result is reported through [`Taken`], at once or later. The call should not block, because the
+/// each lane. The result is reported through [`SinkCompletion`], at once or later. The call should not block, because the
 /// streams of other lanes would wait, and must not call back into the [`Handle`]. Commands reported as accepted must
 /// eventually be applied.
-pub type Sink = Arc<dyn Fn(Vec<Command>, Taken) + Send + Sync>;
+pub type Sink = Arc<dyn Fn(Vec<Command>, SinkCompletion) + Send + Sync>;
 
 /// Returns the lane of a stream. Streams of one lane wait for each other's commands. The lane must not change while the
 /// stream is followed.
-pub type Lane = Arc<dyn Fn(&StreamId) -> usize + Send + Sync>;
+pub type LaneFn = Arc<dyn Fn(&StreamId) -> usize + Send + Sync>;
 
 /// Returns the index's position in a stream, or `None` if the index holds nothing of it. Must not call back into the
 /// [`Handle`].
-pub type Applied = Arc<dyn Fn(&StreamId) -> Option<Resume> + Send + Sync>;
+pub type PositionFn = Arc<dyn Fn(&StreamId) -> Option<Resume> + Send + Sync>;
 
 /// Returns true if the index has applied all committed commands of a stream. Must not call back into the [`Handle`].
-pub type Fresh = Arc<dyn Fn(&StreamId) -> bool + Send + Sync>;
+pub type IsFreshFn = Arc<dyn Fn(&StreamId) -> bool + Send + Sync>;
 
 /// Called with streams that moved to standby because the sink rejected their commands, and that should be led again.
 /// Must not call back into the [`Handle`].
-pub type FellBack = Arc<dyn Fn(&[StreamId]) + Send + Sync>;
+pub type FallbackFn = Arc<dyn Fn(&[StreamId]) + Send + Sync>;
 
 /// Commands that a sink rejected. Some of them may still be applied. Submitting them again is safe, because each
 /// batch is applied once per generation and sequence number.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NotTaken {
+pub enum RejectedCommands {
     /// All commands of the call.
     All,
     /// The commands of these streams.
     Streams(BTreeSet<StreamId>),
 }
 
-impl NotTaken {
-    pub(super) fn concerns(&self, stream: &StreamId) -> bool {
+impl RejectedCommands {
+    pub(super) fn includes(&self, stream: &StreamId) -> bool {
         match self {
             Self::All => true,
             Self::Streams(streams) => streams.contains(stream),
@@ -67,40 +67,40 @@ impl NotTaken {
 
 /// Callbacks that connect the service to the node.
 #[derive(Clone)]
-pub struct Wiring {
+pub struct IngestHooks {
     /// Submits commands.
     pub sink: Sink,
     /// Returns the lane of a stream.
-    pub lane: Lane,
+    pub lane: LaneFn,
     /// Returns the index's position in a stream.
-    pub applied: Applied,
+    pub applied: PositionFn,
     /// Returns whether that position is up to date.
-    pub fresh: Fresh,
+    pub fresh: IsFreshFn,
     /// Called with streams that moved to standby.
-    pub fell_back: FellBack,
+    pub on_fallback: FallbackFn,
     /// True if commands may be applied later than the sink takes them. A stream whose thread failed then moves to
     /// standby; otherwise it resumes from the index's position.
     pub replicated: bool,
 }
 
-impl Wiring {
+impl IngestHooks {
     /// Creates the hooks for an index that takes all commands, so that no stream moves to standby.
-    pub fn to(take: impl Fn(Vec<Command>) + Send + Sync + 'static) -> Self {
+    pub fn from_fn(take: impl Fn(Vec<Command>) + Send + Sync + 'static) -> Self {
         Self {
-            sink: Arc::new(move |commands, taken: Taken| {
+            sink: Arc::new(move |commands, completion: SinkCompletion| {
                 take(commands);
-                taken.finish(Ok(()));
+                completion.finish(Ok(()));
             }),
             lane: Arc::new(|_| 0),
             applied: Arc::new(|_| None),
             fresh: Arc::new(|_| true),
-            fell_back: Arc::new(|_| {}),
+            on_fallback: Arc::new(|_| {}),
             replicated: false,
         }
     }
 }
 
-impl fmt::Debug for Wiring {
+impl fmt::Debug for IngestHooks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("IngestHooks").finish_non_exhaustive()
     }
@@ -108,10 +108,10 @@ impl fmt::Debug for Wiring {
 
 /// Initial mode of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Begin {
+pub enum StartMode {
     /// Events go to the index, which is already at this position.
     Led(Option<Resume>),
-    /// Events are only buffered, until [`Service::lead`] is called.
+    /// Events are only buffered, until [`Ingester::lead`] is called.
     OnStandby,
 }
 
@@ -164,37 +164,37 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    pub(super) fn followed(&self) -> Followed<'_> {
+    pub(super) fn registered_stream(&self) -> RegisteredStream<'_> {
         (&self.stream, self.registration)
     }
 }
 
 /// Handle to a running service. Dropping it shuts the service down.
 pub struct Handle {
-    service: Arc<Service>,
+    service: Arc<Ingester>,
     supervisor: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Deref for Handle {
-    type Target = Service;
+    type Target = Ingester;
 
-    fn deref(&self) -> &Service {
+    fn deref(&self) -> &Ingester {
         &self.service
     }
 }
 
 /// A running service.
-pub struct Service {
+pub struct Ingester {
     config: IngestConfig,
-    wiring: Wiring,
+    hooks: IngestHooks,
     clock: Clock,
     counters: Arc<IngestCounters>,
     table: parking_lot::RwLock<HashMap<StreamId, FollowedStream>>,
-    pub(super) threads: Vec<Mutex<Thread>>,
+    pub(super) threads: Vec<Mutex<IngestThread>>,
     /// Streams closed after a panic, for the supervisor to reopen.
-    pub(super) failed: Arc<Mutex<Vec<Failed>>>,
+    pub(super) failed: Arc<Mutex<Vec<FailedStream>>>,
     lookups: tokio::sync::mpsc::Sender<Lookup>,
-    contexts: Mutex<Contexts>,
+    contexts: Mutex<ContextPool>,
     is_stopping: AtomicBool,
 }
 
@@ -206,30 +206,30 @@ struct FollowedStream {
     context: usize,
 }
 
-pub(super) struct Thread {
-    orders: SyncSender<Order>,
+pub(super) struct IngestThread {
+    control: SyncSender<ControlMessage>,
     wake: Arc<Mutex<zmq::Socket>>,
     pub(super) heartbeat: Arc<Heartbeat>,
     pub(super) join: JoinHandle<()>,
 }
 
 /// Capacity of a thread's control queue.
-const ORDER_QUEUE: usize = 256;
+const CONTROL_QUEUE: usize = 256;
 
 /// Pause between two attempts to send a control message to a thread that is busy or being replaced.
-const RETRY: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Starts the service.
 ///
 /// # Errors
 /// If a thread or its wake-up socket cannot be created.
-pub fn start(config: IngestConfig, wiring: &Wiring) -> Result<Handle, IngestError> {
+pub fn start(config: IngestConfig, hooks: &IngestHooks) -> Result<Handle, IngestError> {
     if config.threads == 0 {
         return Err(IngestError::NoThreads);
     }
-    let mut service = Service {
+    let mut service = Ingester {
         config,
-        wiring: wiring.clone(),
+        hooks: hooks.clone(),
         clock: Clock::start(),
         counters: Arc::default(),
         table: parking_lot::RwLock::default(),
@@ -269,13 +269,15 @@ impl Drop for Handle {
     }
 }
 
-impl Thread {
+impl IngestThread {
     fn stop(&self) {
-        let mut watch = Watch::default();
-        while !(self.join.is_finished() || watch.hangs(&self.heartbeat) && self.heartbeat.replace(&watch)) {
-            let _ = self.orders.try_send(Order::Stop); // sent again if the queue is full
+        let mut detector = HangDetector::default();
+        while !(self.join.is_finished()
+            || detector.hangs(&self.heartbeat) && self.heartbeat.replace(&detector))
+        {
+            let _ = self.control.try_send(ControlMessage::Stop); // sent again if the queue is full
             self.wake();
-            let end = Instant::now() + supervisor::PERIOD;
+            let end = Instant::now() + supervisor::CHECK_INTERVAL;
             while !self.join.is_finished() && Instant::now() < end {
                 std::thread::sleep(Duration::from_millis(1));
             }
@@ -288,22 +290,22 @@ impl Thread {
     }
 }
 
-impl Service {
-    fn start_thread(&self, number: usize) -> Result<Thread, IngestError> {
-        let (wake, waker) = caught(wake_sockets).map_err(IngestError::System)??;
-        let (orders, receiver) = sync_channel(ORDER_QUEUE);
+impl Ingester {
+    fn start_thread(&self, number: usize) -> Result<IngestThread, IngestError> {
+        let (wake, waker) = catch_panic(wake_sockets).map_err(IngestError::System)??;
+        let (control, receiver) = sync_channel(CONTROL_QUEUE);
         let (waker, heartbeat) = (Arc::new(Mutex::new(waker)), Arc::new(Heartbeat::default()));
         let subscriber = Subscriber {
-            orders: receiver,
+            control: receiver,
             wake,
-            wiring: heartbeat.guard(&self.wiring),
+            hooks: heartbeat.guard(&self.hooks),
             counters: Arc::clone(&self.counters),
             clock: self.clock,
             idle_poll: self.config.idle_poll,
             budget: self.config.budget / self.config.threads,
-            searches: Searches {
+            resolver: ResolverChannels {
                 lookups: self.lookups.clone(),
-                orders: orders.clone(),
+                control: control.clone(),
                 waker: Arc::clone(&waker),
             },
             heartbeat: Arc::clone(&heartbeat),
@@ -311,7 +313,7 @@ impl Service {
         };
         let name = format!("ingest-{number}");
         let join = std::thread::Builder::new().name(name).spawn(move || subscriber.run())?;
-        Ok(Thread { orders, wake: waker, heartbeat, join })
+        Ok(IngestThread { control, wake: waker, heartbeat, join })
     }
 
     pub(super) fn is_stopping(&self) -> bool {
@@ -329,7 +331,7 @@ impl Service {
 
     /// Replaces a thread that ended or `hangs`, after it was cut off from the node. Returns the streams that it
     /// followed.
-    pub(super) fn replace(&self, number: usize, hangs: bool) -> Result<Vec<Failed>, IngestError> {
+    pub(super) fn replace(&self, number: usize, hangs: bool) -> Result<Vec<FailedStream>, IngestError> {
         let thread = self.start_thread(number)?;
         if hangs {
             self.contexts.lock().retire();
@@ -343,21 +345,21 @@ impl Service {
             table.iter().filter(|(_, followed)| followed.thread == number && !followed.status.has_ended());
         let failed = streams.map(|(stream, followed)| {
             followed.status.end();
-            Failed { stream: stream.clone(), status: Arc::clone(&followed.status), is_sound: true }
+            FailedStream { stream: stream.clone(), status: Arc::clone(&followed.status), is_consistent: true }
         });
         Ok(failed.collect())
     }
 
     /// Reports a stream as failed, as its thread does after a panic.
     #[cfg(test)]
-    pub(super) fn give_up(&self, stream: &StreamId) {
+    pub(super) fn fail_stream(&self, stream: &StreamId) {
         let status = Arc::clone(&self.table.read()[stream].status);
         status.end();
-        self.failed.lock().push(Failed { stream: stream.clone(), status, is_sound: true });
+        self.failed.lock().push(FailedStream { stream: stream.clone(), status, is_consistent: true });
     }
 
     /// Reopens a failed stream, unless it was unsubscribed meanwhile.
-    pub(super) fn reopen(&self, failed: &Failed) -> Result<(), IngestError> {
+    pub(super) fn reopen(&self, failed: &FailedStream) -> Result<(), IngestError> {
         let is_same = |followed: &&FollowedStream| Arc::ptr_eq(&followed.status, &failed.status);
         let id = &failed.stream;
         let Some(source) = self.table.read().get(id).filter(is_same).map(|followed| followed.source.clone())
@@ -365,37 +367,37 @@ impl Service {
             return Ok(());
         };
         let endpoint = check_endpoint("endpoint", &source.endpoint, Endpoint::parse)?;
-        let (number, context, name) = self.contexts.lock().take().map_err(IngestError::System)?;
-        let opened = open(&context, &source, &endpoint, name);
+        let (number, context, link_id) = self.contexts.lock().acquire().map_err(IngestError::System)?;
+        let opened = open(&context, &source, &endpoint, link_id);
         let link = opened.inspect_err(|_| self.contexts.lock().release(number))?;
         // The old thread can submit no more commands, so this position is final.
-        let resume = if self.wiring.replicated { None } else { (self.wiring.applied)(id) };
-        let resume =
-            resume.map(|at| Resume { payload_digest: at.payload_digest.filter(|_| failed.is_sound), ..at });
+        let resume = if self.hooks.replicated { None } else { (self.hooks.applied)(id) };
+        let resume = resume
+            .map(|at| Resume { payload_digest: at.payload_digest.filter(|_| failed.is_consistent), ..at });
         let (thread, fell_back, stream) = {
             let mut table = self.table.write();
             let Some(followed) = table.get_mut(id).filter(|followed| is_same(&&**followed)) else {
                 self.contexts.lock().release(number);
                 return Ok(());
             };
-            let fell_back = self.wiring.replicated && std::mem::take(&mut followed.is_led);
-            let begin = if followed.is_led { Begin::Led(resume) } else { Begin::OnStandby };
-            let stream = self.stream(source, begin, &context, link);
+            let fell_back = self.hooks.replicated && std::mem::take(&mut followed.is_led);
+            let mode = if followed.is_led { StartMode::Led(resume) } else { StartMode::OnStandby };
+            let stream = self.stream(source, mode, &context, link);
             followed.status = Arc::clone(&stream.status);
             self.contexts.lock().release(std::mem::replace(&mut followed.context, number));
             (followed.thread, fell_back, stream)
         };
         let status = Arc::clone(&stream.status);
         // Do not wait for a hung thread: the supervisor, which runs this function, has to replace it.
-        if self.try_order(thread, Order::Follow(Box::new(stream))).is_ok() {
+        if self.try_send_control(thread, ControlMessage::Follow(Box::new(stream))).is_ok() {
             self.counters.reopened.add(1);
         } else {
             status.end();
-            let failed = Failed { stream: id.clone(), status, is_sound: failed.is_sound };
+            let failed = FailedStream { stream: id.clone(), status, is_consistent: failed.is_consistent };
             self.failed.lock().push(failed);
         }
         if fell_back {
-            (self.wiring.fell_back)(std::slice::from_ref(id));
+            (self.hooks.on_fallback)(std::slice::from_ref(id));
         }
         Ok(())
     }
@@ -404,7 +406,7 @@ impl Service {
     ///
     /// # Errors
     /// If the stream is already followed, or an endpoint is invalid or cannot be bound. The error names the field.
-    pub fn subscribe(&self, source: Subscription, begin: Begin) -> Result<(), IngestError> {
+    pub fn subscribe(&self, source: Subscription, mode: StartMode) -> Result<(), IngestError> {
         check_text("topic", &source.topic)?;
         let endpoint = check_endpoint("endpoint", &source.endpoint, Endpoint::parse)?;
         if let Some(replay) = &source.replay_endpoint {
@@ -414,9 +416,9 @@ impl Service {
         if self.table.read().contains_key(&id) {
             return Err(IngestError::AlreadyFollowed(id));
         }
-        let (number, context, name) = self.contexts.lock().take().map_err(IngestError::System)?;
-        let followed = open(&context, &source, &endpoint, name)
-            .and_then(|link| self.follow(source, begin, &context, number, link));
+        let (number, context, link_id) = self.contexts.lock().acquire().map_err(IngestError::System)?;
+        let followed = open(&context, &source, &endpoint, link_id)
+            .and_then(|link| self.follow(source, mode, &context, number, link));
         if followed.is_err() {
             self.contexts.lock().release(number);
         }
@@ -426,14 +428,14 @@ impl Service {
     fn follow(
         &self,
         source: Subscription,
-        begin: Begin,
+        mode: StartMode,
         context: &zmq::Context,
         number: usize,
-        link: Link,
+        link: EngineLink,
     ) -> Result<(), IngestError> {
         let id = source.stream.clone();
-        let is_led = matches!(begin, Begin::Led(_));
-        let stream = self.stream(source.clone(), begin, context, link);
+        let is_led = matches!(mode, StartMode::Led(_));
+        let stream = self.stream(source.clone(), mode, context, link);
         let status = Arc::clone(&stream.status);
         let thread = {
             let mut table = self.table.write();
@@ -445,20 +447,26 @@ impl Service {
             thread
         };
         // Without the table's lock, so that other callers do not wait for a busy thread.
-        let ordered = self.order(thread, Order::Follow(Box::new(stream)));
-        if ordered.is_err() {
+        let sent = self.send_control(thread, ControlMessage::Follow(Box::new(stream)));
+        if sent.is_err() {
             self.table.write().remove(&id);
         }
-        ordered.map(drop)
+        sent.map(drop)
     }
 
-    fn stream(&self, source: Subscription, begin: Begin, context: &zmq::Context, link: Link) -> Stream {
+    fn stream(
+        &self,
+        source: Subscription,
+        mode: StartMode,
+        context: &zmq::Context,
+        link: EngineLink,
+    ) -> Stream {
         let status = Arc::new(SharedStatus::new(link.binds()));
         let mut follower = Follower::new(self.sequencer_config(&source));
-        if let Begin::Led(resume) = begin {
+        if let StartMode::Led(resume) = mode {
             follower.lead(resume);
         }
-        status.publish(&follower.standing());
+        status.publish(&follower.progress());
         Stream::new(source, status, context.clone(), link, follower, self.config.replay_timeout)
     }
 
@@ -476,27 +484,35 @@ impl Service {
 
     /// Sends a control message to a thread, or to its replacement. Blocks while the queue is full. Returns the
     /// heartbeat of the thread that received the message.
-    pub(super) fn order(&self, thread: usize, mut order: Order) -> Result<Arc<Heartbeat>, IngestError> {
+    pub(super) fn send_control(
+        &self,
+        thread: usize,
+        mut message: ControlMessage,
+    ) -> Result<Arc<Heartbeat>, IngestError> {
         while !self.is_stopping() {
-            match self.try_order(thread, order) {
+            match self.try_send_control(thread, message) {
                 Ok(heartbeat) => return Ok(heartbeat),
-                Err(back) => order = back,
+                Err(unsent) => message = unsent,
             }
-            std::thread::sleep(RETRY);
+            std::thread::sleep(RETRY_INTERVAL);
         }
         Err(IngestError::ShutDown)
     }
 
-    /// Like [`Service::order`], but without blocking. Returns the message if the thread has ended or its queue is full.
-    pub(super) fn try_order(&self, thread: usize, order: Order) -> Result<Arc<Heartbeat>, Order> {
-        let Some(thread) = self.threads.get(thread) else { return Err(order) };
+    /// Like [`Ingester::send_control`], but without blocking. Returns the message if the thread has ended or its queue is full.
+    pub(super) fn try_send_control(
+        &self,
+        thread: usize,
+        message: ControlMessage,
+    ) -> Result<Arc<Heartbeat>, ControlMessage> {
+        let Some(thread) = self.threads.get(thread) else { return Err(message) };
         let thread = thread.lock();
-        match thread.orders.try_send(order) {
+        match thread.control.try_send(message) {
             Ok(()) => {
                 thread.wake();
                 Ok(Arc::clone(&thread.heartbeat))
             }
-            Err(TrySendError::Full(back) | TrySendError::Disconnected(back)) => Err(back),
+            Err(TrySendError::Full(unsent) | TrySendError::Disconnected(unsent)) => Err(unsent),
         }
     }
 
@@ -505,7 +521,7 @@ impl Service {
     /// earlier sink calls have either been applied or can no longer be.
     pub fn lead(&self, stream: &StreamId, resume: Option<Resume>) -> bool {
         let Some((thread, status)) = self.set_led(stream, true) else { return false };
-        self.order(thread, Order::Lead(stream.clone(), resume, status)).is_ok()
+        self.send_control(thread, ControlMessage::Lead(stream.clone(), resume, status)).is_ok()
     }
 
     fn set_led(&self, stream: &StreamId, is_led: bool) -> Option<(usize, Arc<SharedStatus>)> {
@@ -520,9 +536,9 @@ impl Service {
     /// for a running sink call, so the caller must not hold a lock that the sink takes.
     pub fn stand_by(&self, stream: &StreamId) -> bool {
         let Some((thread, _)) = self.set_led(stream, false) else { return false };
-        let (done, stands_by) = sync_channel(1);
-        if let Ok(heartbeat) = self.order(thread, Order::StandBy(stream.clone(), done)) {
-            wait_for(&stands_by, &heartbeat);
+        let (done, ack) = sync_channel(1);
+        if let Ok(heartbeat) = self.send_control(thread, ControlMessage::StandBy(stream.clone(), done)) {
+            wait_for(&ack, &heartbeat);
         }
         true
     }
@@ -535,9 +551,11 @@ impl Service {
             return false;
         };
         followed.status.end();
-        let (done, gone) = sync_channel(1);
-        if let Ok(heartbeat) = self.order(followed.thread, Order::Leave(stream.clone(), done)) {
-            wait_for(&gone, &heartbeat);
+        let (done, ack) = sync_channel(1);
+        if let Ok(heartbeat) =
+            self.send_control(followed.thread, ControlMessage::Unfollow(stream.clone(), done))
+        {
+            wait_for(&ack, &heartbeat);
         }
         self.contexts.lock().release(followed.context);
         true
@@ -573,7 +591,7 @@ impl Service {
 
 /// Waits until the thread has executed a control message, has ended or was replaced.
 fn wait_for(done: &Receiver<()>, heartbeat: &Heartbeat) {
-    while done.recv_timeout(RETRY) == Err(RecvTimeoutError::Timeout) && !heartbeat.is_replaced() {}
+    while done.recv_timeout(RETRY_INTERVAL) == Err(RecvTimeoutError::Timeout) && !heartbeat.is_replaced() {}
 }
 
 /// Returns a socket that a thread polls, and one that wakes it.

@@ -44,7 +44,7 @@ pub struct StreamStatus {
 
 /// Progress of a stream, as published to readers.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Standing {
+pub(super) struct StreamProgress {
     pub(super) led: bool,
     pub(super) phase: Phase,
     pub(super) behind_since_ms: Option<u64>,
@@ -94,16 +94,16 @@ impl SharedStatus {
     }
 
     /// Publishes the stream's progress. Call it after the commands were applied.
-    pub(super) fn publish(&self, standing: &Standing) {
-        let phase = match standing.phase {
+    pub(super) fn publish(&self, progress: &StreamProgress) {
+        let phase = match progress.phase {
             Phase::Pending => 0,
             Phase::CatchingUp => 1,
             Phase::Live => 2,
         };
-        self.led.store(standing.led, Ordering::Relaxed);
-        self.generation.store(standing.generation.0, Ordering::Relaxed);
-        self.next.store(standing.next.0, Ordering::Relaxed);
-        self.behind_since_ms.store(standing.behind_since_ms.unwrap_or(NOT_BEHIND), Ordering::Relaxed);
+        self.led.store(progress.led, Ordering::Relaxed);
+        self.generation.store(progress.generation.0, Ordering::Relaxed);
+        self.next.store(progress.next.0, Ordering::Relaxed);
+        self.behind_since_ms.store(progress.behind_since_ms.unwrap_or(NOT_BEHIND), Ordering::Relaxed);
         self.phase.store(phase, Ordering::Release);
     }
 

@@ -14,9 +14,9 @@ use kvindex_core::{
 use kvindex_recording::{Publisher, PublisherOptions, Recording};
 use parking_lot::Mutex;
 
-use super::subscriber::Order;
-use super::supervisor::caught;
-use super::{Begin, Handle, IngestConfig, Resume, StreamStatus, Subscription, Wiring, start};
+use super::subscriber::ControlMessage;
+use super::supervisor::catch_panic;
+use super::{Handle, IngestConfig, IngestHooks, Resume, StartMode, StreamStatus, Subscription, start};
 
 type Held = BTreeMap<StreamId, Resume>;
 
@@ -68,13 +68,15 @@ impl Rig {
         let held: Arc<Mutex<Held>> = Arc::default();
         let fault = Fault::default();
         let (index, positions, faults) = (Arc::clone(&held), Arc::clone(&held), Arc::clone(&fault));
-        let to_index = Wiring::to(move |commands| {
+        let to_index = IngestHooks::from_fn(move |commands| {
             let fault = faults.lock().take();
             fault.into_iter().for_each(|fault| fault());
             apply(&mut index.lock(), commands);
         });
-        let wiring =
-            Wiring { applied: Arc::new(move |stream| positions.lock().get(stream).copied()), ..to_index };
+        let wiring = IngestHooks {
+            applied: Arc::new(move |stream| positions.lock().get(stream).copied()),
+            ..to_index
+        };
         let config = IngestConfig { idle_poll: Duration::from_millis(300), ..IngestConfig::default() };
         let ingest = start(config, &wiring).unwrap();
         for engine in publisher.endpoints() {
@@ -89,7 +91,7 @@ impl Rig {
                 hash_profile: None,
                 block_size: None,
             };
-            ingest.subscribe(source, Begin::Led(None)).unwrap();
+            ingest.subscribe(source, StartMode::Led(None)).unwrap();
         }
         let rig = Self { publisher, ingest, held, fault };
         rig.play_until(20);
@@ -129,7 +131,7 @@ impl Rig {
 
     /// Runs a function in the ingest thread.
     fn run(&self, run: impl FnOnce() + Send + 'static) {
-        self.ingest.order(0, Order::Run(Box::new(run))).unwrap();
+        self.ingest.send_control(0, ControlMessage::Run(Box::new(run))).unwrap();
     }
 }
 
@@ -170,7 +172,7 @@ fn callers_do_not_wait_for_a_hung_thread() {
     assert!(!rig.status(0).led);
     assert_eq!(rig.ingest.status(&stream(1)), None);
     let (_release, hang) = blocker();
-    let heartbeat = rig.ingest.order(0, Order::Run(Box::new(hang))).unwrap();
+    let heartbeat = rig.ingest.send_control(0, ControlMessage::Run(Box::new(hang))).unwrap();
     rig.ingest.shutdown();
     assert!(heartbeat.is_replaced(), "callers wait for the thread until then");
 }
@@ -185,8 +187,8 @@ fn stream_rejected_by_a_busy_thread_is_reopened_later() {
         hang();
     });
     begins.recv().unwrap();
-    while rig.ingest.try_order(0, Order::Run(Box::new(|| ()))).is_ok() {}
-    rig.ingest.give_up(&stream(0));
+    while rig.ingest.try_send_control(0, ControlMessage::Run(Box::new(|| ()))).is_ok() {}
+    rig.ingest.fail_stream(&stream(0));
     // The supervisor must not wait for the thread, which it has to replace.
     rig.play_until(40);
 }
@@ -232,6 +234,6 @@ fn a_thread_that_waits_for_the_index_is_not_replaced() {
 #[test]
 fn error_unknown_to_the_zmq_crate_is_returned() {
     const ENFILE: i32 = 23;
-    let error = caught(|| zmq::Error::from_raw(ENFILE)).unwrap_err();
+    let error = catch_panic(|| zmq::Error::from_raw(ENFILE)).unwrap_err();
     assert!(error.to_string().contains("Too many open files"), "{error}");
 }

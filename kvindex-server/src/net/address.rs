@@ -97,7 +97,7 @@ impl Host {
     }
 
     /// Formats the host for the resolver: without brackets, with the interface.
-    pub(crate) fn to_look_up(&self) -> String {
+    pub(crate) fn lookup_name(&self) -> String {
         match self {
             Self::Ip(ip) => ip.to_string(),
             Self::Zoned(ip, zone) => format!("{ip}%{zone}"),
@@ -128,8 +128,8 @@ impl HostPort {
     /// # Errors
     /// Returns an error if a part is malformed.
     pub fn parse_or(text: &str, port: u16) -> Result<Self, AddressError> {
-        let (host, told) = split(text)?;
-        Ok(Self { host, port: told.unwrap_or(port) })
+        let (host, explicit_port) = split(text)?;
+        Ok(Self { host, port: explicit_port.unwrap_or(port) })
     }
 
     /// Returns the socket address. Looks up the number of the interface of a link-local address.
@@ -140,7 +140,7 @@ impl HostPort {
         match &self.host {
             Host::Ip(ip) => Ok(SocketAddr::new(*ip, self.port)),
             Host::Zoned(ip, zone) => {
-                Ok(SocketAddrV6::new(*ip, self.port, 0, super::own::interface_index(zone)?).into())
+                Ok(SocketAddrV6::new(*ip, self.port, 0, super::advertise::interface_index(zone)?).into())
             }
             Host::Name(name) => {
                 Err(std::io::Error::other(format!("is the name {name:?}, not an address of this machine")))
@@ -234,9 +234,9 @@ pub fn canonical(address: SocketAddr) -> SocketAddr {
 
 /// From where an address can be reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reach {
+pub enum AddressScope {
     /// From other machines: global, private and unique local addresses.
-    Others,
+    Routable,
     /// Only from this machine.
     Loopback,
     /// Only on one network link, with the name of the interface, which differs on each machine.
@@ -247,7 +247,7 @@ pub enum Reach {
     Multicast,
 }
 
-impl Reach {
+impl AddressScope {
     /// Returns the reach of an address.
     #[must_use]
     pub fn of(ip: IpAddr) -> Self {
@@ -261,7 +261,7 @@ impl Reach {
             ip if ip.is_loopback() => Self::Loopback,
             ip if ip.is_multicast() => Self::Multicast,
             _ if link_local => Self::LinkLocal,
-            _ => Self::Others,
+            _ => Self::Routable,
         }
     }
 
@@ -270,7 +270,7 @@ impl Reach {
     #[must_use]
     pub fn why_not_advertisable(self, listens_on_loopback: bool) -> Option<&'static str> {
         match self {
-            Self::Others => None,
+            Self::Routable => None,
             Self::Loopback if listens_on_loopback => None,
             Self::Loopback => Some("is a loopback address, which other machines cannot reach"),
             Self::LinkLocal => {

@@ -92,26 +92,26 @@ fn ipv4_mapped_addresses_become_ipv4() {
 #[test]
 fn only_reachable_addresses_are_advertisable() {
     let table = [
-        ("10.0.0.7", Reach::Others),
-        ("100.64.0.1", Reach::Others),
-        ("2001:db8::7", Reach::Others),
-        ("fd12:3456::7", Reach::Others),
-        ("::ffff:10.0.0.7", Reach::Others),
-        ("127.8.8.8", Reach::Loopback),
-        ("::1", Reach::Loopback),
-        ("::ffff:127.0.0.1", Reach::Loopback),
-        ("169.254.1.1", Reach::LinkLocal),
-        ("fe80::1", Reach::LinkLocal),
-        ("febf::1", Reach::LinkLocal),
-        ("0.0.0.0", Reach::Unspecified),
-        ("::", Reach::Unspecified),
-        ("224.0.0.1", Reach::Multicast),
-        ("ff02::1", Reach::Multicast),
+        ("10.0.0.7", AddressScope::Routable),
+        ("100.64.0.1", AddressScope::Routable),
+        ("2001:db8::7", AddressScope::Routable),
+        ("fd12:3456::7", AddressScope::Routable),
+        ("::ffff:10.0.0.7", AddressScope::Routable),
+        ("127.8.8.8", AddressScope::Loopback),
+        ("::1", AddressScope::Loopback),
+        ("::ffff:127.0.0.1", AddressScope::Loopback),
+        ("169.254.1.1", AddressScope::LinkLocal),
+        ("fe80::1", AddressScope::LinkLocal),
+        ("febf::1", AddressScope::LinkLocal),
+        ("0.0.0.0", AddressScope::Unspecified),
+        ("::", AddressScope::Unspecified),
+        ("224.0.0.1", AddressScope::Multicast),
+        ("ff02::1", AddressScope::Multicast),
     ];
     for (ip, reach) in table {
-        assert_eq!(Reach::of(ip.parse().unwrap()), reach, "{ip}");
-        assert_eq!(reach.why_not_advertisable(false).is_none(), reach == Reach::Others, "{ip}");
+        assert_eq!(AddressScope::of(ip.parse().unwrap()), reach, "{ip}");
+        assert_eq!(reach.why_not_advertisable(false).is_none(), reach == AddressScope::Routable, "{ip}");
     }
-    assert_eq!(Reach::Loopback.why_not_advertisable(true), None);
-    assert!(Reach::LinkLocal.why_not_advertisable(true).is_some());
+    assert_eq!(AddressScope::Loopback.why_not_advertisable(true), None);
+    assert!(AddressScope::LinkLocal.why_not_advertisable(true).is_some());
 }

@@ -14,7 +14,7 @@ use super::address::{HostPort, canonical};
 use super::socket;
 
 /// Delay between the starts of two attempts, as recommended by RFC 8305.
-const STAGGER: Duration = Duration::from_millis(250);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Maximum number of addresses that are tried. Eight attempts start within two seconds; a name with more addresses is
 /// not a single host.
@@ -27,19 +27,19 @@ pub(crate) struct DialError {
     /// The error of each address.
     pub(crate) reason: String,
     /// True if an address did not respond. Then the network path may be broken, not the host.
-    pub(crate) silent: bool,
+    pub(crate) timed_out: bool,
 }
 
 impl DialError {
     fn new(reason: String) -> Self {
-        Self { reason, silent: false }
+        Self { reason, timed_out: false }
     }
 }
 
 /// Connects to `host:port` with the socket options of a peer link. Resolves the name each time, because a pod that
 /// moved has a new address.
-pub(crate) async fn dial(address: &str, within: Duration) -> Result<TcpStream, DialError> {
-    let deadline = Instant::now() + within;
+pub(crate) async fn dial(address: &str, timeout: Duration) -> Result<TcpStream, DialError> {
+    let deadline = Instant::now() + timeout;
     let address = HostPort::parse(address).map_err(|error| DialError::new(format!("{address:?} {error}")))?;
     let targets = resolve(&address, deadline).await?;
     race(targets, deadline, connect).await
@@ -47,8 +47,8 @@ pub(crate) async fn dial(address: &str, within: Duration) -> Result<TcpStream, D
 
 /// Returns the addresses of a host, alternating between IPv6 and IPv4.
 pub(crate) async fn resolve(address: &HostPort, deadline: Instant) -> Result<Vec<SocketAddr>, DialError> {
-    let began = Instant::now();
-    let host = address.host.to_look_up();
+    let started = Instant::now();
+    let host = address.host.lookup_name();
     let lookup = timeout_at(deadline, tokio::net::lookup_host((host.as_str(), address.port))).await;
     match lookup {
         Ok(Ok(found)) => match interleaved(found) {
@@ -57,7 +57,7 @@ pub(crate) async fn resolve(address: &HostPort, deadline: Instant) -> Result<Vec
         },
         Ok(Err(error)) => Err(DialError::new(format!("DNS lookup failed: {error}"))),
         Err(_) => {
-            let waited = began.elapsed().as_millis();
+            let waited = started.elapsed().as_millis();
             Err(DialError::new(format!("DNS lookup timed out after {waited} ms")))
         }
     }
@@ -77,11 +77,11 @@ fn interleaved(found: impl IntoIterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     }
     let [first, second] = families;
     let (mut first, mut second) = (first.into_iter(), second.into_iter());
-    let turns = std::iter::from_fn(|| {
+    let pairs = std::iter::from_fn(|| {
         let pair = [first.next(), second.next()];
         pair.iter().any(Option::is_some).then_some(pair)
     });
-    turns.flatten().flatten().take(MAX_TARGETS).collect()
+    pairs.flatten().flatten().take(MAX_TARGETS).collect()
 }
 
 /// Returns the first successful connection. The other attempts are dropped, which closes them.
@@ -93,26 +93,26 @@ pub(crate) async fn race<T, F>(
 where
     F: Future<Output = io::Result<T>>,
 {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut waiting = targets.into_iter();
-    let mut under_way = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut tried = Vec::new();
     let mut reasons = Vec::new();
-    let mut next_at = began;
+    let mut next_at = started;
     loop {
-        if (Instant::now() >= next_at || under_way.is_empty())
+        if (Instant::now() >= next_at || in_flight.is_empty())
             && let Some(target) = waiting.next()
         {
             tried.push(target);
             let attempt = connect(target);
-            under_way.push(async move { (target, attempt.await) });
-            next_at = Instant::now() + STAGGER;
+            in_flight.push(async move { (target, attempt.await) });
+            next_at = Instant::now() + ATTEMPT_DELAY;
         }
-        if under_way.is_empty() {
+        if in_flight.is_empty() {
             return Err(DialError::new(reasons.join(", ")));
         }
         tokio::select! {
-            Some((target, ended)) = under_way.next() => match ended {
+            Some((target, ended)) = in_flight.next() => match ended {
                 Ok(connected) => return Ok(connected),
                 Err(error) => {
                     tried.retain(|other| *other != target);
@@ -122,9 +122,9 @@ where
             },
             () = sleep_until(next_at), if waiting.len() > 0 => {}
             () = sleep_until(deadline) => {
-                let waited = began.elapsed().as_millis();
+                let waited = started.elapsed().as_millis();
                 reasons.extend(tried.iter().map(|target| format!("{target}: no connection within {waited} ms")));
-                return Err(DialError { reason: reasons.join(", "), silent: true });
+                return Err(DialError { reason: reasons.join(", "), timed_out: true });
             }
         }
     }

@@ -86,7 +86,7 @@ async fn refusal_starts_the_next_attempt_immediately() {
 async fn timeout_error_names_every_silent_address() {
     let (ended, tried, took) = run(&[Outcome::Silent; 8]).await;
     let error = ended.unwrap_err();
-    assert!(error.silent && error.reason.matches("no connection").count() == 8, "{error}");
+    assert!(error.timed_out && error.reason.matches("no connection").count() == 8, "{error}");
     assert_eq!(tried.len(), 8);
     assert!((2000..2050).contains(&took), "{took} ms");
 }
@@ -95,10 +95,10 @@ async fn timeout_error_names_every_silent_address() {
 async fn refusals_are_distinguished_from_timeouts() {
     let (ended, _, took) = run(&[Outcome::Refused(1), Outcome::Refused(1)]).await;
     let error = ended.unwrap_err();
-    assert!(!error.silent && error.reason.matches("refused").count() == 2, "{error}");
+    assert!(!error.timed_out && error.reason.matches("refused").count() == 2, "{error}");
     assert!(took < 50, "{took} ms");
     let (ended, _, _) = run(&[Outcome::Refused(1), Outcome::Silent]).await;
-    assert!(ended.unwrap_err().silent);
+    assert!(ended.unwrap_err().timed_out);
     assert_eq!(run(&[]).await.0.unwrap_err().reason, "");
 }
 
@@ -106,6 +106,6 @@ async fn refusals_are_distinguished_from_timeouts() {
 async fn invalid_address_error_states_the_reason() {
     for (text, expected) in [("nowhere", "has no port"), ("fd00::7", "brackets"), ("", "is empty")] {
         let error = dial(text, Duration::from_secs(1)).await.unwrap_err();
-        assert!(error.reason.contains(expected) && !error.silent, "{text}: {error}");
+        assert!(error.reason.contains(expected) && !error.timed_out, "{text}: {error}");
     }
 }

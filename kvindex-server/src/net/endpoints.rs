@@ -35,7 +35,7 @@ impl Endpoint {
                 Ok(Self::Local(text.into()))
             };
         }
-        let (address, asked_to_bind) = match text.strip_prefix(BIND) {
+        let (address, has_bind_prefix) = match text.strip_prefix(BIND) {
             Some(address) => (address, true),
             None => (text, false),
         };
@@ -50,7 +50,7 @@ impl Endpoint {
         };
         check_host(text, host)?;
         let host = host.to_owned();
-        match (is_unspecified(&host), asked_to_bind) {
+        match (is_unspecified(&host), has_bind_prefix) {
             (true, _) => Ok(Self::Bind { host, port }),
             (false, false) => Ok(Self::Tcp { host, port }),
             (false, true) if address_of(&host).is_some() => Ok(Self::Bind { host, port }),
@@ -80,7 +80,7 @@ impl Endpoint {
     }
 
     /// Returns a key that is equal for equal endpoints. Host names are case-insensitive, paths are not.
-    pub(crate) fn place(&self) -> String {
+    pub(crate) fn dedup_key(&self) -> String {
         match self {
             Self::Tcp { .. } | Self::Bind { .. } => self.to_string().to_ascii_lowercase(),
             Self::Local(text) => text.clone(),
@@ -96,7 +96,7 @@ impl Endpoint {
     }
 
     /// Returns the host and port if the host is a DNS name.
-    pub(crate) fn named(&self) -> Option<HostPort> {
+    pub(crate) fn dns_address(&self) -> Option<HostPort> {
         match self {
             Self::Tcp { host, port } => match Host::parse(host) {
                 Ok(host @ Host::Name(_)) => Some(HostPort { host, port: *port }),
@@ -110,7 +110,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// Returns an error if the port would be above 65535, or if the endpoint has no port and `rank` is not 0.
-    pub(crate) fn of_rank(&self, rank: u32) -> Result<Self, String> {
+    pub(crate) fn for_rank(&self, rank: u32) -> Result<Self, String> {
         let port_of = |port: u16| {
             let number = u32::from(port) + rank;
             u16::try_from(number)
@@ -134,8 +134,8 @@ impl Endpoint {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let marked = matches!(self, Self::Bind { host, .. } if !is_unspecified(host));
-        write!(f, "{}{}", if marked { BIND } else { "" }, self.address())
+        let needs_prefix = matches!(self, Self::Bind { host, .. } if !is_unspecified(host));
+        write!(f, "{}{}", if needs_prefix { BIND } else { "" }, self.address())
     }
 }
 

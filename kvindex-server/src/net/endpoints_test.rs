@@ -69,7 +69,7 @@ fn invalid_endpoint_errors_state_the_reason() {
 fn each_rank_uses_the_next_port() {
     let texts = |text: &str, ranks| -> Result<Vec<String>, String> {
         let first = Endpoint::parse(text).unwrap();
-        (0..ranks).map(|rank| first.of_rank(rank).map(|endpoint| endpoint.to_string())).collect()
+        (0..ranks).map(|rank| first.for_rank(rank).map(|endpoint| endpoint.to_string())).collect()
     };
     assert_eq!(texts("tcp://h:65534", 2).unwrap(), ["tcp://h:65534", "tcp://h:65535"]);
     assert_eq!(texts("tcp://*:5557", 2).unwrap(), ["tcp://*:5557", "tcp://*:5558"]);
@@ -81,7 +81,7 @@ fn each_rank_uses_the_next_port() {
 
 #[test]
 fn only_host_names_are_resolved() {
-    let named = |text: &str| Endpoint::parse(text).unwrap().named().map(|named| named.to_string());
+    let named = |text: &str| Endpoint::parse(text).unwrap().dns_address().map(|named| named.to_string());
     assert_eq!(named("tcp://engine-0.engines:5557"), Some("engine-0.engines:5557".into()));
     for text in [
         "tcp://10.0.0.7:5557",

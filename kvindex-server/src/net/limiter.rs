@@ -17,24 +17,24 @@ use super::address::canonical;
 use super::metrics::NetMetrics;
 
 /// Minimum interval between two log lines of one kind, so that clients cannot fill the log.
-const LOG_EVERY: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum connections of an address per free connection. An address without competition gets nine tenths of the limit.
-const PER_FREE: usize = 9;
+const MAX_HELD_PER_FREE: usize = 9;
 
 /// Length of the IPv6 prefix by which clients are counted: a host can choose the remaining bits freely. Unique local
 /// addresses are counted whole.
 const IPV6_PREFIX: u32 = 64;
 
 /// Pause after a failed accept. The usual cause, a lack of file descriptors, does not pass at once.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Counts and limits the connections of a listener.
 #[derive(Debug)]
 pub(crate) struct ConnectionLimiter {
     listener: &'static str,
     limit: usize,
-    open: Arc<Mutex<Open>>,
+    open: Arc<Mutex<OpenConnections>>,
     metrics: NetMetrics,
     refusals: LogThrottle,
     failures: LogThrottle,
@@ -42,18 +42,18 @@ pub(crate) struct ConnectionLimiter {
 
 /// Open connections. `by_address` only contains addresses with a connection.
 #[derive(Debug, Default)]
-struct Open {
+struct OpenConnections {
     total: usize,
     by_address: HashMap<IpAddr, usize>,
 }
 
 /// Permit for a connection. Released when dropped.
 #[derive(Debug)]
-pub(crate) struct Pass {
+pub(crate) struct ConnectionPermit {
     listener: &'static str,
     metrics: NetMetrics,
     address: IpAddr,
-    open: Arc<Mutex<Open>>,
+    open: Arc<Mutex<OpenConnections>>,
 }
 
 impl ConnectionLimiter {
@@ -64,14 +64,14 @@ impl ConnectionLimiter {
     }
 
     /// Returns the next connection within the limit, and the address of its client. Cancel safe.
-    pub(crate) async fn accept(&self, listener: &TcpListener) -> (TcpStream, SocketAddr, Pass) {
+    pub(crate) async fn accept(&self, listener: &TcpListener) -> (TcpStream, SocketAddr, ConnectionPermit) {
         loop {
             match listener.accept().await {
                 Ok((stream, from)) => {
                     let from = canonical(from);
                     // Dropping a refused connection closes it.
-                    if let Some(pass) = self.admit(from.ip()) {
-                        return (stream, from, pass);
+                    if let Some(permit) = self.admit(from.ip()) {
+                        return (stream, from, permit);
                     }
                 }
                 // The client has closed the connection.
@@ -82,19 +82,19 @@ impl ConnectionLimiter {
                         let listener = self.listener;
                         tracing::warn!(listener, %error, "accepting connections failed; retrying{}", remedy(&error));
                     }
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
     }
 
     /// Counts a connection; returns `None` if it exceeds the limit.
-    fn admit(&self, from: IpAddr) -> Option<Pass> {
+    fn admit(&self, from: IpAddr) -> Option<ConnectionPermit> {
         let address = counted_address(from);
         let mut open = self.open.lock();
         let free = self.limit.saturating_sub(open.total);
         let has = open.by_address.get(&address).copied().unwrap_or(0);
-        if !leaves_room(has, free) {
+        if !is_within_fair_share(has, free) {
             drop(open);
             self.metrics.refused(self.listener);
             if self.refusals.is_due() {
@@ -107,7 +107,7 @@ impl ConnectionLimiter {
         *open.by_address.entry(address).or_default() += 1;
         drop(open);
         self.metrics.opened(self.listener);
-        Some(Pass {
+        Some(ConnectionPermit {
             listener: self.listener,
             metrics: self.metrics.clone(),
             address,
@@ -116,7 +116,7 @@ impl ConnectionLimiter {
     }
 }
 
-impl Drop for Pass {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut open = self.open.lock();
         open.total -= 1;
@@ -133,8 +133,8 @@ impl Drop for Pass {
 
 /// Returns true if a holder of `held` items of a limited resource may get another one while `free` are left. The rest
 /// is reserved for holders with fewer.
-pub(crate) fn leaves_room(has: usize, free: usize) -> bool {
-    has < free.saturating_mul(PER_FREE)
+pub(crate) fn is_within_fair_share(held: usize, free: usize) -> bool {
+    held < free.saturating_mul(MAX_HELD_PER_FREE)
 }
 
 /// Returns the address by which a client's connections are counted.
@@ -168,7 +168,7 @@ struct LogThrottle(Mutex<Option<Instant>>);
 impl LogThrottle {
     fn is_due(&self) -> bool {
         let mut last = self.0.lock();
-        let is_due = last.is_none_or(|last| last.elapsed() >= LOG_EVERY);
+        let is_due = last.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if is_due {
             *last = Some(Instant::now());
         }
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
     use socket2::SockRef;
 
-    fn admitted(limiter: &ConnectionLimiter, from: &str, tries: usize) -> Vec<Pass> {
+    fn admitted(limiter: &ConnectionLimiter, from: &str, tries: usize) -> Vec<ConnectionPermit> {
         (0..tries).filter_map(|_| limiter.admit(from.parse().unwrap())).collect()
     }
 
@@ -206,7 +206,7 @@ mod tests {
     fn many_addresses_can_connect_beside_a_greedy_one() {
         let limiter = ConnectionLimiter::new("public", 4096, NetMetrics::default());
         let _greedy = admitted(&limiter, "192.0.2.1", 4096);
-        let others: Vec<Pass> =
+        let others: Vec<ConnectionPermit> =
             (0..200).flat_map(|n| admitted(&limiter, &format!("198.51.100.{n}"), 2)).collect();
         assert_eq!(others.len(), 400);
     }
@@ -230,7 +230,7 @@ mod tests {
         let accepted = tokio::time::timeout(Duration::from_millis(300), limiter.accept(&listener)).await;
         assert!(accepted.is_err());
         let failures = limiter.metrics.accept_failures("public");
-        let most = began.elapsed().as_millis() / ACCEPT_AGAIN.as_millis() + 1;
+        let most = began.elapsed().as_millis() / ACCEPT_RETRY_DELAY.as_millis() + 1;
         assert!((1..=most).contains(&failures.into()), "{failures} failures, at most {most} expected");
         SockRef::from(&listener).listen(8).unwrap();
         let address = listener.local_addr().unwrap();

@@ -15,10 +15,10 @@ const BACKLOG: i32 = 1024;
 /// Returns an error if the address is in use, does not belong to this machine, or is not permitted.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let address = super::address::canonical(address);
-    match bound(address) {
-        Err(error) if address.ip() == IpAddr::from([0u16; 8]) && is_without_v6(&error) => {
+    match bind_listener(address) {
+        Err(error) if address.ip() == IpAddr::from([0u16; 8]) && is_ipv6_unavailable(&error) => {
             let v4 = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port());
-            let listener = bound(v4)?;
+            let listener = bind_listener(v4)?;
             tracing::warn!(%address, instead = %v4, %error, "IPv6 is not available; listening on IPv4 only");
             Ok(listener)
         }
@@ -26,7 +26,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     }
 }
 
-fn bound(address: SocketAddr) -> io::Result<TcpListener> {
+fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
         // The default differs between systems and is a setting on Linux (net.ipv6.bindv6only).
@@ -41,7 +41,7 @@ fn bound(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Returns true if the error means that IPv6 is missing in the kernel, or disabled.
-fn is_without_v6(error: &io::Error) -> bool {
+fn is_ipv6_unavailable(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error().map(rustix::io::Errno::from_raw_os_error),
         Some(rustix::io::Errno::AFNOSUPPORT | rustix::io::Errno::ADDRNOTAVAIL)
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn only_missing_ipv6_support_causes_a_fallback() {
         use rustix::io::Errno;
-        let of = |errno: Errno| is_without_v6(&io::Error::from_raw_os_error(errno.raw_os_error()));
+        let of = |errno: Errno| is_ipv6_unavailable(&io::Error::from_raw_os_error(errno.raw_os_error()));
         assert!(of(Errno::AFNOSUPPORT) && of(Errno::ADDRNOTAVAIL));
         assert!(!of(Errno::ADDRINUSE) && !of(Errno::ACCESS));
     }

@@ -26,7 +26,7 @@ struct PeerLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct MoveLabels {
+struct TransitionLabels {
     peer: String,
     from: &'static str,
     to: &'static str,
@@ -38,10 +38,10 @@ pub struct NetMetrics {
     connections: Family<ListenerLabels, Gauge>,
     refused: Family<ListenerLabels, Counter>,
     accept_failures: Family<ListenerLabels, Counter>,
-    ends: Family<ListenerLabels, Gauge>,
+    expiry: Family<ListenerLabels, Gauge>,
     reloads: Family<ReloadLabels, Counter>,
     paths: Family<PeerLabels, Gauge>,
-    moves: Family<MoveLabels, Counter>,
+    transitions: Family<TransitionLabels, Counter>,
 }
 
 const STATES: [PathState; 3] = [PathState::Normal, PathState::Limited, PathState::Blocked];
@@ -63,7 +63,7 @@ impl NetMetrics {
         registry.register(
             "tls_certificate_expiry_seconds",
             "Expiry of the certificate in use, in seconds since 1970",
-            self.ends.clone(),
+            self.expiry.clone(),
         );
         registry.register(
             "tls_reloads",
@@ -78,7 +78,7 @@ impl NetMetrics {
         registry.register(
             "degrade_state_transitions",
             "State changes of the path to a peer",
-            self.moves.clone(),
+            self.transitions.clone(),
         );
     }
 
@@ -103,12 +103,12 @@ impl NetMetrics {
         self.accept_failures.get_or_create(&ListenerLabels { listener }).get()
     }
 
-    pub(super) fn certificate_ends(&self, listener: &'static str, at: i64) {
-        self.ends.get_or_create(&ListenerLabels { listener }).set(at);
+    pub(super) fn set_certificate_expiry(&self, listener: &'static str, at: i64) {
+        self.expiry.get_or_create(&ListenerLabels { listener }).set(at);
     }
 
-    pub(super) fn reloaded(&self, listener: &'static str, taken: bool) {
-        let result = if taken { "taken" } else { "refused" };
+    pub(super) fn reloaded(&self, listener: &'static str, accepted: bool) {
+        let result = if accepted { "taken" } else { "refused" };
         self.reloads.get_or_create(&ReloadLabels { listener, result }).inc();
     }
 
@@ -120,21 +120,21 @@ impl NetMetrics {
     }
 
     /// Adds a peer to which a link was opened.
-    pub(crate) fn path_begins(&self, peer: &str) {
+    pub(crate) fn add_path(&self, peer: &str) {
         self.paths.get_or_create(&PeerLabels { peer: peer.to_owned() }).set(0);
     }
 
-    pub(crate) fn path_moved(&self, peer: &str, (from, to): (PathState, PathState)) {
+    pub(crate) fn record_path_transition(&self, peer: &str, (from, to): (PathState, PathState)) {
         self.paths.get_or_create(&PeerLabels { peer: peer.to_owned() }).set(to as i64);
-        let labels = MoveLabels { peer: peer.to_owned(), from: from.name(), to: to.name() };
-        self.moves.get_or_create(&labels).inc();
+        let labels = TransitionLabels { peer: peer.to_owned(), from: from.name(), to: to.name() };
+        self.transitions.get_or_create(&labels).inc();
     }
 
     /// Removes a peer whose link was dropped, so that old addresses do not accumulate.
-    pub(crate) fn path_ends(&self, peer: &str) {
+    pub(crate) fn remove_path(&self, peer: &str) {
         self.paths.remove(&PeerLabels { peer: peer.to_owned() });
         for (from, to) in STATES.into_iter().flat_map(|from| STATES.map(|to| (from.name(), to.name()))) {
-            self.moves.remove(&MoveLabels { peer: peer.to_owned(), from, to });
+            self.transitions.remove(&TransitionLabels { peer: peer.to_owned(), from, to });
         }
     }
 }

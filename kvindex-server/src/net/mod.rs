@@ -2,16 +2,16 @@
 //! Knows HTTP and TLS, but not the services behind them.
 
 mod address;
-mod answer;
+mod advertise;
+mod coalescing;
 mod dial;
 mod endpoints;
-mod first;
-mod gathered;
 mod limiter;
 mod listen;
 mod metrics;
-mod own;
 mod path;
+mod protocol_detection;
+mod response_body;
 mod server;
 mod socket;
 mod tls;
@@ -20,18 +20,18 @@ mod tls;
 #[path = "../../tests/it/certificates.rs"]
 mod certificates;
 
-pub use address::{AddressError, Host, HostPort, Reach, canonical};
-pub(crate) use answer::size_hint_with;
+pub use address::{AddressError, AddressScope, Host, HostPort, canonical};
+pub use advertise::{IpFamily, advertised_address, own_address};
 pub(crate) use dial::{DialError, dial, race, resolve};
 pub(crate) use endpoints::Endpoint;
-pub(crate) use first::{First, look, send_away};
-pub(crate) use limiter::{ConnectionLimiter, Pass, leaves_room};
+pub(crate) use limiter::{ConnectionLimiter, ConnectionPermit, is_within_fair_share};
 pub use listen::listen;
 pub use metrics::NetMetrics;
-pub use own::{IpFamily, advertised_address, own_address};
-pub use path::{Path, PathState, Signal};
-pub use server::Connected;
+pub use path::{CallOutcome, PathHealth, PathState};
+pub(crate) use protocol_detection::{ClientProtocol, detect_protocol, reject_connection};
+pub(crate) use response_body::size_hint_with;
+pub use server::ConnectionInfo;
 pub(crate) use server::{Server, Timeouts, TlsMode, mark_authorized, serve};
 pub(crate) use socket::tune_peer;
-pub use tls::{ClientAuth, Files, Named, PeerTls, TlsError, examine_certificates};
-pub(crate) use tls::{PublicTls, explained};
+pub use tls::{ClientAuth, PeerTls, TlsError, TlsFile, TlsFiles, examine_certificates};
+pub(crate) use tls::{PublicTls, explain_tls_error};

@@ -34,33 +34,33 @@ impl PathState {
 
 /// Result of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Signal {
+pub enum CallOutcome {
     /// A response after this time.
     Answered(Duration),
     /// An error from the other end: connection refused or closed, or wrong certificate.
     Refused,
     /// No response.
-    Silent,
+    TimedOut,
 }
 
 /// Duration from which a call counts as slow. Even a flushed log entry takes much less.
-const SLOW: Duration = Duration::from_millis(500);
+const SLOW_CALL: Duration = Duration::from_millis(500);
 /// Consecutive bad calls after which a path is limited. One or two may be accidents.
-const LIMITS: u64 = 3;
+const BAD_CALLS_TO_LIMIT: u64 = 3;
 /// Consecutive good calls after which a path is normal again.
-const RECOVERS: u64 = 3;
+const GOOD_CALLS_TO_RECOVER: u64 = 3;
 /// Consecutive bad calls, the last one without a response, after which a path may be blocked.
-const BLOCKS: u64 = 5;
+const BAD_CALLS_TO_BLOCK: u64 = 5;
 /// Minimum time without a good call before a path is blocked. Many calls that fail together are one event.
-const QUIET_MS: u64 = 2_000;
+const BLOCK_AFTER_MS: u64 = 2_000;
 /// Time for which a path stays blocked.
 const HOLD_MS: u64 = 15_000;
 /// Time after which another call may probe if the first probe has not ended.
-const PROBE_MS: u64 = 2_000;
+const PROBE_TIMEOUT_MS: u64 = 2_000;
 
 /// The decoded word. Times are in milliseconds since an origin that the caller defines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Word {
+struct PathWord {
     state: PathState,
     /// Consecutive calls of the same kind, good or bad.
     streak: u64,
@@ -74,8 +74,9 @@ struct Word {
 
 const STREAK_MAX: u64 = 0xff;
 
-impl Word {
-    const FRESH: Self = Self { state: PathState::Normal, streak: 0, good: true, probing: false, since_ms: 0 };
+impl PathWord {
+    const INITIAL: Self =
+        Self { state: PathState::Normal, streak: 0, good: true, probing: false, since_ms: 0 };
 
     fn pack(self) -> u64 {
         let state = self.state as u64;
@@ -97,43 +98,47 @@ impl Word {
     }
 
     /// Adds a call to the streak, or starts a new one.
-    fn counted(self, good: bool, now_ms: u64) -> Self {
-        let goes_on = self.good == good;
-        let streak = if goes_on { self.streak + 1 } else { 1 };
-        let since_ms = if goes_on { self.since_ms } else { now_ms };
+    fn count_call(self, good: bool, now_ms: u64) -> Self {
+        let continues = self.good == good;
+        let streak = if continues { self.streak + 1 } else { 1 };
+        let since_ms = if continues { self.since_ms } else { now_ms };
         Self { good, streak: streak.min(STREAK_MAX), since_ms, ..self }
     }
 
-    fn enters(self, state: PathState, now_ms: u64) -> Self {
+    fn enter(self, state: PathState, now_ms: u64) -> Self {
         // The streak continues: the calls that limited a path also count towards blocking it.
         let since_ms = if state == PathState::Blocked { now_ms } else { self.since_ms };
         Self { state, since_ms, ..self }
     }
 
-    fn after(self, signal: Signal, now_ms: u64) -> Self {
-        let good = matches!(signal, Signal::Answered(took) if took < SLOW);
+    fn after(self, outcome: CallOutcome, now_ms: u64) -> Self {
+        let good = matches!(outcome, CallOutcome::Answered(took) if took < SLOW_CALL);
         if self.state == PathState::Blocked {
-            return self.after_while_blocked(signal, good, now_ms);
+            return self.after_while_blocked(outcome, good, now_ms);
         }
-        let next = self.counted(good, now_ms);
-        let quiet = now_ms.saturating_sub(next.since_ms) >= QUIET_MS;
-        let silent = signal == Signal::Silent;
+        let next = self.count_call(good, now_ms);
+        let quiet = now_ms.saturating_sub(next.since_ms) >= BLOCK_AFTER_MS;
+        let timed_out = outcome == CallOutcome::TimedOut;
         match next.state {
-            PathState::Limited if good && next.streak >= RECOVERS => next.enters(PathState::Normal, now_ms),
-            PathState::Normal if !good && next.streak >= LIMITS => next.enters(PathState::Limited, now_ms),
-            PathState::Limited if silent && next.streak >= BLOCKS && quiet => {
-                next.enters(PathState::Blocked, now_ms)
+            PathState::Limited if good && next.streak >= GOOD_CALLS_TO_RECOVER => {
+                next.enter(PathState::Normal, now_ms)
+            }
+            PathState::Normal if !good && next.streak >= BAD_CALLS_TO_LIMIT => {
+                next.enter(PathState::Limited, now_ms)
+            }
+            PathState::Limited if timed_out && next.streak >= BAD_CALLS_TO_BLOCK && quiet => {
+                next.enter(PathState::Blocked, now_ms)
             }
             _ => next,
         }
     }
 
-    fn after_while_blocked(self, signal: Signal, good: bool, now_ms: u64) -> Self {
-        match signal {
+    fn after_while_blocked(self, outcome: CallOutcome, good: bool, now_ms: u64) -> Self {
+        match outcome {
             // Counted so that the path is used again after several good calls, although it is still blocked.
-            _ if self.is_held(now_ms) => Self { since_ms: self.since_ms, ..self.counted(good, now_ms) },
+            _ if self.is_held(now_ms) => Self { since_ms: self.since_ms, ..self.count_call(good, now_ms) },
             // A failed probe restarts the time.
-            Signal::Silent => Self { probing: false, since_ms: now_ms, ..self },
+            CallOutcome::TimedOut => Self { probing: false, since_ms: now_ms, ..self },
             _ => Self { state: PathState::Limited, streak: 1, good, probing: false, since_ms: now_ms },
         }
     }
@@ -145,28 +150,28 @@ impl Word {
 
 /// State of the path to one node.
 #[derive(Debug)]
-pub struct Path(AtomicU64);
+pub struct PathHealth(AtomicU64);
 
-impl Default for Path {
+impl Default for PathHealth {
     fn default() -> Self {
-        Self(AtomicU64::new(Word::FRESH.pack()))
+        Self(AtomicU64::new(PathWord::INITIAL.pack()))
     }
 }
 
-impl Path {
+impl PathHealth {
     /// Returns the current state.
     #[must_use]
     pub fn state(&self) -> PathState {
-        Word::unpack(self.0.load(Ordering::Acquire)).state
+        PathWord::unpack(self.0.load(Ordering::Acquire)).state
     }
 
     /// Records the result of a call. Returns the old and the new state if the state changed. If many calls end at once,
     /// exactly one of them gets the change.
-    pub fn note(&self, signal: Signal, now_ms: u64) -> Option<(PathState, PathState)> {
+    pub fn record(&self, outcome: CallOutcome, now_ms: u64) -> Option<(PathState, PathState)> {
         let mut before = self.0.load(Ordering::Acquire);
         loop {
-            let word = Word::unpack(before);
-            let after = word.after(signal, now_ms);
+            let word = PathWord::unpack(before);
+            let after = word.after(outcome, now_ms);
             match self.0.compare_exchange_weak(before, after.pack(), Ordering::AcqRel, Ordering::Acquire) {
                 Ok(_) => return (word.state != after.state).then_some((word.state, after.state)),
                 Err(other) => before = other,
@@ -179,18 +184,18 @@ impl Path {
     /// its call is the probe.
     pub fn admits(&self, now_ms: u64) -> bool {
         let before = self.0.load(Ordering::Acquire);
-        let word = Word::unpack(before);
+        let word = PathWord::unpack(before);
         if word.state != PathState::Blocked {
             return true;
         }
-        if word.good && word.streak >= RECOVERS {
+        if word.good && word.streak >= GOOD_CALLS_TO_RECOVER {
             return true;
         }
-        let probed = word.probing && now_ms < word.since_ms.saturating_add(PROBE_MS);
+        let probed = word.probing && now_ms < word.since_ms.saturating_add(PROBE_TIMEOUT_MS);
         if word.is_held(now_ms) || probed {
             return false;
         }
-        let probed = Word { probing: true, since_ms: now_ms, ..word };
+        let probed = PathWord { probing: true, since_ms: now_ms, ..word };
         self.0.compare_exchange(before, probed.pack(), Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 }

@@ -1,39 +1,39 @@
 //! Tests state changes with sequences of calls, and with concurrent calls.
 #![allow(clippy::unwrap_used)]
 
+use super::CallOutcome::{Refused, TimedOut};
 use super::PathState::{Blocked, Limited, Normal};
-use super::Signal::{Refused, Silent};
 use super::*;
 
-const GOOD: Signal = Signal::Answered(Duration::from_millis(3));
-const LATE: Signal = Signal::Answered(Duration::from_millis(900));
+const GOOD: CallOutcome = CallOutcome::Answered(Duration::from_millis(3));
+const LATE: CallOutcome = CallOutcome::Answered(Duration::from_millis(900));
 
 /// Records each signal at its time; returns the state changes.
-fn moves(path: &Path, history: &[(u64, Signal)]) -> Vec<(u64, PathState)> {
-    let moved = |(at, signal): &(u64, Signal)| path.note(*signal, *at).map(|(_, to)| (*at, to));
+fn moves(path: &PathHealth, history: &[(u64, CallOutcome)]) -> Vec<(u64, PathState)> {
+    let moved = |(at, signal): &(u64, CallOutcome)| path.record(*signal, *at).map(|(_, to)| (*at, to));
     history.iter().filter_map(moved).collect()
 }
 
 /// Returns a path that was blocked at 2,000 ms.
-fn blocked() -> Path {
-    let path = Path::default();
-    let history: Vec<_> = (0..=4).map(|n| (n * 500, Silent)).collect();
+fn blocked() -> PathHealth {
+    let path = PathHealth::default();
+    let history: Vec<_> = (0..=4).map(|n| (n * 500, TimedOut)).collect();
     assert_eq!(moves(&path, &history), [(1000, Limited), (2000, Blocked)]);
     path
 }
 
 #[test]
 fn isolated_failures_leave_a_path_normal() {
-    let path = Path::default();
-    let history = [(0, Silent), (1, Silent), (2, GOOD), (3, Refused), (4, LATE), (5, GOOD), (6, LATE)];
+    let path = PathHealth::default();
+    let history = [(0, TimedOut), (1, TimedOut), (2, GOOD), (3, Refused), (4, LATE), (5, GOOD), (6, LATE)];
     assert_eq!(moves(&path, &history), []);
     assert_eq!(path.state(), Normal);
 }
 
 #[test]
 fn three_bad_calls_limit_and_three_good_ones_restore() {
-    for bad in [Silent, Refused, LATE] {
-        let path = Path::default();
+    for bad in [TimedOut, Refused, LATE] {
+        let path = PathHealth::default();
         let history =
             [(0, bad), (1, bad), (2, bad), (3, GOOD), (4, GOOD), (5, bad), (6, GOOD), (7, GOOD), (8, GOOD)];
         assert_eq!(moves(&path, &history), [(2, Limited), (8, Normal)], "{bad:?}");
@@ -42,17 +42,17 @@ fn three_bad_calls_limit_and_three_good_ones_restore() {
 
 #[test]
 fn refusals_and_slowness_never_block() {
-    let path = Path::default();
+    let path = PathHealth::default();
     let history: Vec<_> = (0..200).map(|n| (n * 100, if n % 2 == 0 { Refused } else { LATE })).collect();
     assert_eq!(moves(&path, &history), [(200, Limited)]);
 }
 
 #[test]
 fn simultaneous_timeouts_do_not_block_a_path() {
-    let path = Path::default();
-    let history: Vec<_> = (0..300).map(|n| (1000 + n, Silent)).collect();
+    let path = PathHealth::default();
+    let history: Vec<_> = (0..300).map(|n| (1000 + n, TimedOut)).collect();
     assert_eq!(moves(&path, &history), [(1002, Limited)]);
-    assert_eq!(moves(&path, &[(3100, Silent)]), [(3100, Blocked)]);
+    assert_eq!(moves(&path, &[(3100, TimedOut)]), [(3100, Blocked)]);
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn blocked_path_admits_calls_after_three_successes() {
     assert_eq!(moves(&path, &[(3200, GOOD)]), []);
     // A node that was unreachable gets changes again at once, although its path still counts as blocked.
     assert!(path.admits(3201) && path.state() == Blocked);
-    assert_eq!(moves(&path, &[(3300, Silent)]), []);
+    assert_eq!(moves(&path, &[(3300, TimedOut)]), []);
     assert!(!path.admits(3301));
     let history: Vec<_> = (4..17).map(|s| (s * 1000 - 1, GOOD)).collect();
     assert_eq!(moves(&path, &history), []);
@@ -83,7 +83,7 @@ fn one_call_probes_a_path_after_the_hold_time() {
     // The probe fails: blocked for another 15 s.
     let path = blocked();
     assert!(path.admits(20_000));
-    assert_eq!(moves(&path, &[(21_000, Silent)]), []);
+    assert_eq!(moves(&path, &[(21_000, TimedOut)]), []);
     assert!(!path.admits(35_999) && path.admits(36_000));
     // The probe does not end: another call may probe.
     assert!(!path.admits(37_999) && path.admits(38_000));
@@ -100,8 +100,8 @@ fn refused_probe_unblocks_a_path() {
 #[test]
 fn concurrent_calls_change_each_state_once() {
     use std::sync::atomic::AtomicUsize;
-    let path = Path::default();
-    let signals = [GOOD, Silent, Silent, Silent, Refused, GOOD, GOOD];
+    let path = PathHealth::default();
+    let signals = [GOOD, TimedOut, TimedOut, TimedOut, Refused, GOOD, GOOD];
     let counts: [[AtomicUsize; 3]; 3] = Default::default();
     std::thread::scope(|scope| {
         for thread in 0..4_u64 {
@@ -110,7 +110,7 @@ fn concurrent_calls_change_each_state_once() {
                 for n in 0..20_000_u64 {
                     // All threads use the same times. Long streaks of good and bad calls alternate.
                     let signal = signals[usize::try_from((n / 40 + thread / 2) % 7).unwrap()];
-                    if let Some((from, to)) = path.note(signal, n * 50) {
+                    if let Some((from, to)) = path.record(signal, n * 50) {
                         counts[from as usize][to as usize].fetch_add(1, Ordering::Relaxed);
                     }
                 }

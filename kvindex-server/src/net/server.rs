@@ -21,39 +21,39 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tonic::codegen::Service;
 
-use super::answer::{Answer, Waiting};
-use super::first::{self, First};
-use super::gathered::gather;
-use super::limiter::{ConnectionLimiter, Pass};
+use super::coalescing::coalesce_writes;
+use super::limiter::{ConnectionLimiter, ConnectionPermit};
+use super::protocol_detection::{self, ClientProtocol};
+use super::response_body::{ResponseBody, StallDetector};
 use super::socket;
-use super::tls::{PublicTls, explained};
+use super::tls::{PublicTls, explain_tls_error};
 
 /// Time limit for detecting the protocol, including the TLS handshake; on HTTP/1 also for the first request. Slower
 /// clients would occupy connections that others could use.
-const OPENING: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time limit for the next request of an HTTP/1 connection, and for reading its head.
-const IDLE: Duration = Duration::from_secs(75);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Time limit for a client to read the next piece of a response.
-const UNREAD: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Idle time before an HTTP/2 ping, and the time limit for its reply.
 const PING: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(10));
 
 /// Maximum number of concurrent calls per HTTP/2 connection, and of calls that may be cancelled before they are
 /// processed: a deadline may end all of them at once, and this must not close the connection.
-const STREAMS: u32 = 200;
+const MAX_STREAMS: u32 = 200;
 
 /// Maximum size of an HTTP/2 frame from a client. A prompt of 100,000 tokens takes 7 such frames instead of 25 of the
 /// default 16 KiB, and each frame has a fixed cost. Larger frames gain nothing (docs/benchmarks/questions.md). An
 /// unauthenticated client can make the server buffer up to six frames: the current one, and five of an unfinished
 /// header. HTTP/1 buffers about as much.
-const FRAME: u32 = 64 << 10;
+const MAX_FRAME_BYTES: u32 = 64 << 10;
 
 /// Properties of the connection of a request; an extension of every request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Connected {
+pub struct ConnectionInfo {
     /// Address of the client. IPv4 clients have an IPv4 address even on a dual-stack socket.
     pub from: SocketAddr,
     /// The connection is encrypted.
@@ -68,8 +68,8 @@ struct Authorized(Arc<AtomicBool>);
 
 /// Marks the connection of a request as authenticated, so that it is not closed when [`Timeouts::idle`] is over.
 pub(crate) fn mark_authorized(request: &Extensions) {
-    if let Some(known) = request.get::<Authorized>() {
-        known.0.store(true, Ordering::Relaxed);
+    if let Some(authorized) = request.get::<Authorized>() {
+        authorized.0.store(true, Ordering::Relaxed);
     }
 }
 
@@ -85,17 +85,17 @@ pub(crate) struct Server {
 /// Time limits for clients.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeouts {
-    /// Until the first request, see [`OPENING`].
-    pub(crate) opening: Duration,
+    /// Until the first request, see [`HANDSHAKE_TIMEOUT`].
+    pub(crate) handshake: Duration,
     /// On HTTP/1, between requests; on HTTP/2, until the first authenticated call.
     pub(crate) idle: Duration,
     /// For reading the next piece of a response.
-    pub(crate) unread: Duration,
+    pub(crate) write: Duration,
 }
 
 impl Default for Timeouts {
     fn default() -> Self {
-        Self { opening: OPENING, idle: IDLE, unread: UNREAD }
+        Self { handshake: HANDSHAKE_TIMEOUT, idle: IDLE_TIMEOUT, write: WRITE_TIMEOUT }
     }
 }
 
@@ -103,7 +103,7 @@ impl Default for Timeouts {
 #[derive(Debug, Clone)]
 pub(crate) enum TlsMode {
     /// No encryption.
-    Open,
+    Plaintext,
     /// TLS of the public listener.
     Public(PublicTls),
     /// TLS of the metrics listener.
@@ -113,7 +113,7 @@ pub(crate) enum TlsMode {
 impl TlsMode {
     fn acceptor(&self) -> Option<TlsAcceptor> {
         match self {
-            Self::Open => None,
+            Self::Plaintext => None,
             Self::Public(tls) => Some(tls.public()),
             Self::Metrics(tls) => Some(tls.metrics()),
         }
@@ -129,9 +129,9 @@ pub(crate) async fn serve(server: Server, router: Router, mut stopping: watch::R
         tokio::select! {
             () = stopped(&mut stopping) => break,
             Some(ended) = connections.join_next() => log_panic(ended),
-            (stream, from, pass) = limiter.accept(&listener) => {
-                let client = Client { from, router: router.clone(), timeouts, _pass: pass };
-                connections.spawn(client.served(stream, tls_mode.clone(), stopping.clone()));
+            (stream, from, permit) = limiter.accept(&listener) => {
+                let client = ClientConnection { from, router: router.clone(), timeouts, _permit: permit };
+                connections.spawn(client.serve(stream, tls_mode.clone(), stopping.clone()));
             }
         }
     }
@@ -152,38 +152,50 @@ async fn stopped(stopping: &mut watch::Receiver<bool>) {
 }
 
 /// One connection.
-struct Client {
+struct ClientConnection {
     from: SocketAddr,
     router: Router,
     timeouts: Timeouts,
-    _pass: Pass,
+    _permit: ConnectionPermit,
 }
 
-impl Client {
-    async fn served(self, stream: TcpStream, tls_mode: TlsMode, mut stopping: watch::Receiver<bool>) {
+impl ClientConnection {
+    async fn serve(self, stream: TcpStream, tls_mode: TlsMode, mut stopping: watch::Receiver<bool>) {
         if socket::tune_client(&stream).is_err() {
             return; // already closed
         }
         let from = self.from;
-        let looked = tokio::select! {
-            looked = tokio::time::timeout(self.timeouts.opening, first::look(&stream)) => looked,
+        let detected = tokio::select! {
+            detected = tokio::time::timeout(self.timeouts.handshake, protocol_detection::detect_protocol(&stream)) => detected,
             () = stopped(&mut stopping) => return,
         };
-        let first = match looked {
-            Ok(Ok(first)) => first,
+        let protocol = match detected {
+            Ok(Ok(protocol)) => protocol,
             Ok(Err(_)) => return, // closed without data, for example by a load balancer's probe
             Err(_) => return tracing::debug!(%from, "closed connection: no data received"),
         };
-        match (tls_mode.acceptor(), first) {
-            (None, First::Tls) => {
+        match (tls_mode.acceptor(), protocol) {
+            (None, ClientProtocol::Tls) => {
                 tracing::debug!(%from, "rejected TLS client: tls.cert is not set");
-                first::send_away(stream, first, "this port does not use TLS: use http://").await;
+                protocol_detection::reject_connection(
+                    stream,
+                    protocol,
+                    "this port does not use TLS: use http://",
+                )
+                .await;
             }
-            (None, _) => self.drive(stream, first == First::Http2, (false, false), stopping).await,
-            (Some(acceptor), First::Tls) => self.handshake(acceptor, stream, stopping).await,
+            (None, _) => {
+                self.drive(stream, protocol == ClientProtocol::Http2, (false, false), stopping).await
+            }
+            (Some(acceptor), ClientProtocol::Tls) => self.handshake(acceptor, stream, stopping).await,
             (Some(_), _) => {
                 tracing::debug!(%from, "rejected unencrypted client: this port requires TLS");
-                first::send_away(stream, first, "this port requires TLS: use https://").await;
+                protocol_detection::reject_connection(
+                    stream,
+                    protocol,
+                    "this port requires TLS: use https://",
+                )
+                .await;
             }
         }
     }
@@ -191,13 +203,13 @@ impl Client {
     async fn handshake(self, acceptor: TlsAcceptor, stream: TcpStream, mut stopping: watch::Receiver<bool>) {
         let from = self.from;
         let accepted = tokio::select! {
-            accepted = tokio::time::timeout(self.timeouts.opening, acceptor.accept(stream)) => accepted,
+            accepted = tokio::time::timeout(self.timeouts.handshake, acceptor.accept(stream)) => accepted,
             () = stopped(&mut stopping) => return,
         };
         let stream = match accepted {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
-                let reason = explained(&error).unwrap_or_else(|| error.to_string());
+                let reason = explain_tls_error(&error).unwrap_or_else(|| error.to_string());
                 return tracing::debug!(%from, reason, "TLS handshake failed");
             }
             Err(_) => return tracing::debug!(%from, "TLS handshake timed out"),
@@ -218,55 +230,57 @@ impl Client {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let from = self.from;
-        let connected = Connected { from, tls, client_certificate };
-        let asked = Arc::new(AtomicBool::new(http2));
-        let (known, waiting) = (Authorized::default(), Arc::new(Waiting::default()));
-        let (router, asks, knows, waits) =
-            (self.router.clone(), Arc::clone(&asked), known.clone(), Arc::clone(&waiting));
+        let info = ConnectionInfo { from, tls, client_certificate };
+        let has_request = Arc::new(AtomicBool::new(http2));
+        let (authorized, stalls) = (Authorized::default(), Arc::new(StallDetector::default()));
+        let (router, service_has_request, service_authorized, service_stalls) =
+            (self.router.clone(), Arc::clone(&has_request), authorized.clone(), Arc::clone(&stalls));
         let service = service_fn(move |mut request: Request<Incoming>| {
-            asks.store(true, Ordering::Relaxed);
-            request.extensions_mut().insert(connected);
-            request.extensions_mut().insert(knows.clone());
-            let (answer, waits) = (router.clone().call(request), Arc::clone(&waits));
+            service_has_request.store(true, Ordering::Relaxed);
+            request.extensions_mut().insert(info);
+            request.extensions_mut().insert(service_authorized.clone());
+            let (response, service_stalls) = (router.clone().call(request), Arc::clone(&service_stalls));
             async move {
-                let answer = answer.await?;
-                Ok::<_, Infallible>(answer.map(|body| Body::new(Answer::new(body, http2, waits))))
+                let response = response.await?;
+                Ok::<_, Infallible>(
+                    response.map(|body| Body::new(ResponseBody::new(body, http2, service_stalls))),
+                )
             }
         });
         let http = http(http2, self.timeouts.idle);
-        let (stream, mut sender) = gather(stream);
+        let (stream, mut flusher) = coalesce_writes(stream);
         let connection = http.serve_connection(TokioIo::new(stream), service);
         tokio::pin!(connection);
-        let (too_late, too_long) =
-            (tokio::time::sleep(self.timeouts.opening), waiting.too_long(self.timeouts.unread));
-        let stranger = tokio::time::sleep(self.timeouts.idle);
-        tokio::pin!(too_late, too_long, stranger);
-        let (mut ends, mut timed, mut doubted) = (false, true, http2);
+        let (request_deadline, stalled) =
+            (tokio::time::sleep(self.timeouts.handshake), stalls.stalled(self.timeouts.write));
+        let auth_deadline = tokio::time::sleep(self.timeouts.idle);
+        tokio::pin!(request_deadline, stalled, auth_deadline);
+        let (mut draining, mut awaits_request, mut awaits_auth) = (false, true, http2);
         let ended = loop {
             tokio::select! {
-                ended = poll_fn(|cx| sender.poll(connection.as_mut(), cx)) => break ended,
-                () = stopped(&mut stopping), if !ends => {
-                    ends = true;
+                ended = poll_fn(|cx| flusher.poll(connection.as_mut(), cx)) => break ended,
+                () = stopped(&mut stopping), if !draining => {
+                    draining = true;
                     connection.as_mut().graceful_shutdown();
                 }
-                () = &mut too_late, if timed => {
-                    timed = false;
-                    if !asked.load(Ordering::Relaxed) {
+                () = &mut request_deadline, if awaits_request => {
+                    awaits_request = false;
+                    if !has_request.load(Ordering::Relaxed) {
                         return tracing::debug!(%from, "closed connection: no request received");
                     }
                 }
-                () = &mut stranger, if doubted => {
-                    doubted = false;
-                    if !known.0.load(Ordering::Relaxed) {
+                () = &mut auth_deadline, if awaits_auth => {
+                    awaits_auth = false;
+                    if !authorized.0.load(Ordering::Relaxed) {
                         return tracing::debug!(%from, "closed idle unauthenticated connection");
                     }
                 }
-                () = &mut too_long => {
+                () = &mut stalled => {
                     return tracing::debug!(%from, "closed connection: client does not read its responses");
                 }
             }
         };
-        let _ = tokio::time::timeout(self.timeouts.unread, sender.finish()).await;
+        let _ = tokio::time::timeout(self.timeouts.write, flusher.finish()).await;
         if let Err(error) = ended {
             tracing::debug!(%from, %error, "client connection failed");
         }
@@ -278,8 +292,8 @@ fn http(http2: bool, idle: Duration) -> auto::Builder<TokioExecutor> {
     let mut http = auto::Builder::new(TokioExecutor::new());
     http.http1().timer(TokioTimer::new()).header_read_timeout(idle);
     http.http2().timer(TokioTimer::new()).keep_alive_interval(PING.0).keep_alive_timeout(PING.1);
-    http.http2().max_frame_size(FRAME);
-    http.http2().max_concurrent_streams(STREAMS).max_pending_accept_reset_streams(STREAMS as usize);
+    http.http2().max_frame_size(MAX_FRAME_BYTES);
+    http.http2().max_concurrent_streams(MAX_STREAMS).max_pending_accept_reset_streams(MAX_STREAMS as usize);
     if http2 { http.http2_only() } else { http.http1_only() }
 }
 

@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::*;
 use crate::net::certificates::{Authority, Files as Folder};
 use crate::net::metrics::NetMetrics;
-use crate::net::tls::{ClientAuth, Files, Named};
+use crate::net::tls::{ClientAuth, TlsFile, TlsFiles};
 
 /// Size of a response with several pieces, the last of which is short.
 const LARGE: usize = 100_000;
@@ -34,18 +34,19 @@ fn open(listen: &str, limit: usize, tls: bool) -> Served {
         let ca = Authority::new("ca");
         Folder::of(&ca.sign(&["index.test"]), &ca)
     });
-    let tls_mode = folder.as_ref().map_or(TlsMode::Open, |folder| {
-        let named = |key, file| Named::new(key, folder.path(file));
-        let files = Files { cert: named("tls.cert", "cert.pem"), key: named("tls.key", "key.pem"), ca: None };
+    let tls_mode = folder.as_ref().map_or(TlsMode::Plaintext, |folder| {
+        let named = |key, file| TlsFile::new(key, folder.path(file));
+        let files =
+            TlsFiles { cert: named("tls.cert", "cert.pem"), key: named("tls.key", "key.pem"), ca: None };
         TlsMode::Public(PublicTls::load(&files, ClientAuth::Require, &metrics, stopping.clone()).unwrap())
     });
     let timeouts = Timeouts {
-        opening: Duration::from_millis(300),
+        handshake: Duration::from_millis(300),
         idle: Duration::from_millis(600),
-        unread: Duration::from_millis(400),
+        write: Duration::from_millis(400),
     };
     let limiter = ConnectionLimiter::new("public", limit, metrics.clone());
-    let show = |Extension(connected): Extension<Connected>| async move { format!("{connected:?}") };
+    let show = |Extension(connected): Extension<ConnectionInfo>| async move { format!("{connected:?}") };
     let slow = || async {
         tokio::time::sleep(Duration::from_millis(400)).await;
         "slow"
@@ -253,7 +254,7 @@ async fn many_cancelled_calls_do_not_close_their_connection() {
         [&length[1..], &[kind, flags], &id.to_be_bytes(), payload].concat()
     };
     let mut frames = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[])].concat();
-    for id in (1..2 * STREAMS).step_by(2) {
+    for id in (1..2 * MAX_STREAMS).step_by(2) {
         // GET http://x/, then CANCEL.
         frames.extend(frame(1, 5, id, &[0x82, 0x86, 0x84, 0x41, 1, b'x']));
         frames.extend(frame(3, 0, id, &[0, 0, 0, 8]));

@@ -10,37 +10,37 @@ use super::{Node, unix_ms};
 use crate::config::Config;
 
 /// Maximum time between two measurements of the index. Its size also changes while the number of entries does not.
-const EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of eviction rounds before the next commands are applied. The rest is evicted after the next
 /// measurement.
-const ROUNDS: usize = 4;
+const MAX_EVICTION_ROUNDS: usize = 4;
 
 #[derive(Debug)]
-pub(super) struct Cap {
+pub(super) struct MemoryCap {
     /// Cap in bytes; 0 for none.
     bytes: usize,
     /// True for a single node, which evicts by itself.
-    alone: bool,
-    next: Mutex<Next>,
+    is_single_node: bool,
+    next_check: Mutex<NextCapCheck>,
 }
 
 /// Conditions for the next measurement. One of them is enough.
 #[derive(Debug)]
-struct Next {
+struct NextCapCheck {
     /// Measure when the index has this many entries.
     entries: usize,
     /// Measure at this time.
     at: Instant,
 }
 
-impl Cap {
+impl MemoryCap {
     pub(super) fn new(config: &Config) -> Self {
-        let next = Mutex::new(Next { entries: 0, at: Instant::now() });
-        Self { bytes: config.limits.index_bytes, alone: config.cluster.is_none(), next }
+        let next = Mutex::new(NextCapCheck { entries: 0, at: Instant::now() });
+        Self { bytes: config.limits.index_bytes, is_single_node: config.cluster.is_none(), next_check: next }
     }
 
     /// Returns the target size of an eviction: 5 % below the cap, so that evictions are not needed constantly.
-    fn enough(&self) -> usize {
+    fn eviction_target(&self) -> usize {
         self.bytes / 20 * 19
     }
 }
@@ -53,16 +53,16 @@ impl Node {
     }
 
     /// Evicts blocks if the index is above the cap. Does nothing in a cluster.
-    pub(super) fn keep_below_cap(&self) {
-        if self.cap.bytes == 0 || !self.cap.alone {
+    pub(super) fn enforce_cap(&self) {
+        if self.cap.bytes == 0 || !self.cap.is_single_node {
             return;
         }
         // Another thread is already evicting.
-        let Some(mut next) = self.cap.next.try_lock() else { return };
+        let Some(mut next) = self.cap.next_check.try_lock() else { return };
         if self.index.read().reader().entry_count() < next.entries && Instant::now() < next.at {
             return;
         }
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_EVICTION_ROUNDS {
             let Some(keep) = self.max_entries() else { break };
             if keep == 0 {
                 let (bytes, cap) = (self.stats().bytes, self.cap.bytes);
@@ -80,7 +80,7 @@ impl Node {
             }
         }
         let entries = self.index.read().reader().entry_count();
-        *next = Next { entries: entries + entries / 64 + 256, at: Instant::now() + EVERY };
+        *next = NextCapCheck { entries: entries + entries / 64 + 256, at: Instant::now() + CHECK_INTERVAL };
     }
 
     /// Returns the number of entries that fit below this node's cap; `None` if it does not hold more. Computed from the
@@ -89,12 +89,13 @@ impl Node {
         if self.cap.bytes == 0 {
             return None;
         }
-        self.look(|index| {
+        self.with_index(|index| {
             let reader = index.reader();
             if reader.bytes() <= self.cap.bytes {
                 return None;
             }
-            let evicted = reader.eviction_to_bytes(self.cap.enough(), |_| true).values().sum::<usize>();
+            let evicted =
+                reader.eviction_to_bytes(self.cap.eviction_target(), |_| true).values().sum::<usize>();
             let left = reader.entry_count().saturating_sub(evicted);
             (evicted > 0).then(|| u64::try_from(left).unwrap_or(u64::MAX))
         })
@@ -105,18 +106,18 @@ impl Node {
     pub(crate) fn plan_eviction(
         &self,
         keep: u64,
-        at_once: usize,
-        of: impl Fn(&WorkerId) -> bool,
+        max_evicted: usize,
+        filter: impl Fn(&WorkerId) -> bool,
     ) -> Vec<Command> {
-        self.look(|index| {
+        self.with_index(|index| {
             let reader = index.reader();
             let entries = reader.entry_count();
-            let keep = usize::try_from(keep).unwrap_or(usize::MAX).max(entries.saturating_sub(at_once));
-            let eviction_budget = reader.eviction_to_entries(keep, &of);
+            let keep = usize::try_from(keep).unwrap_or(usize::MAX).max(entries.saturating_sub(max_evicted));
+            let eviction_budget = reader.eviction_to_entries(keep, &filter);
             if eviction_budget.is_empty() {
                 Vec::new()
             } else {
-                reader.plan_eviction(&eviction_budget, unix_ms(), of)
+                reader.plan_eviction(&eviction_budget, unix_ms(), filter)
             }
         })
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use kvindex_core::{Batch, BatchSeq, Command, Generation, Registration, StreamEvents, WorkerId};
 
 use super::publish::{PublishError, Published};
-use super::registry::{KnownWorker, Origin, Registered};
+use super::registry::{Registered, RegisteredWorker, WorkerOrigin};
 use super::{Node, RegisterError};
 use crate::workers::WorkerDefinition;
 
@@ -20,7 +20,7 @@ pub enum WorkerChange {
         /// Definition of the worker.
         definition: Box<WorkerDefinition>,
         /// Source of the registration.
-        origin: Origin,
+        origin: WorkerOrigin,
         /// Replace an existing, different definition.
         replace: bool,
     },
@@ -92,7 +92,7 @@ impl ChangeAnswer {
             Self::Differs(differences) => Err(RegisterError::Differs { worker: worker.clone(), differences }),
             other => {
                 let message = format!("unexpected response: {other:?}");
-                Err(RegisterError::NotFollowed { field: "", message })
+                Err(RegisterError::SubscribeFailed { field: "", message })
             }
         }
     }
@@ -127,7 +127,7 @@ impl Node {
     fn apply_register(
         &self,
         definition: WorkerDefinition,
-        origin: Origin,
+        origin: WorkerOrigin,
         replace: bool,
         at: u64,
     ) -> ChangeAnswer {
@@ -141,14 +141,14 @@ impl Node {
             if !replace {
                 return ChangeAnswer::Differs(known.definition.differences(&definition));
             }
-            if known.is_followed_like(&definition) {
+            if known.can_keep_streams(&definition) {
                 since = known.since;
             } else if !known.definition.keeps_blocks_of(&definition) {
                 self.apply(&[Command::Unregister { worker: id.clone() }]);
             }
         }
-        let registration = self.make_known(&definition, Registration(at));
-        self.keep(KnownWorker { definition, origin, since, registration });
+        let registration = self.register_in_index(&definition, Registration(at));
+        self.store_worker(RegisteredWorker { definition, origin, since, registration });
         ChangeAnswer::Registered(if known.is_some() { Registered::Replaced } else { Registered::Created })
     }
 
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::node::Metrics;
-    use crate::node::{Content, Publication};
+    use crate::node::{PushedBatch, PushedContent};
     use crate::workers::RawWorker;
     use kvindex_core::{
         BlockStored, DpRank, EngineBlockHash, EventBatch, GapPolicy, KvEvent, Query, StreamId,
@@ -213,9 +213,9 @@ mod tests {
 
     fn register(node: &Node, definition: WorkerDefinition, at: u64) -> Registration {
         let definition = Box::new(definition);
-        let change = WorkerChange::Register { definition, origin: Origin::Registered, replace: true };
+        let change = WorkerChange::Register { definition, origin: WorkerOrigin::Registered, replace: true };
         assert!(matches!(node.apply_change(change, at), ChangeAnswer::Registered(_)));
-        let known = node.known_worker(&worker()).unwrap().registration;
+        let known = node.registered_worker(&worker()).unwrap().registration;
         assert_eq!(node.index.read().reader().registration(&worker()), Some(known));
         known
     }
@@ -224,9 +224,9 @@ mod tests {
         let (worker, dp_rank, generation) = (worker(), DpRank(0), Generation(0));
         let (stream, content) = (
             StreamId { worker, dp_rank },
-            Content::Events(EventBatch { events: Vec::new(), ..EventBatch::default() }),
+            PushedContent::Events(EventBatch { events: Vec::new(), ..EventBatch::default() }),
         );
-        let events = node.seal(Publication { stream, generation, seq: BatchSeq(seq), content }).unwrap();
+        let events = node.seal(PushedBatch { stream, generation, seq: BatchSeq(seq), content }).unwrap();
         WorkerChange::Publish { events: Box::new(events) }
     }
 
@@ -270,16 +270,16 @@ mod tests {
                 block_size: 1,
                 ..BlockStored::default()
             };
-            let content = Content::Events(EventBatch {
+            let content = PushedContent::Events(EventBatch {
                 events: vec![KvEvent::BlockStored(stored)],
                 ..EventBatch::default()
             });
             let stream = StreamId { worker: worker(), dp_rank: DpRank(0) };
-            node.publish(Publication { stream, generation: Generation(0), seq: BatchSeq(0), content })
+            node.publish(PushedBatch { stream, generation: Generation(0), seq: BatchSeq(0), content })
                 .unwrap();
             node.find(&Query::tokens(model, &[1]), false).unwrap();
-            node.metrics.evicted("default", 1);
-            let tenants = node.hot(|_| true);
+            node.metrics.record_eviction("default", 1);
+            let tenants = node.hot_prefixes(|_| true);
             tenants
                 .iter()
                 .flat_map(|tenant| &tenant.prefixes)
@@ -295,18 +295,18 @@ mod tests {
         assert_eq!(models, [["m"], ["n"]], "the worker has left the first model");
         assert!(has_series());
         node.apply_change(WorkerChange::Unregister { worker: worker() }, 3);
-        assert!(node.hot(|_| true).is_empty() && !has_series());
+        assert!(node.hot_prefixes(|_| true).is_empty() && !has_series());
         assert_eq!(hot_models("m", 4), ["m"]);
         assert!(node.unregister(&worker()));
-        assert!(node.hot(|_| true).is_empty() && !has_series());
+        assert!(node.hot_prefixes(|_| true).is_empty() && !has_series());
     }
 
     #[test]
     fn node_without_a_log_numbers_registrations_itself() {
         let node = Node::new(&Config::defaults(), Metrics::new());
         let register = || {
-            node.register(&definition("m", "prefill"), Origin::Registered, true).unwrap();
-            node.known_worker(&worker()).unwrap().registration
+            node.register(&definition("m", "prefill"), WorkerOrigin::Registered, true).unwrap();
+            node.registered_worker(&worker()).unwrap().registration
         };
         let first = register();
         assert_eq!(register(), first, "nothing changed");

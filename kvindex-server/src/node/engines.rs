@@ -6,40 +6,42 @@ use std::sync::{Arc, OnceLock};
 use kvindex_core::{Generation, StreamId, StreamStamp, WorkerId};
 
 use super::Node;
-use super::registry::KnownWorker;
-use super::trust::Link;
+use super::registry::RegisteredWorker;
+use super::trust::StreamHealth;
 use crate::config::IngestConfig;
 use crate::ingest::sequencer::Phase;
-use crate::ingest::{Begin, Handle, IngestCounters, IngestError, Resume, Subscription, Wiring, start};
+use crate::ingest::{
+    Handle, IngestCounters, IngestError, IngestHooks, Resume, StartMode, Subscription, start,
+};
 use crate::workers::WorkerDefinition;
 
 /// Handle of ingest. Set once ingest runs, because ingest needs the node to start.
 #[derive(Default)]
-pub(super) struct Engines {
+pub(super) struct IngestBridge {
     handle: OnceLock<Handle>,
 }
 
-impl fmt::Debug for Engines {
+impl fmt::Debug for IngestBridge {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Engines").field("running", &self.handle.get().is_some()).finish()
     }
 }
 
-impl Engines {
+impl IngestBridge {
     /// Subscribes to every stream of a worker. `resume` returns the index's position in a stream. Does nothing before
     /// ingest runs, which subscribes to all registered workers when it starts.
-    pub(super) fn follow(
+    pub(super) fn subscribe(
         &self,
-        known: &KnownWorker,
+        known: &RegisteredWorker,
         resume: impl Fn(&StreamId) -> Option<Resume>,
     ) -> Result<(), IngestError> {
         let Some(handle) = self.handle.get() else {
             return Ok(());
         };
         for subscription in subscriptions(known) {
-            let begin = Begin::Led(resume(&subscription.stream));
+            let begin = StartMode::Led(resume(&subscription.stream));
             if let Err(error) = handle.subscribe(subscription, begin) {
-                self.leave(&known.definition);
+                self.unsubscribe(&known.definition);
                 return Err(error);
             }
         }
@@ -48,7 +50,7 @@ impl Engines {
 
     /// Unsubscribes from a worker. When this returns, no more of its events are applied. Must not be called with the
     /// index locked: an event in progress may need the lock.
-    pub(super) fn leave(&self, definition: &WorkerDefinition) {
+    pub(super) fn unsubscribe(&self, definition: &WorkerDefinition) {
         if let Some(handle) = self.handle.get() {
             for source in &definition.streams {
                 let worker = definition.spec.id.clone();
@@ -58,17 +60,17 @@ impl Engines {
     }
 
     /// Returns a function that looks up the state of a stream; `None` if the stream is not subscribed to.
-    pub(super) fn links(&self) -> impl Fn(&StreamId) -> Option<Link> {
+    pub(super) fn health_lookup(&self) -> impl Fn(&StreamId) -> Option<StreamHealth> {
         let statuses = self.handle.get().map(|handle| handle.lookup());
         move |stream| {
             let status = statuses.as_ref()?(stream)?;
-            Some(Link {
+            Some(StreamHealth {
                 connected: status.connected,
-                heard: status.phase != Phase::Pending,
+                generation_confirmed: status.phase != Phase::Pending,
                 behind: status.phase == Phase::CatchingUp || status.behind_ms.is_some(),
                 lag_ms: status.behind_ms.unwrap_or(0),
                 binds: status.binds,
-                crowded: status.publishers > 1,
+                multiple_publishers: status.publishers > 1,
                 warnings: status.warnings,
                 hash_check: status.hash_check,
                 halted: status.halted,
@@ -82,7 +84,7 @@ impl Engines {
     }
 }
 
-fn subscriptions(known: &KnownWorker) -> impl Iterator<Item = Subscription> + '_ {
+fn subscriptions(known: &RegisteredWorker) -> impl Iterator<Item = Subscription> + '_ {
     let definition = &known.definition;
     definition.streams.iter().map(|source| Subscription {
         stream: StreamId { worker: definition.spec.id.clone(), dp_rank: source.dp_rank },
@@ -93,7 +95,10 @@ fn subscriptions(known: &KnownWorker) -> impl Iterator<Item = Subscription> + '_
         topic: source.topic.clone(),
         gap_policy: definition.gap_policy,
         // Always valid here: checked when the worker was defined.
-        hash_profile: definition.hash_profile.as_ref().and_then(|profile| profile.of(&definition.spec).ok()),
+        hash_profile: definition
+            .hash_profile
+            .as_ref()
+            .and_then(|profile| profile.resolve(&definition.spec).ok()),
         block_size: definition.labelled_block_size(),
     })
 }
@@ -110,60 +115,63 @@ impl Node {
     ///
     /// # Errors
     /// Returns an error if the threads cannot be started.
-    pub fn start_ingest_for(&self, config: IngestConfig, wiring: &Wiring) -> Result<(), IngestError> {
+    pub fn start_ingest_for(&self, config: IngestConfig, wiring: &IngestHooks) -> Result<(), IngestError> {
         // If ingest runs already, it continues.
-        let _ = self.engines.handle.set(start(config.into(), wiring)?);
+        let _ = self.ingest.handle.set(start(config.into(), wiring)?);
         Ok(())
     }
 
     /// Starts ingest and subscribes to the streams of every registered worker. Workers whose subscription fails stay
-    /// registered; [`Node::follow_missing`] retries them.
+    /// registered; [`Node::subscribe_missing`] retries them.
     ///
     /// # Errors
     /// Returns an error if the threads cannot be started.
     pub fn start_ingest(self: &Arc<Self>, config: IngestConfig) -> Result<(), IngestError> {
         // Weak, because the node owns the threads.
-        let (node, held) = (Arc::downgrade(self), Arc::downgrade(self));
-        let to_node = Wiring::to(move |commands| {
+        let (node, weak_node) = (Arc::downgrade(self), Arc::downgrade(self));
+        let to_node = IngestHooks::from_fn(move |commands| {
             if let Some(node) = node.upgrade() {
                 node.apply(&commands);
             }
         });
-        let wiring = Wiring { applied: Arc::new(move |stream| held.upgrade()?.resume(stream)), ..to_node };
+        let wiring = IngestHooks {
+            applied: Arc::new(move |stream| weak_node.upgrade()?.resume_point(stream)),
+            ..to_node
+        };
         {
             let _one_at_a_time = self.registration_lock.lock();
-            if self.engines.handle.set(start(config.into(), &wiring)?).is_err() {
+            if self.ingest.handle.set(start(config.into(), &wiring)?).is_err() {
                 return Ok(()); // already running
             }
         }
         // Errors are ignored: one bad endpoint must not keep the node from serving the other workers.
-        self.follow_missing();
+        self.subscribe_missing();
         Ok(())
     }
 
     /// Subscribes to every registered worker that is not subscribed to. Returns the workers for which this failed, with
     /// the error. Only for a single node; in a cluster, the stream assignment does this.
-    pub fn follow_missing(&self) -> Vec<(WorkerId, IngestError)> {
+    pub fn subscribe_missing(&self) -> Vec<(WorkerId, IngestError)> {
         let _one_at_a_time = self.registration_lock.lock();
-        let Some(handle) = self.engines.handle.get() else {
+        let Some(handle) = self.ingest.handle.get() else {
             return Vec::new();
         };
-        let is_followed = |known: &KnownWorker| {
+        let is_subscribed = |known: &RegisteredWorker| {
             subscriptions(known).all(|subscription| handle.status(&subscription.stream).is_some())
         };
-        let missing = self.known_workers().into_iter().filter(|known| !is_followed(known));
+        let missing = self.registered_workers().into_iter().filter(|known| !is_subscribed(known));
         let tried = missing.map(|known| {
             // Some of its streams may be subscribed to.
-            self.engines.leave(&known.definition);
-            let followed = self.engines.follow(&known, |stream| self.resume(stream));
-            followed.err().map(|error| (known.definition.spec.id, error))
+            self.ingest.unsubscribe(&known.definition);
+            let subscribed = self.ingest.subscribe(&known, |stream| self.resume_point(stream));
+            subscribed.err().map(|error| (known.definition.spec.id, error))
         });
         tried.flatten().collect()
     }
 
     /// Stops ingest. When this returns, all batches that ingest accepted are applied, and no more follow.
     pub fn stop_ingest(&self) {
-        if let Some(handle) = self.engines.handle.get() {
+        if let Some(handle) = self.ingest.handle.get() {
             handle.shutdown();
         }
     }
@@ -171,30 +179,30 @@ impl Node {
     /// Subscribes to the streams of a newly registered worker, from the index's position. With a hash profile, the
     /// payload digest is omitted: without this evidence of the engine's generation the stream starts again, and its
     /// events are read again to check the profile.
-    pub(super) fn follow(&self, worker: &WorkerId) -> Result<(), IngestError> {
-        let Some(known) = self.known_worker(worker) else { return Ok(()) };
+    pub(super) fn subscribe_worker(&self, worker: &WorkerId) -> Result<(), IngestError> {
+        let Some(known) = self.registered_worker(worker) else { return Ok(()) };
         let reread = known.definition.hash_profile.is_some();
-        self.engines.follow(&known, |stream| {
-            let resume = self.resume(stream)?;
+        self.ingest.subscribe(&known, |stream| {
+            let resume = self.resume_point(stream)?;
             Some(Resume { payload_digest: resume.payload_digest.filter(|_| !reread), ..resume })
         })
     }
 
     /// Returns the subscriptions of a worker.
-    pub(crate) fn subscriptions(known: &KnownWorker) -> Vec<Subscription> {
+    pub(crate) fn subscriptions(known: &RegisteredWorker) -> Vec<Subscription> {
         subscriptions(known).collect()
     }
 
     /// Calls `f` with the handle of ingest; returns `None` if ingest does not run.
-    pub(crate) fn with_ingest<T>(&self, ask: impl FnOnce(&Handle) -> T) -> Option<T> {
-        self.engines.handle.get().map(ask)
+    pub(crate) fn with_ingest<T>(&self, f: impl FnOnce(&Handle) -> T) -> Option<T> {
+        self.ingest.handle.get().map(f)
     }
 
     /// Returns the index's position in a stream; `None` if nothing was received from it.
-    pub(crate) fn resume(&self, stream: &StreamId) -> Option<Resume> {
+    pub(crate) fn resume_point(&self, stream: &StreamId) -> Option<Resume> {
         let StreamStamp { generation, applied, payload_digest, .. } = self.stream_stamp(stream)?;
         // A generation without batches counts too: events of an older generation would be stale.
-        let heard = applied.is_some() || generation > Generation(0);
-        heard.then_some(Resume { generation, applied, payload_digest })
+        let has_position = applied.is_some() || generation > Generation(0);
+        has_position.then_some(Resume { generation, applied, payload_digest })
     }
 }

@@ -98,24 +98,24 @@ impl Watcher {
     }
 }
 
-type Queue = broadcast::Sender<Arc<FeedEvent>>;
+type FeedSender = broadcast::Sender<Arc<FeedEvent>>;
 
 /// One queue for watchers of all tenants and one for each watched tenant: the number of events that a watcher of one
 /// tenant loses must not depend on other tenants.
 #[derive(Debug)]
 pub(super) struct Feed {
-    all: Queue,
-    tenants: RwLock<HashMap<Arc<str>, Queue>>,
+    all: FeedSender,
+    tenants: RwLock<HashMap<Arc<str>, FeedSender>>,
     buffer: usize,
 }
 
 impl Feed {
     pub(super) fn new(buffer: usize) -> Self {
-        Self { all: Queue::new(buffer), tenants: RwLock::default(), buffer }
+        Self { all: FeedSender::new(buffer), tenants: RwLock::default(), buffer }
     }
 
     pub(super) fn is_watched(&self) -> bool {
-        let watched = |queue: &Queue| queue.receiver_count() > 0;
+        let watched = |queue: &FeedSender| queue.receiver_count() > 0;
         watched(&self.all) || self.tenants.read().values().any(watched)
     }
 
@@ -129,14 +129,14 @@ impl Feed {
         // Drop the queues without watchers.
         queues.retain(|_, queue| queue.receiver_count() > 0);
         let subscribe = |tenant: &str| {
-            let queue = queues.entry(tenant.into()).or_insert_with(|| Queue::new(self.buffer));
+            let queue = queues.entry(tenant.into()).or_insert_with(|| FeedSender::new(self.buffer));
             queue.subscribe().into()
         };
         Watcher { events: tenants.map(subscribe).enumerate().collect() }
     }
 
     /// Prepares the collection of the events of `command`. Call it before the command is applied.
-    pub(super) fn collect(&self, index: &Index, command: &Command) -> Collected {
+    pub(super) fn collector(&self, index: &Index, command: &Command) -> FeedCollector {
         let (worker, generation, at_ms) = match command {
             Command::Register(spec, _) => (&spec.id, Generation::default(), unix_ms()),
             Command::Unregister { worker } => (worker, Generation::default(), unix_ms()),
@@ -153,10 +153,10 @@ impl Feed {
         };
         let (model, tenant) =
             spec.map(|spec| (spec.model.as_str().into(), spec.tenant.as_str().into())).unzip();
-        Collected { model, tenant, generation, at_ms, events: Vec::new() }
+        FeedCollector { model, tenant, generation, at_ms, events: Vec::new() }
     }
 
-    pub(super) fn send(&self, collected: Collected) {
+    pub(super) fn send(&self, collected: FeedCollector) {
         let tenants = self.tenants.read();
         for event in collected.events {
             let event = Arc::new(event);
@@ -169,7 +169,7 @@ impl Feed {
     }
 }
 
-pub(super) struct Collected {
+pub(super) struct FeedCollector {
     tenant: Option<Arc<str>>,
     model: Option<Arc<str>>,
     generation: Generation,
@@ -177,9 +177,9 @@ pub(super) struct Collected {
     events: Vec<FeedEvent>,
 }
 
-impl Collected {
-    pub(super) fn note(&mut self, notice: ChangeEvent<'_>) {
-        let event = match notice {
+impl FeedCollector {
+    pub(super) fn record(&mut self, change: ChangeEvent<'_>) {
+        let event = match change {
             ChangeEvent::Stored { stream, batch, tier, group, namespace, blocks } => FeedEvent {
                 seq: Some(batch),
                 tier: Some(tier.clone()),
@@ -188,7 +188,7 @@ impl Collected {
                 block_size: namespace.block_size,
                 blocks: blocks.to_vec(),
                 count: blocks.len() as u64,
-                ..self.about(stream, FeedKind::Stored)
+                ..self.stream_event(stream, FeedKind::Stored)
             },
             ChangeEvent::Removed { stream, batch, tier, group, namespace, block } => {
                 let event = FeedEvent {
@@ -201,27 +201,29 @@ impl Collected {
                     block_size: namespace.block_size,
                     blocks: vec![block],
                     count: 1,
-                    ..self.about(stream, FeedKind::Removed)
+                    ..self.stream_event(stream, FeedKind::Removed)
                 };
-                return self.removed(event);
+                return self.record_removal(event);
             }
-            ChangeEvent::Cleared { stream, tier, blocks } => {
-                FeedEvent { tier: tier.cloned(), count: blocks, ..self.about(stream, FeedKind::Cleared) }
-            }
+            ChangeEvent::Cleared { stream, tier, blocks } => FeedEvent {
+                tier: tier.cloned(),
+                count: blocks,
+                ..self.stream_event(stream, FeedKind::Cleared)
+            },
             ChangeEvent::Gap { stream, first, last } => FeedEvent {
                 seq: Some(last),
                 count: (last.0 - first.0).saturating_add(1),
-                ..self.about(stream, FeedKind::Gap)
+                ..self.stream_event(stream, FeedKind::Gap)
             },
-            ChangeEvent::Generation { stream, .. } => self.about(stream, FeedKind::Generation),
-            ChangeEvent::Registered { worker } => self.about_worker(worker, FeedKind::Registered),
-            ChangeEvent::Unregistered { worker } => self.about_worker(worker, FeedKind::Unregistered),
+            ChangeEvent::Generation { stream, .. } => self.stream_event(stream, FeedKind::Generation),
+            ChangeEvent::Registered { worker } => self.worker_event(worker, FeedKind::Registered),
+            ChangeEvent::Unregistered { worker } => self.worker_event(worker, FeedKind::Unregistered),
         };
         self.events.push(event);
     }
 
     /// Adds a removal. Removals arrive one block at a time; consecutive ones of a batch are merged into one event.
-    fn removed(&mut self, event: FeedEvent) {
+    fn record_removal(&mut self, event: FeedEvent) {
         match self.events.last_mut() {
             Some(last)
                 if last.kind == FeedKind::Removed
@@ -237,11 +239,11 @@ impl Collected {
         }
     }
 
-    fn about(&self, stream: &StreamId, kind: FeedKind) -> FeedEvent {
-        FeedEvent { dp_rank: stream.dp_rank, ..self.about_worker(&stream.worker, kind) }
+    fn stream_event(&self, stream: &StreamId, kind: FeedKind) -> FeedEvent {
+        FeedEvent { dp_rank: stream.dp_rank, ..self.worker_event(&stream.worker, kind) }
     }
 
-    fn about_worker(&self, worker: &WorkerId, kind: FeedKind) -> FeedEvent {
+    fn worker_event(&self, worker: &WorkerId, kind: FeedKind) -> FeedEvent {
         FeedEvent {
             worker: worker.clone(),
             tenant: self.tenant.clone(),

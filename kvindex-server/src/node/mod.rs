@@ -5,6 +5,7 @@ mod block_sizes;
 mod cap;
 mod change;
 mod engines;
+mod export;
 mod feed;
 mod groups;
 mod hot;
@@ -12,7 +13,6 @@ pub(crate) mod metrics;
 mod publish;
 mod query;
 mod registry;
-mod shares;
 mod snapshot;
 pub(crate) mod snapshot_file;
 mod trust;
@@ -33,18 +33,18 @@ pub use feed::{FeedEvent, FeedKind, Watcher};
 pub use groups::GroupBest;
 pub use hot::{HotPrefix, HotTenant};
 pub use metrics::Metrics;
-pub use publish::{Content, Publication, PublishError, Published};
-pub use query::{Explained, Found, ListedStream, ListedWorker, TrustedMatch};
-pub use registry::{KnownWorker, Origin, RegisterError, Registered};
+pub use publish::{PublishError, Published, PushedBatch, PushedContent};
+pub use query::{ExplainResult, FindResult, ListedStream, ListedWorker, TrustedMatch};
+pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
 pub use snapshot::{LoadError, StoreError};
 pub use trust::{Trust, TrustState};
 
-use cap::Cap;
-use engines::Engines;
+use cap::MemoryCap;
+use engines::IngestBridge;
 use feed::Feed;
-use hot::Hot;
+use hot::HotPrefixTracker;
 use registry::Registry;
-use trust::Link;
+use trust::StreamHealth;
 
 /// A node. Shared by reference between the API, ingest and timers.
 #[derive(Debug)]
@@ -59,18 +59,18 @@ pub struct Node {
     registration_lock: Mutex<()>,
     feed: Feed,
     metrics: Metrics,
-    engines: Engines,
+    ingest: IngestBridge,
     /// Buffers that queries reuse, to avoid allocations.
     scratches: Mutex<Vec<Scratch>>,
-    hot: Hot,
+    hot: HotPrefixTracker,
     max_workers: usize,
-    cap: Cap,
+    cap: MemoryCap,
     /// `None` for a single node.
-    cluster: OnceLock<Box<dyn Freshness>>,
+    cluster: OnceLock<Box<dyn ClusterHealth>>,
 }
 
 /// State of the cluster that trust stamps depend on.
-pub(crate) trait Freshness: std::fmt::Debug + Send + Sync {
+pub(crate) trait ClusterHealth: std::fmt::Debug + Send + Sync {
     /// Returns true if this node does not receive the log of the stream's shard.
     fn is_cut_off(&self, stream: &StreamId) -> bool;
 
@@ -89,11 +89,11 @@ impl Node {
             registration_lock: Mutex::default(),
             feed: Feed::new(config.limits.watch_buffer),
             metrics,
-            engines: Engines::default(),
+            ingest: IngestBridge::default(),
             scratches: Mutex::default(),
-            hot: Hot::default(),
+            hot: HotPrefixTracker::default(),
             max_workers: config.limits.workers,
-            cap: Cap::new(config),
+            cap: MemoryCap::new(config),
             cluster: OnceLock::new(),
         }
     }
@@ -107,7 +107,7 @@ impl Node {
             MutexGuard::bump(&mut changes);
         }
         drop(changes);
-        self.keep_below_cap();
+        self.enforce_cap();
         total
     }
 
@@ -115,10 +115,10 @@ impl Node {
     fn apply_one(&self, command: &Command) -> Outcome {
         let mut progress = Progress::new(command);
         let mut index = self.index.write();
-        let mut watched = self.feed.is_watched().then(|| self.feed.collect(&index, command));
+        let mut watched = self.feed.is_watched().then(|| self.feed.collector(&index, command));
         loop {
             let done = match &mut watched {
-                Some(changes) => index.step(&mut progress, Some(&mut |notice| changes.note(notice))),
+                Some(changes) => index.step(&mut progress, Some(&mut |event| changes.record(event))),
                 None => index.step(&mut progress, None),
             };
             if done {
@@ -127,12 +127,12 @@ impl Node {
             RwLockWriteGuard::bump(&mut index);
         }
         let outcome = progress.outcome();
-        self.metrics.applied(&outcome);
+        self.metrics.record_outcome(&outcome);
         if let Command::Forget(blocks) = command
             && outcome.evicted > 0
             && let Some(worker) = index.reader().worker(&blocks.stream.worker)
         {
-            self.metrics.evicted(&worker.tenant, outcome.evicted);
+            self.metrics.record_eviction(&worker.tenant, outcome.evicted);
         }
         RwLockWriteGuard::unlock_fair(index);
         if let Some(changes) = watched {
@@ -143,10 +143,10 @@ impl Node {
     }
 
     /// Calls `f` with the index between two commands. Meanwhile queries continue and changes wait.
-    pub fn look<T>(&self, look: impl FnOnce(&Index) -> T) -> T {
+    pub fn with_index<T>(&self, f: impl FnOnce(&Index) -> T) -> T {
         in_place(|| {
-            let _unchanged = self.changes.lock();
-            look(&self.index.read())
+            let _changes = self.changes.lock();
+            f(&self.index.read())
         })
     }
 
@@ -182,20 +182,20 @@ impl Node {
     /// Returns the memory use of the index, by tenant.
     #[must_use]
     pub fn usage(&self) -> Usage {
-        self.look(|index| index.reader().usage())
+        self.with_index(|index| index.reader().usage())
     }
 
     /// Returns a digest of the index's content.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        self.look(Index::digest)
+        self.with_index(Index::digest)
     }
 
     /// Returns a digest of the content that belongs to some workers. Equal on nodes that applied the same commands for
     /// them.
     #[must_use]
     pub fn digest_of(&self, keep: impl Fn(&WorkerId) -> bool) -> u64 {
-        self.look(|index| index.reader().digest_of(keep))
+        self.with_index(|index| index.reader().digest_of(keep))
     }
 
     /// Subscribes to all changes from now on. The watcher ends when the node is dropped.
@@ -220,23 +220,23 @@ impl Node {
 
     /// Returns a function that looks up the state of a stream in ingest. A stream without a source is pushed. A stream
     /// with a source that ingest does not follow counts as not connected.
-    fn links(&self) -> impl Fn(&StreamId) -> Link {
+    fn health_lookup(&self) -> impl Fn(&StreamId) -> StreamHealth {
         let cluster = self.cluster.get();
-        let taken_in_elsewhere = cluster.is_some_and(|cluster| !cluster.subscribes_on_standby());
-        let (engines, registry) = (self.engines.links(), self.registry.read());
+        let ingested_elsewhere = cluster.is_some_and(|cluster| !cluster.subscribes_on_standby());
+        let (engines, registry) = (self.ingest.health_lookup(), self.registry.read());
         move |stream| {
-            let link = match engines(stream) {
-                Some(link) => link,
-                None if !taken_in_elsewhere && registry.has_source(stream) => Link::default(),
-                None => Link::PUSHED,
+            let health = match engines(stream) {
+                Some(health) => health,
+                None if !ingested_elsewhere && registry.has_source(stream) => StreamHealth::default(),
+                None => StreamHealth::PUSHED,
             };
             let cut_off = cluster.is_some_and(|cluster| cluster.is_cut_off(stream));
-            Link { cut_off, ..link }
+            StreamHealth { cut_off, ..health }
         }
     }
 
     /// Connects the node to its cluster, whose state then goes into the trust stamps.
-    pub(crate) fn belong_to(&self, cluster: Box<dyn Freshness>) {
+    pub(crate) fn attach_cluster(&self, cluster: Box<dyn ClusterHealth>) {
         // A node belongs to at most one cluster.
         let _ = self.cluster.set(cluster);
     }
@@ -259,6 +259,7 @@ pub(crate) fn unix_ms() -> u64 {
 
 /// Runs `work` on this thread. A multi-threaded runtime first moves the thread's other tasks to another thread.
 pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
-    let several = Handle::try_current().is_ok_and(|h| h.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if several { tokio::task::block_in_place(work) } else { work() }
+    let is_multi_thread =
+        Handle::try_current().is_ok_and(|h| h.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if is_multi_thread { tokio::task::block_in_place(work) } else { work() }
 }

@@ -9,7 +9,7 @@ use crate::ingest::decode::decode;
 
 /// A pushed batch.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Publication {
+pub struct PushedBatch {
     /// Stream of the events.
     pub stream: StreamId,
     /// Generation of the engine's cache.
@@ -17,12 +17,12 @@ pub struct Publication {
     /// Number of the batch in its generation, from 0.
     pub seq: BatchSeq,
     /// Events of the batch.
-    pub content: Content,
+    pub content: PushedContent,
 }
 
 /// Events of a pushed batch.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Content {
+pub enum PushedContent {
     /// In the engine's encoding.
     Payload(Bytes),
     /// Decoded.
@@ -84,8 +84,8 @@ impl Node {
     /// # Errors
     /// Returns an error if the worker is not registered, kvindex subscribes to the stream, or the payload cannot be
     /// decoded.
-    pub fn seal(&self, publication: Publication) -> Result<StreamEvents, PublishError> {
-        let Publication { stream, generation, seq, content } = publication;
+    pub fn seal(&self, publication: PushedBatch) -> Result<StreamEvents, PublishError> {
+        let PushedBatch { stream, generation, seq, content } = publication;
         let (profile, registration) = {
             let registry = self.registry.read();
             let Some(known) = registry.get(&stream.worker) else {
@@ -99,8 +99,8 @@ impl Node {
         };
         let mut hasher = BlockHasher::new();
         let changes = match content {
-            Content::Events(batch) => batch.seal(&profile, &mut hasher),
-            Content::Payload(payload) => {
+            PushedContent::Events(batch) => batch.seal(&profile, &mut hasher),
+            PushedContent::Payload(payload) => {
                 let decoded = decode(&payload);
                 let decoded = decoded.map_err(|error| PublishError::Undecodable(error.to_string()))?;
                 decoded.seal(&profile, &mut hasher)
@@ -114,10 +114,10 @@ impl Node {
     ///
     /// # Errors
     /// Returns a [`PublishError`] if the batch was not applied. The index is unchanged then.
-    pub fn publish(&self, publication: Publication) -> Result<Published, PublishError> {
+    pub fn publish(&self, publication: PushedBatch) -> Result<Published, PublishError> {
         let events = self.seal(publication)?;
         let answer = self.apply_published(events.clone());
-        self.keep_below_cap();
+        self.enforce_cap();
         answer.published(&events)
     }
 }

@@ -13,7 +13,7 @@ use super::Node;
 use super::groups::{GroupBest, best_of_groups};
 use super::hot::HotTenant;
 use super::metrics::StreamGauges;
-use super::trust::{Link, Trust};
+use super::trust::{StreamHealth, Trust};
 use crate::ingest::HashCheck;
 use crate::workers::{StreamSource, WorkerDefinition};
 
@@ -28,7 +28,7 @@ pub struct TrustedMatch {
 
 /// Result of [`Node::find`].
 #[derive(Debug)]
-pub struct Found {
+pub struct FindResult {
     /// Tokens of the prompt.
     pub prompt_tokens: usize,
     /// Matches, best first.
@@ -43,7 +43,7 @@ pub struct Found {
 
 /// Result of [`Node::explain`].
 #[derive(Debug)]
-pub struct Explained {
+pub struct ExplainResult {
     /// Tokens of the prompt.
     pub prompt_tokens: usize,
     /// Explanations, best match first.
@@ -85,32 +85,32 @@ impl Node {
     ///
     /// # Errors
     /// Returns an error if the query contradicts itself.
-    pub fn find(&self, query: &Query<'_>, group_rollup: bool) -> Result<Found, QueryError> {
+    pub fn find(&self, query: &Query<'_>, group_rollup: bool) -> Result<FindResult, QueryError> {
         let started = Instant::now();
-        let whole;
-        let asked = if group_rollup {
-            whole = Query { top_k: None, min_blocks: 0, ..query.clone() };
-            &whole
+        let unfiltered;
+        let effective = if group_rollup {
+            unfiltered = Query { top_k: None, min_blocks: 0, ..query.clone() };
+            &unfiltered
         } else {
             query
         };
-        let look = self.hot.next(query.tenant);
+        let sample = self.hot.sample(query.tenant);
         let (matches, hash_us) =
-            self.ask(asked, PreparedQuery::new, query.is_long(), |prepared, reader, scratch| {
+            self.run_query(effective, PreparedQuery::new, query.is_long(), |prepared, reader, scratch| {
                 let found = prepared.find(reader, scratch);
-                if let Some(look) = look {
-                    self.hot.note(look, query, prepared.held_prefix(reader, scratch));
+                if let Some(sample) = sample {
+                    self.hot.record(sample, query, prepared.held_prefix(reader, scratch));
                 }
                 found
             })?;
-        let link = self.links();
+        let health = self.health_lookup();
         let trusted = |matched: WorkerMatch| {
             let stream = StreamId { worker: matched.worker.id.clone(), dp_rank: matched.dp_rank };
-            let trust = Trust::judge(&matched.stream, link(&stream));
+            let trust = Trust::evaluate(&matched.stream, health(&stream));
             TrustedMatch { matched, trust }
         };
         let mut workers: Vec<TrustedMatch> = matches.workers.into_iter().map(trusted).collect();
-        drop(link);
+        drop(health);
         let groups = if group_rollup { best_of_groups(&workers) } else { Vec::new() };
         if group_rollup {
             workers.retain(|worker| worker.matched.matched_blocks >= query.min_blocks);
@@ -118,8 +118,8 @@ impl Node {
         }
         let best = workers.iter().map(|worker| worker.matched.matched_tokens).max().unwrap_or(0);
         let states = workers.iter().map(|worker| worker.trust.state);
-        self.metrics.answered(matches.prompt_tokens as u64, best as u64, states);
-        Ok(Found {
+        self.metrics.record_answer(matches.prompt_tokens as u64, best as u64, states);
+        Ok(FindResult {
             prompt_tokens: matches.prompt_tokens,
             workers,
             groups,
@@ -132,20 +132,20 @@ impl Node {
     ///
     /// # Errors
     /// Returns an error if the query contradicts itself.
-    pub fn explain(&self, query: &Query<'_>) -> Result<Explained, QueryError> {
+    pub fn explain(&self, query: &Query<'_>) -> Result<ExplainResult, QueryError> {
         let started = Instant::now();
         // Hashed without the lock: explaining also needs the hashes of other namespaces, and the engines determine how
         // many there are.
         let (explanation, hash_us) =
-            self.ask(query, PreparedQuery::to_explain, true, PreparedQuery::explain)?;
-        let link = self.links();
+            self.run_query(query, PreparedQuery::for_explain, true, PreparedQuery::explain)?;
+        let health = self.health_lookup();
         let trusted = |worker: WorkerExplanation| {
             let stream =
                 StreamId { worker: worker.matched.worker.id.clone(), dp_rank: worker.matched.dp_rank };
-            let trust = Trust::judge(&worker.matched.stream, link(&stream));
+            let trust = Trust::evaluate(&worker.matched.stream, health(&stream));
             (worker, trust)
         };
-        Ok(Explained {
+        Ok(ExplainResult {
             prompt_tokens: explanation.prompt_tokens,
             workers: explanation.workers.into_iter().map(trusted).collect(),
             hash_us,
@@ -155,21 +155,21 @@ impl Node {
 
     /// Returns the prefixes that this node's queries contain most often, for each tenant that `is_visible` accepts.
     #[must_use]
-    pub fn hot(&self, sees: impl Fn(&str) -> bool) -> Vec<HotTenant> {
-        self.hot.list(sees)
+    pub fn hot_prefixes(&self, is_visible: impl Fn(&str) -> bool) -> Vec<HotTenant> {
+        self.hot.list(is_visible)
     }
 
     /// Returns every registered worker with its streams, sorted by worker id.
     #[must_use]
     pub fn list_workers(&self) -> Vec<ListedWorker> {
-        let heard: Vec<_> = self.index.read().reader().workers().collect();
-        let known = self.known_workers().into_iter();
+        let indexed: Vec<_> = self.index.read().reader().workers().collect();
+        let known = self.registered_workers().into_iter();
         known
             .map(|known| {
-                let found = heard.binary_search_by(|w| w.worker.id.cmp(&known.definition.spec.id)).ok();
-                let heard = found.and_then(|at| heard.get(at)).map_or(&[][..], |w| w.streams.as_slice());
+                let found = indexed.binary_search_by(|w| w.worker.id.cmp(&known.definition.spec.id)).ok();
+                let indexed = found.and_then(|at| indexed.get(at)).map_or(&[][..], |w| w.streams.as_slice());
                 // One lookup per worker: holding its locks would delay queries for the whole list.
-                listed(known.definition, heard, &self.links())
+                listed_worker(known.definition, indexed, &self.health_lookup())
             })
             .collect()
     }
@@ -187,13 +187,13 @@ impl Node {
             listed.streams.into_iter().map(gauges)
         });
         let (streams, usage) = (streams.collect::<Vec<_>>(), self.usage());
-        self.metrics.capped(self.index_cap());
-        self.metrics.render(&self.stats(), &usage.tenants, &streams, self.engines.counters(), others)
+        self.metrics.set_index_cap(self.index_cap());
+        self.metrics.render(&self.stats(), &usage.tenants, &streams, self.ingest.counters(), others)
     }
 
     /// Prepares a query, hashes its prompt and calls `answer`. With `unlocked`, the index is not locked while hashing.
     /// Also returns the microseconds spent hashing.
-    fn ask<'q, A>(
+    fn run_query<'q, A>(
         &self,
         query: &'q Query<'q>,
         prepare: Prepare<'q>,
@@ -210,11 +210,11 @@ impl Node {
         let mut scratch = self.scratches.lock().pop().unwrap_or_default();
         let answered = answer(&mut prepared, &index.reader(), &mut scratch);
         drop(index);
-        self.keep_scratch(scratch);
+        self.recycle_scratch(scratch);
         Ok((answered, hash_us))
     }
 
-    fn keep_scratch(&self, scratch: Scratch) {
+    fn recycle_scratch(&self, scratch: Scratch) {
         let mut scratches = self.scratches.lock();
         if scratches.len() < MAX_SCRATCHES {
             scratches.push(scratch);
@@ -222,23 +222,23 @@ impl Node {
     }
 }
 
-fn listed(
+fn listed_worker(
     definition: WorkerDefinition,
-    heard: &[(DpRank, StreamStamp, usize)],
-    link: &impl Fn(&StreamId) -> Link,
+    indexed: &[(DpRank, StreamStamp, usize)],
+    health: &impl Fn(&StreamId) -> StreamHealth,
 ) -> ListedWorker {
     let sourced = definition.streams.iter().map(|source| source.dp_rank);
-    let mut ranks: Vec<DpRank> = sourced.chain(heard.iter().map(|(rank, _, _)| *rank)).collect();
+    let mut ranks: Vec<DpRank> = sourced.chain(indexed.iter().map(|(rank, _, _)| *rank)).collect();
     ranks.sort_unstable();
     ranks.dedup();
     let stream = |dp_rank: DpRank| {
         let stream = StreamId { worker: definition.spec.id.clone(), dp_rank };
-        let known = heard.iter().find(|(rank, _, _)| *rank == dp_rank);
+        let known = indexed.iter().find(|(rank, _, _)| *rank == dp_rank);
         let (stamp, blocks) = known.map(|(_, stamp, held)| (*stamp, *held)).unwrap_or_default();
         let source = definition.streams.iter().find(|source| source.dp_rank == dp_rank).cloned();
-        let link = link(&stream);
-        let trust = Trust::judge(&stamp, link);
-        ListedStream { dp_rank, source, trust, blocks, hash_check: link.hash_check }
+        let health = health(&stream);
+        let trust = Trust::evaluate(&stamp, health);
+        ListedStream { dp_rank, source, trust, blocks, hash_check: health.hash_check }
     };
     let streams = ranks.into_iter().map(stream).collect();
     ListedWorker { definition, streams }

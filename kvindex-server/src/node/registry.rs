@@ -15,7 +15,7 @@ use crate::workers::WorkerDefinition;
 /// Source of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Origin {
+pub enum WorkerOrigin {
     /// The configuration file. The worker is removed when it is removed from the file. A single node also removes it if
     /// the file changed while the node was down. A cluster does not, because the files of its nodes may list different
     /// workers.
@@ -28,11 +28,11 @@ pub enum Origin {
 
 /// A registered worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct KnownWorker {
+pub struct RegisteredWorker {
     /// Definition of the worker.
     pub definition: WorkerDefinition,
     /// Source of the registration.
-    pub origin: Origin,
+    pub origin: WorkerOrigin,
     /// Number of the last change after which the worker's streams had to be resubscribed: its log entry, or a counter
     /// if there is no log.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -43,9 +43,9 @@ pub struct KnownWorker {
     pub registration: Registration,
 }
 
-impl KnownWorker {
+impl RegisteredWorker {
     /// Returns true if the streams can continue with the new definition, because only descriptive fields differ.
-    pub(super) fn is_followed_like(&self, definition: &WorkerDefinition) -> bool {
+    pub(super) fn can_keep_streams(&self, definition: &WorkerDefinition) -> bool {
         let known = &self.definition;
         known.keeps_blocks_of(definition)
             && known.gap_policy == definition.gap_policy
@@ -91,7 +91,7 @@ pub enum RegisterError {
     },
     /// A stream of the worker cannot be subscribed to.
     #[error("{message}")]
-    NotFollowed {
+    SubscribeFailed {
         /// Field of the definition that caused the error; empty if no field did.
         field: &'static str,
         /// Cause.
@@ -99,7 +99,7 @@ pub enum RegisterError {
     },
 }
 
-fn not_followed(error: &IngestError) -> RegisterError {
+fn subscribe_error(error: &IngestError) -> RegisterError {
     let field = match error {
         IngestError::BadEndpoint { field, .. }
         | IngestError::UnsupportedEndpoint { field, .. }
@@ -112,19 +112,19 @@ fn not_followed(error: &IngestError) -> RegisterError {
         | IngestError::System(_)
         | IngestError::ShutDown => "",
     };
-    RegisterError::NotFollowed { field, message: error.to_string() }
+    RegisterError::SubscribeFailed { field, message: error.to_string() }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Registry {
-    workers: BTreeMap<WorkerId, KnownWorker>,
+    workers: BTreeMap<WorkerId, RegisteredWorker>,
     block_sizes: BlockSizes,
     /// Number of the last change on a node without a log.
     last: u64,
 }
 
 impl Registry {
-    pub(super) fn new(workers: Vec<KnownWorker>) -> Self {
+    pub(super) fn new(workers: Vec<RegisteredWorker>) -> Self {
         let last = workers.iter().map(|worker| worker.registration.0).max().unwrap_or(0);
         let mut registry = Self { last, ..Self::default() };
         for worker in workers {
@@ -139,24 +139,24 @@ impl Registry {
         self.last
     }
 
-    pub(super) fn get(&self, worker: &WorkerId) -> Option<&KnownWorker> {
+    pub(super) fn get(&self, worker: &WorkerId) -> Option<&RegisteredWorker> {
         self.workers.get(worker)
     }
 
     /// Returns the worker's previous entry.
-    pub(super) fn insert(&mut self, worker: KnownWorker) -> Option<KnownWorker> {
+    pub(super) fn insert(&mut self, worker: RegisteredWorker) -> Option<RegisteredWorker> {
         self.block_sizes.add(&worker.definition);
         let before = self.workers.insert(worker.definition.spec.id.clone(), worker);
         before.inspect(|before| self.block_sizes.remove(&before.definition))
     }
 
     /// Returns the removed entry.
-    pub(super) fn remove(&mut self, worker: &WorkerId) -> Option<KnownWorker> {
+    pub(super) fn remove(&mut self, worker: &WorkerId) -> Option<RegisteredWorker> {
         let known = self.workers.remove(worker);
         known.inspect(|known| self.block_sizes.remove(&known.definition))
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = &KnownWorker> {
+    pub(super) fn all(&self) -> impl Iterator<Item = &RegisteredWorker> {
         self.workers.values()
     }
 
@@ -178,16 +178,16 @@ impl Node {
     pub fn register(
         &self,
         definition: &WorkerDefinition,
-        origin: Origin,
+        origin: WorkerOrigin,
         replace: bool,
     ) -> Result<Registered, RegisterError> {
         let _one_at_a_time = self.registration_lock.lock();
         let worker = &definition.spec.id;
         self.check_worker_limit(worker, 0)?;
-        let before = self.known_worker(worker);
-        let streams_continue = before.as_ref().is_some_and(|before| before.is_followed_like(definition));
+        let before = self.registered_worker(worker);
+        let streams_continue = before.as_ref().is_some_and(|before| before.can_keep_streams(definition));
         if let Some(before) = before.as_ref().filter(|_| replace && !streams_continue) {
-            self.engines.leave(&before.definition);
+            self.ingest.unsubscribe(&before.definition);
         }
         let change = WorkerChange::Register { definition: Box::new(definition.clone()), origin, replace };
         let registered = self.apply_unlogged(change).registered(worker)?;
@@ -198,23 +198,23 @@ impl Node {
             return Ok(registered);
         }
         // The worker is in the index already, so that no event arrives for an unknown worker.
-        if let Err(error) = self.follow(worker) {
-            self.restore(worker, before);
-            return Err(not_followed(&error));
+        if let Err(error) = self.subscribe_worker(worker) {
+            self.roll_back_registration(worker, before);
+            return Err(subscribe_error(&error));
         }
         tracing::info!(%worker, streams = definition.streams.len(), replaced = before.is_some(), "registered");
         Ok(registered)
     }
 
     /// Undoes a registration whose streams cannot be subscribed to.
-    fn restore(&self, worker: &WorkerId, before: Option<KnownWorker>) {
-        let Some(KnownWorker { definition, origin, .. }) = before else {
+    fn roll_back_registration(&self, worker: &WorkerId, before: Option<RegisteredWorker>) {
+        let Some(RegisteredWorker { definition, origin, .. }) = before else {
             self.apply_unlogged(WorkerChange::Unregister { worker: worker.clone() });
             return;
         };
         let definition = Box::new(definition);
         self.apply_unlogged(WorkerChange::Register { definition, origin, replace: true });
-        if let Err(error) = self.follow(worker) {
+        if let Err(error) = self.subscribe_worker(worker) {
             tracing::warn!(%worker, %error, "restored the previous definition, but not its streams; retrying");
         }
     }
@@ -222,9 +222,9 @@ impl Node {
     /// Removes a worker and all its blocks from a single node. Returns false if it was not registered.
     pub fn unregister(&self, worker: &WorkerId) -> bool {
         let _one_at_a_time = self.registration_lock.lock();
-        let Some(known) = self.known_worker(worker) else { return false };
+        let Some(known) = self.registered_worker(worker) else { return false };
         // First, so that no event of the worker arrives after its removal from the index.
-        self.engines.leave(&known.definition);
+        self.ingest.unsubscribe(&known.definition);
         self.apply_unlogged(WorkerChange::Unregister { worker: worker.clone() });
         tracing::info!(%worker, "unregistered");
         true
@@ -238,7 +238,11 @@ impl Node {
 
     /// Registers a worker in the index with `number`, or updates its definition if it is registered. Returns its
     /// registration number.
-    pub(super) fn make_known(&self, definition: &WorkerDefinition, number: Registration) -> Registration {
+    pub(super) fn register_in_index(
+        &self,
+        definition: &WorkerDefinition,
+        number: Registration,
+    ) -> Registration {
         let _changes = self.lock_changes();
         self.apply_one(&Command::Register(Box::new(definition.spec.clone()), number));
         self.index.read().reader().registration(&definition.spec.id).unwrap_or(number)
@@ -248,9 +252,9 @@ impl Node {
     ///
     /// # Errors
     /// Returns an error if the limit is reached.
-    pub(crate) fn check_worker_limit(&self, worker: &WorkerId, coming: usize) -> Result<(), RegisterError> {
+    pub(crate) fn check_worker_limit(&self, worker: &WorkerId, pending: usize) -> Result<(), RegisterError> {
         let registry = self.registry.read();
-        if registry.get(worker).is_none() && registry.workers.len() + coming >= self.max_workers {
+        if registry.get(worker).is_none() && registry.workers.len() + pending >= self.max_workers {
             return Err(RegisterError::TooMany { limit: self.max_workers });
         }
         Ok(())
@@ -265,14 +269,14 @@ impl Node {
     }
 
     /// Stores the entry of a worker.
-    pub(super) fn keep(&self, worker: KnownWorker) {
+    pub(super) fn store_worker(&self, worker: RegisteredWorker) {
         let before = self.registry.write().insert(worker);
         before.iter().for_each(|before| self.drop_unused_stats(before));
     }
 
     /// Drops the statistics of a removed worker's tenant and model if it was their last worker. Call it after the
     /// worker's blocks are removed from the index.
-    pub(super) fn drop_unused_stats(&self, former: &KnownWorker) {
+    pub(super) fn drop_unused_stats(&self, former: &RegisteredWorker) {
         let (tenant, model) = (&former.definition.spec.tenant, &former.definition.spec.model);
         let (has_tenant, has_model) = {
             let sizes = &self.registry.read().block_sizes;
@@ -288,12 +292,12 @@ impl Node {
 
     /// Returns a registered worker.
     #[must_use]
-    pub fn known_worker(&self, worker: &WorkerId) -> Option<KnownWorker> {
+    pub fn registered_worker(&self, worker: &WorkerId) -> Option<RegisteredWorker> {
         self.registry.read().get(worker).cloned()
     }
 
     /// Returns true if the worker is registered.
-    pub(crate) fn knows(&self, worker: &WorkerId) -> bool {
+    pub(crate) fn is_registered(&self, worker: &WorkerId) -> bool {
         self.registry.read().get(worker).is_some()
     }
 
@@ -303,13 +307,13 @@ impl Node {
     }
 
     /// Returns the number of registered workers of a tenant.
-    pub(crate) fn workers_of(&self, tenant: &str) -> usize {
+    pub(crate) fn tenant_worker_count(&self, tenant: &str) -> usize {
         self.registry.read().all().filter(|known| known.definition.spec.tenant == tenant).count()
     }
 
     /// Calls `visit` for every registered worker, without copying. `visit` must not access the locked registry.
-    pub(crate) fn each_worker(&self, mut look: impl FnMut(&WorkerDefinition)) {
-        self.registry.read().all().for_each(|known| look(&known.definition));
+    pub(crate) fn for_each_worker(&self, mut visit: impl FnMut(&WorkerDefinition)) {
+        self.registry.read().all().for_each(|known| visit(&known.definition));
     }
 
     /// Returns the distinct block sizes with which a tenant's workers of a model were registered; `None` for workers
@@ -320,7 +324,7 @@ impl Node {
 
     /// Returns every registered worker, sorted by id.
     #[must_use]
-    pub fn known_workers(&self) -> Vec<KnownWorker> {
+    pub fn registered_workers(&self) -> Vec<RegisteredWorker> {
         self.registry.read().all().cloned().collect()
     }
 }

@@ -15,13 +15,13 @@ use kvindex_core::{Command, Index};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::Node;
-use super::registry::{KnownWorker, Registry};
+use super::registry::{RegisteredWorker, Registry};
 
 const MAGIC: [u8; 8] = *b"KVXNODE\x01";
 
 /// Approximate number of (block, owner) entries in a section. Changes of the index wait while a section is exported,
 /// for about 100 ms.
-const PIECE_ENTRIES: usize = 1_000_000;
+const SECTION_ENTRIES: usize = 1_000_000;
 
 /// A snapshot that could not be written.
 #[derive(Debug, thiserror::Error)]
@@ -67,14 +67,14 @@ impl Node {
     }
 
     fn write_snapshot(&self, to: &mut File) -> io::Result<u64> {
-        let mut file = Summed { to, sum: Xxh3::new(), written: 0 };
+        let mut file = ChecksumWriter { file: to, sum: Xxh3::new(), written: 0 };
         file.write(&MAGIC)?;
-        let workers = self.known_workers().into_iter().map(|known| known.definition.spec.id);
-        for share in self.shares(workers.collect(), PIECE_ENTRIES) {
-            file.write_piece(&share)?;
+        let workers = self.registered_workers().into_iter().map(|known| known.definition.spec.id);
+        for section in self.export_parts(workers.collect(), SECTION_ENTRIES) {
+            file.write_section(&section)?;
         }
         // Written last: on loading, exported workers whose registration differs from this list are dropped.
-        file.write_piece(&serde_json::to_vec(&self.known_workers())?)?;
+        file.write_section(&serde_json::to_vec(&self.registered_workers())?)?;
         let sum = file.sum.digest();
         file.write(&sum.to_le_bytes())?;
         Ok(file.written)
@@ -99,51 +99,51 @@ impl Node {
 }
 
 /// A file with the checksum and length of the written bytes.
-struct Summed<'a> {
-    to: &'a mut File,
+struct ChecksumWriter<'a> {
+    file: &'a mut File,
     sum: Xxh3,
     written: u64,
 }
 
-impl Summed<'_> {
+impl ChecksumWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.sum.update(bytes);
         self.written += bytes.len() as u64;
-        self.to.write_all(bytes)
+        self.file.write_all(bytes)
     }
 
-    fn write_piece(&mut self, piece: &[u8]) -> io::Result<()> {
-        self.write(&(piece.len() as u64).to_le_bytes())?;
-        self.write(piece)
+    fn write_section(&mut self, section: &[u8]) -> io::Result<()> {
+        self.write(&(section.len() as u64).to_le_bytes())?;
+        self.write(section)
     }
 }
 
-fn decode(bytes: &[u8], limits: IndexLimits) -> Result<(Vec<KnownWorker>, Index), String> {
+fn decode(bytes: &[u8], limits: IndexLimits) -> Result<(Vec<RegisteredWorker>, Index), String> {
     let (body, sum) = bytes.split_last_chunk::<8>().ok_or("the file is too short")?;
     let mut rest = body.strip_prefix(&MAGIC).ok_or("not a kvindex snapshot of version 1")?;
     if xxh3_64(body) != u64::from_le_bytes(*sum) {
         return Err("checksum mismatch".into());
     }
-    let mut pieces = Vec::new();
+    let mut sections = Vec::new();
     while let Some((len, after)) = rest.split_first_chunk::<8>() {
         let len = usize::try_from(u64::from_le_bytes(*len)).ok().filter(|len| *len <= after.len());
-        let (piece, after) = after.split_at(len.ok_or("a section is truncated")?);
-        pieces.push(piece);
+        let (section, after) = after.split_at(len.ok_or("a section is truncated")?);
+        sections.push(section);
         rest = after;
     }
-    let workers = pieces.pop().ok_or("the list of workers is missing")?;
-    let workers: Vec<KnownWorker> =
+    let workers = sections.pop().ok_or("the list of workers is missing")?;
+    let workers: Vec<RegisteredWorker> =
         serde_json::from_slice(workers).map_err(|error| format!("invalid list of workers: {error}"))?;
     let mut index = Index::new(limits);
-    for piece in pieces {
-        index.import(piece).map_err(|error| error.to_string())?;
+    for section in sections {
+        index.import(section).map_err(|error| error.to_string())?;
     }
-    keep_listed(&mut index, &workers);
+    reconcile_workers(&mut index, &workers);
     Ok((workers, index))
 }
 
 /// Makes the workers of the index equal to the list. They may differ if workers changed while the file was written.
-fn keep_listed(index: &mut Index, workers: &[KnownWorker]) {
+fn reconcile_workers(index: &mut Index, workers: &[RegisteredWorker]) {
     let listed: BTreeMap<_, _> =
         workers.iter().map(|known| (&known.definition.spec.id, known.registration)).collect();
     let reader = index.reader();

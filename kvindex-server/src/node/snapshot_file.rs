@@ -28,7 +28,7 @@ pub(crate) fn restore(node: &Node, snapshot: &SnapshotConfig, config: &Config) -
         }
         Ok(false) => Ok(()),
         Err(error @ LoadError::Damaged { .. }) => {
-            let aside = put_aside(path);
+            let aside = rename_damaged(path);
             tracing::error!(%error, aside = %aside.display(), "snapshot is damaged; starting with an empty index");
             Ok(())
         }
@@ -36,7 +36,7 @@ pub(crate) fn restore(node: &Node, snapshot: &SnapshotConfig, config: &Config) -
     }
 }
 
-fn put_aside(path: &Path) -> PathBuf {
+fn rename_damaged(path: &Path) -> PathBuf {
     let mut aside = OsString::from(path);
     aside.push(".damaged");
     let aside = PathBuf::from(aside);
@@ -47,7 +47,7 @@ fn put_aside(path: &Path) -> PathBuf {
 }
 
 /// Writes snapshots at the configured interval.
-pub(crate) fn keep_writing(
+pub(crate) fn spawn_writer(
     node: &Arc<Node>,
     mut config: watch::Receiver<Config>,
     mut stopping: watch::Receiver<bool>,

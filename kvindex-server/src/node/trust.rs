@@ -26,7 +26,7 @@ impl TrustState {
     /// Returns the name of the state, as in the API.
     #[must_use]
     pub fn name(self) -> &'static str {
-        v1::TrustState::from(self).word()
+        v1::TrustState::from(self).name()
     }
 }
 
@@ -58,13 +58,13 @@ pub struct Trust {
 
 /// State of a stream in ingest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Link {
+pub struct StreamHealth {
     /// The subscription is connected.
     pub connected: bool,
     /// The engine is known to be in the generation that the index holds: it has sent an event or a reply since the
     /// connection was made. On a follower it is enough that the log contained events of the engine while this node was
     /// connected to the engine and in contact with its cluster.
-    pub heard: bool,
+    pub generation_confirmed: bool,
     /// Some batches exist that are not applied yet: received and queued, or being replayed.
     pub behind: bool,
     /// Age in milliseconds of the oldest of them; 0 if there are none.
@@ -72,7 +72,7 @@ pub struct Link {
     /// kvindex binds the endpoint of the stream, and the engine connects to it.
     pub binds: bool,
     /// Several engines publish into this stream, so its events describe several caches.
-    pub crowded: bool,
+    pub multiple_publishers: bool,
     /// Problems found in the engine's messages.
     pub warnings: Warnings,
     /// Result of comparing the engine's hashes with its hash profile.
@@ -83,15 +83,15 @@ pub struct Link {
     pub cut_off: bool,
 }
 
-impl Link {
+impl StreamHealth {
     /// State of a stream whose events are pushed: each call returns after its batch is applied.
     pub const PUSHED: Self = Self {
         connected: true,
-        heard: true,
+        generation_confirmed: true,
         behind: false,
         lag_ms: 0,
         binds: false,
-        crowded: false,
+        multiple_publishers: false,
         warnings: Warnings::NONE,
         hash_check: HashCheck::Unchecked,
         halted: false,
@@ -102,25 +102,25 @@ impl Link {
 impl Trust {
     /// Returns the trust stamp of a stream.
     #[must_use]
-    pub fn judge(stamp: &StreamStamp, link: Link) -> Self {
-        let (state, reason) = verdict(stamp, link);
-        Self { state, generation: stamp.generation, applied: stamp.applied, lag_ms: link.lag_ms, reason }
+    pub fn evaluate(stamp: &StreamStamp, health: StreamHealth) -> Self {
+        let (state, reason) = state_and_reason(stamp, health);
+        Self { state, generation: stamp.generation, applied: stamp.applied, lag_ms: health.lag_ms, reason }
     }
 }
 
 /// The worst condition decides: first those with answers too high or too low, then those with answers too low.
-fn verdict(stamp: &StreamStamp, link: Link) -> (TrustState, &'static str) {
+fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &'static str) {
     const UNREADABLE: &str = "some of the engine's messages could not be read";
-    let warns = |warning| link.warnings.has(warning);
-    if link.halted {
+    let warns = |warning| health.warnings.has(warning);
+    if health.halted {
         return (
             TrustState::Suspect,
             "the engine's events are not being applied: the ingest thread hangs or is restarting",
         );
     }
     if stamp.applied.is_none() {
-        let reason = match (link.connected, link.behind) {
-            (false, _) if link.binds => {
+        let reason = match (health.connected, health.behind) {
+            (false, _) if health.binds => {
                 "the engine has not connected to the endpoint that kvindex binds for it"
             }
             (false, _) => "not connected to the engine yet",
@@ -130,38 +130,38 @@ fn verdict(stamp: &StreamStamp, link: Link) -> (TrustState, &'static str) {
         };
         return (TrustState::Pending, reason);
     }
-    if link.cut_off {
+    if health.cut_off {
         return (TrustState::Suspect, "this node is cut off from its cluster, or its shard has no leader");
     }
     if stamp.coverage == Coverage::Suspect && !warns(Warning::Unreadable) {
         return (TrustState::Suspect, "events are missing and older blocks were kept");
     }
-    if stamp.coverage == Coverage::Suspect || link.connected && warns(Warning::Framing) {
+    if stamp.coverage == Coverage::Suspect || health.connected && warns(Warning::Framing) {
         return (TrustState::Suspect, UNREADABLE);
     }
-    if !link.connected {
+    if !health.connected {
         return (TrustState::Suspect, "the engine is disconnected");
     }
-    if link.crowded {
+    if health.multiple_publishers {
         return (TrustState::Suspect, "several engines connect to this stream's endpoint");
     }
-    if !link.heard {
+    if !health.generation_confirmed {
         return (
             TrustState::Suspect,
             "the engine has sent nothing since it was connected: it may have restarted",
         );
     }
-    if link.behind {
+    if health.behind {
         return (TrustState::Rebuilding, "some batches are not applied yet");
     }
     if stamp.coverage == Coverage::Complete {
-        return (TrustState::Live, oddity(link).unwrap_or_default());
+        return (TrustState::Live, live_warning(health).unwrap_or_default());
     }
     let reason = if warns(Warning::SeveralRanks) {
         SEVERAL_RANKS
     } else if warns(Warning::Unreadable) {
         UNREADABLE
-    } else if link.hash_check == HashCheck::Differs {
+    } else if health.hash_check == HashCheck::Differs {
         "earlier batches are unknown, or blocks were evicted, so blocks may be missing; and the engine's hashes do \
          not match its hash_profile: queries by hashes computed with it find nothing"
     } else {
@@ -174,25 +174,25 @@ const SEVERAL_RANKS: &str = "several data-parallel ranks publish on this port, a
                              add a stream for each of the others";
 
 /// Returns a warning about a stream whose answers are correct.
-fn oddity(link: Link) -> Option<&'static str> {
-    let oddities = [
-        (link.warnings.has(Warning::SeveralRanks), SEVERAL_RANKS),
+fn live_warning(health: StreamHealth) -> Option<&'static str> {
+    let warnings = [
+        (health.warnings.has(Warning::SeveralRanks), SEVERAL_RANKS),
         // The answer is correct for the engine that publishes there, but that may not be the intended rank.
         (
-            link.warnings.has(Warning::AnotherRank),
+            health.warnings.has(Warning::AnotherRank),
             "the engine's batches name another data-parallel rank: check the port",
         ),
         (
-            link.warnings.has(Warning::UnknownEvents),
+            health.warnings.has(Warning::UnknownEvents),
             "the engine sends events of an unknown type, or not about KV blocks: check the port",
         ),
         // Queries by tokens are correct. Queries by hashes that were computed with the profile never match.
         (
-            link.hash_check == HashCheck::Differs,
+            health.hash_check == HashCheck::Differs,
             "the engine's hashes do not match its hash_profile: queries by hashes computed with it find nothing",
         ),
     ];
-    oddities.into_iter().find_map(|(is_true, reason)| is_true.then_some(reason))
+    warnings.into_iter().find_map(|(is_true, reason)| is_true.then_some(reason))
 }
 
 #[cfg(test)]
@@ -201,7 +201,7 @@ mod tests {
 
     fn judge(applied: Option<u64>, coverage: Coverage, connected: bool, behind: bool) -> TrustState {
         let stamp = StreamStamp { applied: applied.map(BatchSeq), coverage, ..StreamStamp::default() };
-        Trust::judge(&stamp, Link { connected, behind, ..Link::PUSHED }).state
+        Trust::evaluate(&stamp, StreamHealth { connected, behind, ..StreamHealth::PUSHED }).state
     }
 
     #[test]
@@ -225,17 +225,19 @@ mod tests {
     #[test]
     fn restored_stream_is_suspect_until_the_engine_sends_events() {
         let restored = StreamStamp { applied: Some(BatchSeq(3)), ..StreamStamp::default() };
-        let link = Link { connected: true, ..Link::default() };
-        assert_eq!(Trust::judge(&restored, link).state, TrustState::Suspect);
+        let link = StreamHealth { connected: true, ..StreamHealth::default() };
+        assert_eq!(Trust::evaluate(&restored, link).state, TrustState::Suspect);
     }
 
     #[test]
     fn endpoint_and_rank_mistakes_are_reported() {
         let live = StreamStamp { applied: Some(BatchSeq(0)), ..StreamStamp::default() };
-        let crowded = Trust::judge(&live, Link { crowded: true, ..Link::PUSHED });
+        let crowded =
+            Trust::evaluate(&live, StreamHealth { multiple_publishers: true, ..StreamHealth::PUSHED });
         assert_eq!(crowded.state, TrustState::Suspect);
         for ranks in [Warning::AnotherRank, Warning::SeveralRanks] {
-            let other = Trust::judge(&live, Link { warnings: ranks.into(), ..Link::PUSHED });
+            let other =
+                Trust::evaluate(&live, StreamHealth { warnings: ranks.into(), ..StreamHealth::PUSHED });
             assert_eq!((other.state, other.reason.contains("rank")), (TrustState::Live, true));
         }
     }
@@ -244,7 +246,8 @@ mod tests {
     fn unreadable_messages_are_reported_as_the_reason() {
         let state = |applied: Option<u64>, coverage, warning: Warning| {
             let stamp = StreamStamp { applied: applied.map(BatchSeq), coverage, ..StreamStamp::default() };
-            let trust = Trust::judge(&stamp, Link { warnings: warning.into(), ..Link::PUSHED });
+            let trust =
+                Trust::evaluate(&stamp, StreamHealth { warnings: warning.into(), ..StreamHealth::PUSHED });
             assert!(trust.reason.contains("messages c") && trust.reason.contains("be read"), "{trust:?}");
             trust.state
         };
@@ -257,22 +260,22 @@ mod tests {
 
     #[test]
     fn hash_mismatch_is_reported_at_any_coverage() {
-        let link = Link { hash_check: HashCheck::Differs, ..Link::PUSHED };
+        let link = StreamHealth { hash_check: HashCheck::Differs, ..StreamHealth::PUSHED };
         for (coverage, state) in
             [(Coverage::Complete, TrustState::Live), (Coverage::Incomplete, TrustState::Rebuilding)]
         {
             let stamp = StreamStamp { applied: Some(BatchSeq(0)), coverage, ..StreamStamp::default() };
-            let trust = Trust::judge(&stamp, link);
+            let trust = Trust::evaluate(&stamp, link);
             assert_eq!((trust.state, trust.reason.contains("hash_profile")), (state, true));
-            let matching = Link { hash_check: HashCheck::Matches, ..Link::PUSHED };
-            assert!(!Trust::judge(&stamp, matching).reason.contains("hash_profile"));
+            let matching = StreamHealth { hash_check: HashCheck::Matches, ..StreamHealth::PUSHED };
+            assert!(!Trust::evaluate(&stamp, matching).reason.contains("hash_profile"));
         }
     }
 
     #[test]
     fn only_the_live_state_has_no_reason() {
         let live = StreamStamp { applied: Some(BatchSeq(0)), ..StreamStamp::default() };
-        assert_eq!(Trust::judge(&live, Link::PUSHED).reason, "");
-        assert_ne!(Trust::judge(&StreamStamp::default(), Link::PUSHED).reason, "");
+        assert_eq!(Trust::evaluate(&live, StreamHealth::PUSHED).reason, "");
+        assert_ne!(Trust::evaluate(&StreamStamp::default(), StreamHealth::PUSHED).reason, "");
     }
 }

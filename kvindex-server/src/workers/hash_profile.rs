@@ -22,7 +22,7 @@ pub struct RawHashProfile {
 
 impl RawHashProfile {
     /// Removes empty texts. Returns `None` if nothing is left.
-    pub(crate) fn present(self) -> Option<Self> {
+    pub(crate) fn non_empty(self) -> Option<Self> {
         let some = |text: Option<String>| text.filter(|text| !text.is_empty());
         let profile = Self { hash_seed: some(self.hash_seed), none_hash: some(self.none_hash), ..self };
         (profile != Self::default()).then_some(profile)
@@ -32,10 +32,10 @@ impl RawHashProfile {
     ///
     /// # Errors
     /// Returns an error for the field that is invalid or contradicts another.
-    pub(crate) fn of(&self, worker: &WorkerSpec) -> Result<HashProfile, FieldError> {
+    pub(crate) fn resolve(&self, worker: &WorkerSpec) -> Result<HashProfile, FieldError> {
         let (seed, none_hash) = (self.hash_seed.as_deref(), self.none_hash.as_deref());
         let profile = HashProfile::parse(&self.algorithm, seed, none_hash, worker.profile().version)
-            .map_err(|error| in_definition(&error))?;
+            .map_err(|error| to_field_error(&error))?;
         let engine = match profile {
             HashProfile::Vllm(_) => EngineKind::Vllm,
             HashProfile::Sglang(_) => EngineKind::Sglang,
@@ -49,7 +49,7 @@ impl RawHashProfile {
     }
 }
 
-fn in_definition(error: &MirrorError) -> FieldError {
+fn to_field_error(error: &MirrorError) -> FieldError {
     match error.field {
         "engine_version" => FieldError::new("engine_version", error.message.as_str()),
         field => FieldError::new(format!("hash_profile.{field}"), error.message.as_str()),

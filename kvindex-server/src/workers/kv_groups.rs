@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::{Group, GroupKind, GroupSpec};
 
-use super::{FieldError, word};
+use super::{FieldError, parse_choice};
 
 /// Maximum number of groups of one worker. The most complex hybrid models have about a dozen.
 const MAX_GROUPS: usize = 64;
@@ -48,7 +48,7 @@ fn check_one(i: usize, raw: &RawGroup) -> Result<GroupSpec, FieldError> {
         ("mamba", GroupKind::Mamba),
         ("drafter_window", GroupKind::DrafterWindow),
     ];
-    let kind = word(&field("kind"), &raw.kind, &kinds)?;
+    let kind = parse_choice(&field("kind"), &raw.kind, &kinds)?;
     if !(1..=MAX_BLOCK_SIZE).contains(&raw.block_size) {
         let message = format!("is {}, must be from 1 to {MAX_BLOCK_SIZE}", raw.block_size);
         return Err(FieldError::new(field("block_size"), message));

@@ -124,32 +124,32 @@ impl RawWorker {
             engine: if self.engine.is_empty() {
                 EngineKind::default()
             } else {
-                word("engine", &self.engine, &EngineKind::ALL.map(|kind| (kind.name(), kind)))?
+                parse_choice("engine", &self.engine, &EngineKind::ALL.map(|kind| (kind.name(), kind)))?
             },
-            engine_version: present(self.engine_version),
-            address: present(self.address),
+            engine_version: non_empty(self.engine_version),
+            address: non_empty(self.address),
             pod: self.pod,
-            service: present(self.service),
-            role: present(self.role),
-            pd_group: present(self.pd_group),
+            service: non_empty(self.service),
+            role: non_empty(self.role),
+            pd_group: non_empty(self.pd_group),
             labels: self.labels,
-            copies: word(
+            copies: parse_choice(
                 "copies",
                 &self.copies,
                 &[("", CopyPolicy::Count), ("count", CopyPolicy::Count), ("set", CopyPolicy::Set)],
             )?,
             groups: kv_groups::check(&self.groups)?,
-            cleared: word("cleared", &self.cleared, &CLEAR_POLICIES)?,
-            hidden_identity: word("hidden_identity", &self.hidden_identity, &HIDDEN_IDENTITIES)?,
+            cleared: parse_choice("cleared", &self.cleared, &CLEAR_POLICIES)?,
+            hidden_identity: parse_choice("hidden_identity", &self.hidden_identity, &HIDDEN_IDENTITIES)?,
             offload_chunk: offload_chunk(self.offload_chunk)?,
         };
         spec.validate().map_err(|error| FieldError::new(name_field(&error), error.to_string()))?;
         let policies =
             [("", gap_policy), ("purge", GapPolicy::Purge), ("keep_as_suspect", GapPolicy::KeepAsSuspect)];
-        let gap_policy = word("gap_policy", &self.gap_policy, &policies)?;
-        let hash_profile = self.hash_profile.and_then(RawHashProfile::present);
+        let gap_policy = parse_choice("gap_policy", &self.gap_policy, &policies)?;
+        let hash_profile = self.hash_profile.and_then(RawHashProfile::non_empty);
         if let Some(profile) = &hash_profile {
-            profile.of(&spec)?;
+            profile.resolve(&spec)?;
         }
         Ok(WorkerDefinition { spec, streams, gap_policy, hash_profile })
     }
@@ -160,10 +160,10 @@ impl RawWorker {
                 let message = "give either streams, or endpoint with data_parallel_size, not both";
                 return Err(FieldError::new("endpoint", message));
             }
-            (false, true) => sources::listed(&self.streams)?,
+            (false, true) => sources::from_streams(&self.streams)?,
             (true, false) => {
                 let ranks = self.data_parallel_size.max(1);
-                sources::computed(&self.endpoint, &self.replay_endpoint, &self.topic, ranks)?
+                sources::from_base_endpoint(&self.endpoint, &self.replay_endpoint, &self.topic, ranks)?
             }
             (true, true) if !self.replay_endpoint.is_empty() => {
                 return Err(FieldError::new("replay_endpoint", "needs endpoint"));
@@ -223,7 +223,7 @@ impl WorkerDefinition {
 }
 
 /// Returns `None` for an empty text.
-fn present(text: Option<String>) -> Option<String> {
+fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
@@ -247,10 +247,11 @@ fn offload_chunk(blocks: u32) -> Result<Option<u32>, FieldError> {
     Ok(Some(blocks).filter(|blocks| *blocks > 0))
 }
 
-pub(crate) fn word<T: Copy>(field: &str, text: &str, words: &[(&str, T)]) -> Result<T, FieldError> {
-    let found = words.iter().find(|(word, _)| *word == text);
+pub(crate) fn parse_choice<T: Copy>(field: &str, text: &str, choices: &[(&str, T)]) -> Result<T, FieldError> {
+    let found = choices.iter().find(|(word, _)| *word == text);
     found.map(|(_, value)| *value).ok_or_else(|| {
-        let known: Vec<&str> = words.iter().map(|(word, _)| *word).filter(|word| !word.is_empty()).collect();
+        let known: Vec<&str> =
+            choices.iter().map(|(word, _)| *word).filter(|word| !word.is_empty()).collect();
         FieldError::new(field, format!("is {text:?}, must be one of {}", known.join(", ")))
     })
 }

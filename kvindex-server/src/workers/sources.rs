@@ -17,17 +17,17 @@ use super::{FieldError, RawStream, StreamSource};
 use crate::net::Endpoint;
 
 /// Remedy for a shared port.
-const KEEP_APART: &str = "each rank uses the next port, so the engine's publishing and replay ports must be at least \
+const PORT_SPACING_ADVICE: &str = "each rank uses the next port, so the engine's publishing and replay ports must be at least \
                           as far apart as there are ranks";
 
 /// Purpose of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Use {
+enum EndpointRole {
     Publishing,
     Replaying,
 }
 
-impl Use {
+impl EndpointRole {
     const fn field(self) -> &'static str {
         match self {
             Self::Publishing => "endpoint",
@@ -54,31 +54,32 @@ impl Use {
 ///
 /// # Errors
 /// Returns an error for the first field that is malformed, or that repeats the rank or endpoint of an earlier stream.
-pub(crate) fn listed(streams: &[RawStream]) -> Result<Vec<StreamSource>, FieldError> {
+pub(crate) fn from_streams(streams: &[RawStream]) -> Result<Vec<StreamSource>, FieldError> {
     let (mut ranks, mut taken) = (BTreeSet::new(), BTreeMap::new());
     let mut sources = Vec::with_capacity(streams.len());
     for (i, stream) in streams.iter().enumerate() {
-        let at_fault = |name: &str, message: String| FieldError::new(format!("streams[{i}].{name}"), message);
+        let field_error =
+            |name: &str, message: String| FieldError::new(format!("streams[{i}].{name}"), message);
         let rank = stream.dp_rank;
         if rank >= MAX_DP_RANKS {
-            return Err(at_fault("dp_rank", format!("is {rank}, the limit is {}", MAX_DP_RANKS - 1)));
+            return Err(field_error("dp_rank", format!("is {rank}, the limit is {}", MAX_DP_RANKS - 1)));
         }
         if !ranks.insert(rank) {
-            return Err(at_fault("dp_rank", format!("rank {rank} is listed twice")));
+            return Err(field_error("dp_rank", format!("rank {rank} is listed twice")));
         }
-        let mut claim = |used: Use, text: &str| {
-            let endpoint = used.parse(text).map_err(|message| at_fault(used.field(), message))?;
-            match taken.insert(endpoint.place(), (i, rank, used)) {
-                Some(other) if other.2 != used || endpoint.binds() => {
-                    Err(at_fault(used.field(), shared(text, (rank, used), other)))
+        let mut claim = |role: EndpointRole, text: &str| {
+            let endpoint = role.parse(text).map_err(|message| field_error(role.field(), message))?;
+            match taken.insert(endpoint.dedup_key(), (i, rank, role)) {
+                Some(other) if other.2 != role || endpoint.binds() => {
+                    Err(field_error(role.field(), shared_port_message(text, (rank, role), other)))
                 }
                 _ => Ok(endpoint.to_string()),
             }
         };
-        let endpoint = claim(Use::Publishing, &stream.endpoint)?;
+        let endpoint = claim(EndpointRole::Publishing, &stream.endpoint)?;
         let replay = match stream.replay_endpoint.as_str() {
             "" => None,
-            text => Some(claim(Use::Replaying, text)?),
+            text => Some(claim(EndpointRole::Replaying, text)?),
         };
         let dp_rank = DpRank(rank);
         sources.push(StreamSource {
@@ -92,10 +93,15 @@ pub(crate) fn listed(streams: &[RawStream]) -> Result<Vec<StreamSource>, FieldEr
     Ok(sources)
 }
 
-fn shared(text: &str, (rank, used): (u32, Use), (i, other_rank, other): (usize, u32, Use)) -> String {
+fn shared_port_message(
+    text: &str,
+    (rank, role): (u32, EndpointRole),
+    (i, other_rank, other): (usize, u32, EndpointRole),
+) -> String {
     let field = format!("streams[{i}].{}", other.field());
-    let both = format!("rank {rank} {}, rank {other_rank} {} there", used.verb(), other.verb());
-    let advice = if used == other { "kvindex binds a port of its own for every rank" } else { KEEP_APART };
+    let both = format!("rank {rank} {}, rank {other_rank} {} there", role.verb(), other.verb());
+    let advice =
+        if role == other { "kvindex binds a port of its own for every rank" } else { PORT_SPACING_ADVICE };
     format!("{text} is also {field} ({both}): {advice}")
 }
 
@@ -103,7 +109,7 @@ fn shared(text: &str, (rank, used): (u32, Use), (i, other_rank, other): (usize, 
 ///
 /// # Errors
 /// Returns an error if an endpoint is malformed, there are too many ranks, or two sockets would use one port.
-pub(crate) fn computed(
+pub(crate) fn from_base_endpoint(
     endpoint: &str,
     replay_endpoint: &str,
     topic: &str,
@@ -113,14 +119,15 @@ pub(crate) fn computed(
         let message = format!("is {ranks}, the limit is {MAX_DP_RANKS}");
         return Err(FieldError::new("data_parallel_size", message));
     }
-    let spread = |used: Use, text: &str| {
-        let spread = used.parse(text).and_then(|first| (0..ranks).map(|rank| first.of_rank(rank)).collect());
-        spread.map_err(|message| FieldError::new(used.field(), message))
+    let per_rank = |role: EndpointRole, text: &str| {
+        let per_rank =
+            role.parse(text).and_then(|first| (0..ranks).map(|rank| first.for_rank(rank)).collect());
+        per_rank.map_err(|message| FieldError::new(role.field(), message))
     };
-    let publish = spread(Use::Publishing, endpoint)?;
+    let publish = per_rank(EndpointRole::Publishing, endpoint)?;
     let replay = match replay_endpoint {
         "" => Vec::new(),
-        text => spread(Use::Replaying, text)?,
+        text => per_rank(EndpointRole::Replaying, text)?,
     };
     if let Some(message) = collision(&publish, &replay) {
         return Err(FieldError::new("replay_endpoint", message));
@@ -136,7 +143,8 @@ pub(crate) fn computed(
 }
 
 fn collision(publish: &[Endpoint], replay: &[Endpoint]) -> Option<String> {
-    let shared = |endpoint: &Endpoint| replay.iter().position(|other| other.place() == endpoint.place());
+    let shared =
+        |endpoint: &Endpoint| replay.iter().position(|other| other.dedup_key() == endpoint.dedup_key());
     let mut ranks = publish.iter().enumerate();
     let (rank, endpoint, other) =
         ranks.find_map(|(rank, endpoint)| shared(endpoint).map(|other| (rank, endpoint, other)))?;
@@ -146,7 +154,7 @@ fn collision(publish: &[Endpoint], replay: &[Endpoint]) -> Option<String> {
     };
     Some(format!(
         "rank {rank} would publish on {endpoint}, where rank {other} replays (publishing on {}, replaying on {}): \
-         {KEEP_APART} ({})",
+         {PORT_SPACING_ADVICE} ({})",
         range(publish),
         range(replay),
         publish.len(),

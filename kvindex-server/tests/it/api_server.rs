@@ -4,14 +4,14 @@ use kvindex_proto::v1;
 use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use kvindex_server::config::Config;
-use kvindex_server::{App, Running};
+use kvindex_server::{App, RunningApp};
 use serde_json::Value;
 use tonic::transport::Channel;
 
 pub(crate) const BLOCK: u32 = 16;
 
 pub(crate) struct Server {
-    pub(crate) running: Running,
+    pub(crate) running: RunningApp,
     pub(crate) query: QueryServiceClient<Channel>,
     pub(crate) ingest: IngestServiceClient<Channel>,
 }

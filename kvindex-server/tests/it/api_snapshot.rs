@@ -62,7 +62,7 @@ async fn workers_removed_from_the_configuration_are_not_restored() {
     drop((query, ingest));
     running.shutdown().await.unwrap();
     let server = Server::with(with_file(&file(&folder), None)).await;
-    let known = server.running.node().known_workers();
+    let known = server.running.node().registered_workers();
     assert_eq!(known.iter().map(|w| w.definition.spec.id.as_str()).collect::<Vec<_>>(), ["new"]);
 }
 
@@ -80,7 +80,7 @@ async fn a_damaged_snapshot_is_put_aside() {
     for bad in [flipped, good[..good.len() - 1].to_vec(), Vec::new(), b"something else entirely".to_vec()] {
         std::fs::write(file(&folder), &bad).unwrap();
         let server = Server::with(with_file(&file(&folder), None)).await;
-        assert!(server.running.node().known_workers().is_empty());
+        assert!(server.running.node().registered_workers().is_empty());
         assert_eq!(std::fs::read(folder.path().join("node.snapshot.damaged")).unwrap(), bad);
         assert!(!file(&folder).exists());
     }
@@ -144,7 +144,7 @@ async fn frequent_configuration_changes_do_not_delay_snapshots() {
     for round in 0..25 {
         now.drain = Duration::from_secs(5 + round);
         let (key, value, origin) = ("server.drain", format!("\"{}s\"", 5 + round), "test".into());
-        server.running.live_config().take(&now, &[kvindex_server::config::Setting { key, value, origin }]);
+        server.running.live_config().apply(&now, &[kvindex_server::config::Setting { key, value, origin }]);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(file(&folder).exists(), "no snapshot after 2.5 s with an interval of 1 s");

@@ -225,7 +225,7 @@ fn invalid_configuration_errors_name_the_setting() {
         let mut values = BTreeMap::from([("cluster.listen", "127.0.0.1:9591"), ("server.data_dir", "data")]);
         values.extend(changes.iter().copied());
         let text: String = values.iter().map(|(key, value)| format!("{key} = {value:?}\n")).collect();
-        Config::of_text(&text).map_err(|error| error.to_string())
+        Config::from_toml(&text).map_err(|error| error.to_string())
     }
     type Case<'a> = (&'a [(&'a str, &'a str)], &'a [&'a str]);
     let cases: [Case<'_>; 23] = [

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use kvindex_core::replication::{Identity, ShardId};
+use kvindex_core::replication::{NodeIdentity, ShardId};
 use kvindex_server::config::ClusterConfig;
-use kvindex_server::{App, Running, StartError};
+use kvindex_server::{App, RunningApp, StartError};
 use tokio::net::TcpListener;
 
 use crate::api_server::config;
@@ -23,7 +23,7 @@ impl Data {
     }
 
     /// Starts a single-node cluster.
-    async fn try_start(&self) -> Result<Running, StartError> {
+    async fn try_start(&self) -> Result<RunningApp, StartError> {
         let config = config(|config| {
             config.cluster = Some(ClusterConfig {
                 listen: Some("127.0.0.1:0".parse().unwrap()),
@@ -36,7 +36,7 @@ impl Data {
         App::start(config, TcpListener::bind("127.0.0.1:0").await.unwrap()).await
     }
 
-    async fn start(&self) -> (Running, Identity) {
+    async fn start(&self) -> (RunningApp, NodeIdentity) {
         let running = self.try_start().await.unwrap();
         let cluster = running.cluster().unwrap();
         tokio::time::timeout(Duration::from_secs(20), cluster.until_joined()).await.unwrap();
@@ -46,7 +46,7 @@ impl Data {
     }
 
     /// Stops a node and waits until its files are closed, as after the end of a process.
-    async fn stop(&self, running: Running) {
+    async fn stop(&self, running: RunningApp) {
         running.shutdown().await.unwrap();
         let lock = fs::File::open(self.0.join("log/lock")).unwrap();
         until("the log is free", || lock.try_lock().is_ok()).await;

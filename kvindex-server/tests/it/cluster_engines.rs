@@ -55,7 +55,8 @@ async fn stopping_a_leader_loses_no_batches() {
     let followers: Vec<Follower> =
         (0..3).map(|slot| Follower::of(Arc::clone(rig.node(slot).running.node()), &header)).collect();
     for follower in &followers {
-        rig.wait("all registered", |_| follower.node.known_workers().len() == follower.streams.len()).await;
+        rig.wait("all registered", |_| follower.node.registered_workers().len() == follower.streams.len())
+            .await;
         wait_connected(&rig, follower).await;
     }
     let engines = Arc::clone(&publisher);
@@ -104,7 +105,7 @@ async fn restarted_node_waits_before_leading() {
     register_all(&mut rig, &publisher).await;
     let follower =
         Follower::of(Arc::clone(rig.node(0).running.node()), &publisher.recording().header.clone());
-    rig.wait("all registered", |_| follower.node.known_workers().len() == follower.streams.len()).await;
+    rig.wait("all registered", |_| follower.node.registered_workers().len() == follower.streams.len()).await;
     let shard =
         rig.node(0).running.cluster().unwrap().replica().unwrap().shard_of(&follower.streams[0].worker);
     // The shard's preferred leader: shards are distributed evenly over the voters.
@@ -136,7 +137,7 @@ async fn all_live(rig: &Rig, publisher: &Publisher, when: &str) -> Duration {
     let (shard, views) = views(rig, publisher);
     let live = |view: &Follower| (0..view.streams.len()).all(|n| view.trust(n).state == TrustState::Live);
     // Some nodes may not have applied the registration yet.
-    let knows = |view: &Follower| view.node.known_workers().len() == view.streams.len();
+    let knows = |view: &Follower| view.node.registered_workers().len() == view.streams.len();
     let started = Instant::now();
     while !views.iter().all(|(_, view)| knows(view) && live(view)) {
         let states: Vec<_> =

@@ -12,7 +12,7 @@ use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
 use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use kvindex_server::config::{ClusterConfig, Config, DiscoveryConfig, TlsConfig};
-use kvindex_server::{App, Running, StartError};
+use kvindex_server::{App, RunningApp, StartError};
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -184,7 +184,7 @@ impl Rig {
         (0..self.slots.len()).filter(|slot| self.slots[*slot].node.is_some()).collect()
     }
 
-    pub(crate) fn running(&self, slot: usize) -> &Running {
+    pub(crate) fn running(&self, slot: usize) -> &RunningApp {
         &self.server(slot).running
     }
 
@@ -205,7 +205,7 @@ impl Rig {
 
     /// Returns what the node waits for before it is a member.
     pub(crate) fn waits_for(&self, slot: usize) -> String {
-        self.server(slot).running.cluster().unwrap().waits_for()
+        self.server(slot).running.cluster().unwrap().not_joined_reason()
     }
 
     /// Returns the slot that leads a shard, according to the leader itself.
@@ -299,7 +299,7 @@ impl Rig {
         let as_expected = |rig: &Self, slot: &usize| {
             rig.known(*slot) == expected
                 && rig.members(*slot).iter().all(|members| members == expected)
-                && rig.shards(*slot).iter().all(|shard| !shard.changing)
+                && rig.shards(*slot).iter().all(|shard| !shard.changing_voters)
         };
         let what = format!("members {expected:?}");
         self.wait(&what, |rig| rig.taken().iter().all(|slot| as_expected(rig, slot))).await;

@@ -6,15 +6,15 @@ use bytes::Bytes;
 use kvindex_core::replication::Transport;
 use kvindex_server::cluster::GrpcTransport;
 use kvindex_server::config::{PeerTlsConfig, TlsConfig};
-use kvindex_server::net::{Files, Named};
+use kvindex_server::net::{TlsFile, TlsFiles};
 
 use crate::api_server::{self, batch, stored, worker};
 use crate::certificates::{Authority, Files as Folder};
 use crate::cluster_rig::Rig;
 
 fn tls(folder: &Folder, name: Option<&str>) -> TlsConfig {
-    let named = |key, file| Named::new(key, folder.path(file));
-    let files = Files {
+    let named = |key, file| TlsFile::new(key, folder.path(file));
+    let files = TlsFiles {
         cert: named("tls.peer_cert", "cert.pem"),
         key: named("tls.peer_key", "key.pem"),
         ca: Some(named("tls.peer_ca", "ca.pem")),

@@ -194,7 +194,7 @@ async fn workers_are_correct_after_every_kind_of_watch_failure() {
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let breaks: [(&str, &dyn Fn()); 5] = [
         ("cut", &|| kube.fake.cut_watches()),
-        ("half a line", &|| kube.fake.cut_watches_in_a_line()),
+        ("half a line", &|| kube.fake.cut_watches_mid_line()),
         ("expired", &|| {
             kube.fake.compact();
             kube.fake.expire_watches();

@@ -1,7 +1,7 @@
 //! Pods are registered and unregistered as workers, over real HTTP and with engines on real sockets.
 
 use kvindex_proto::v1;
-use kvindex_server::Running;
+use kvindex_server::RunningApp;
 use kvindex_server::config::{Config, Setting};
 use serde_json::json;
 use std::time::Duration;
@@ -40,7 +40,7 @@ impl Engine {
     }
 
     /// Publishes the same block until the node has applied it.
-    async fn announce(&self, running: &Running) {
+    async fn announce(&self, running: &RunningApp) {
         let before = running.node().stats().entries;
         for _ in 0..400 {
             self.socket.send_multipart([&b""[..], &0_u64.to_be_bytes(), &one_block()], 0).unwrap();
@@ -190,7 +190,7 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
     assert_eq!(pods(&server.running), [""; 0]);
     server.running.shutdown().await.unwrap();
     let survey = kvindex_server::discovery::survey(&settings).await.unwrap();
-    let why = survey.selection.why_nothing().unwrap();
+    let why = survey.selection.no_engines_reason().unwrap();
     assert!(why.contains("ai-inference/pd") && why.contains("discovery.pod_selector"), "{why}");
     settings.pod_selector = Some("app=vllm".parse().unwrap());
     let server = Server::with(config(|config| config.discovery = settings)).await;
@@ -233,7 +233,7 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let take = |new: &Config, key: &'static str, value: &str| {
         let setting = Setting { key, value: value.into(), origin: "test".into() };
-        assert_eq!(server.running.live_config().take(new, &[setting]).taken.len(), 1);
+        assert_eq!(server.running.live_config().apply(new, &[setting]).applied.len(), 1);
     };
     now.discovery.pod_selector = Some("app=other".parse().unwrap());
     take(&now, "discovery.pod_selector", "\"app=other\"");
@@ -264,7 +264,7 @@ async fn wrong_selector_removes_workers_only_after_a_resync() {
     let take = |new: &Config| {
         let value = format!("{:?}", new.discovery.pod_selector);
         let setting = Setting { key: "discovery.pod_selector", value, origin: "test".into() };
-        assert_eq!(server.running.live_config().take(new, &[setting]).taken.len(), 1);
+        assert_eq!(server.running.live_config().apply(new, &[setting]).applied.len(), 1);
     };
     let right = now.discovery.pod_selector.replace("app=vlm".parse().unwrap());
     take(&now);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use kvindex_server::Running;
+use kvindex_server::RunningApp;
 use kvindex_server::config::Setting;
 use serde_json::json;
 
@@ -34,7 +34,7 @@ fn pod(number: usize, port: u16, ranks: u16) -> EnginePod {
 }
 
 /// Returns each pod's ranks with their endpoints.
-fn streams(running: &Running) -> BTreeMap<String, Vec<(u32, String)>> {
+fn streams(running: &RunningApp) -> BTreeMap<String, Vec<(u32, String)>> {
     let streams = discovered(running).into_iter().map(|known| {
         let streams = known.definition.streams.into_iter();
         (known.definition.spec.pod.unwrap().name, streams.map(|s| (s.dp_rank.0, s.endpoint)).collect())
@@ -68,7 +68,7 @@ async fn ranks_are_found_in_every_distribution_over_pods() {
         // Restart discovery, as on another node that does not know the previous attempts.
         config.discovery.resync += Duration::from_secs(1);
         let setting = Setting { key: "discovery.resync", value: "61s".into(), origin: "test".into() };
-        assert_eq!(server.running.live_config().take(&config, &[setting]).taken.len(), 1);
+        assert_eq!(server.running.live_config().apply(&config, &[setting]).applied.len(), 1);
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert_eq!(streams(&server.running), expected);
         let found = server.find(prompt(tokens(16))).await.workers.remove(0);

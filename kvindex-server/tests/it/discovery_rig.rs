@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use kubefake::{Fake, Key, Resource};
-use kvindex_server::Running;
+use kvindex_server::RunningApp;
 use kvindex_server::config::DiscoveryConfig;
-use kvindex_server::node::{KnownWorker, Origin};
+use kvindex_server::node::{RegisteredWorker, WorkerOrigin};
 use serde_json::{Value, json};
 
 use crate::cluster_rig::Folder;
@@ -107,13 +107,13 @@ impl EnginePod {
 }
 
 /// Returns the discovered workers, ordered by name.
-pub(crate) fn discovered(running: &Running) -> Vec<KnownWorker> {
-    let known = running.node().known_workers();
-    known.into_iter().filter(|known| known.origin == Origin::Discovered).collect()
+pub(crate) fn discovered(running: &RunningApp) -> Vec<RegisteredWorker> {
+    let known = running.node().registered_workers();
+    known.into_iter().filter(|known| known.origin == WorkerOrigin::Discovered).collect()
 }
 
 /// Returns the pods of the discovered workers.
-pub(crate) fn pods(running: &Running) -> Vec<String> {
+pub(crate) fn pods(running: &RunningApp) -> Vec<String> {
     let pods = discovered(running).into_iter().filter_map(|known| known.definition.spec.pod);
     pods.map(|pod| pod.name).collect()
 }

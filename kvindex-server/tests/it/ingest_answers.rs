@@ -14,7 +14,7 @@ use crate::ingest_node::{Follower, checkpoints, free_ports, worker};
 use crate::ingest_rig::recording;
 
 fn with(faults: Faults) -> PublisherOptions {
-    PublisherOptions { faults, down: Duration::from_millis(100), ..PublisherOptions::default() }
+    PublisherOptions { faults, downtime: Duration::from_millis(100), ..PublisherOptions::default() }
 }
 
 fn dropped(seqs: std::ops::RangeInclusive<u64>) -> Faults {

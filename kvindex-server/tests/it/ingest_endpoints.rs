@@ -38,7 +38,7 @@ fn engine(endpoint: &str) -> zmq::Socket {
 
 fn options(publish_to: &[String]) -> PublisherOptions {
     let publish_to = (0..).zip(publish_to.iter().cloned()).collect();
-    PublisherOptions { publish_to, down: Duration::from_millis(100), ..PublisherOptions::default() }
+    PublisherOptions { publish_to, downtime: Duration::from_millis(100), ..PublisherOptions::default() }
 }
 
 #[test]
@@ -151,10 +151,11 @@ fn address_in_use_is_rejected_until_its_worker_is_unregistered() {
     let (ours, theirs) = free();
     follower.register(worker("a", &ours, "")).unwrap();
     let refused = follower.register(worker("b", &ours, "")).unwrap_err();
-    let RegisterError::NotFollowed { field, message } = &refused else { panic!("{refused:?}") };
+    let RegisterError::SubscribeFailed { field, message } = &refused else { panic!("{refused:?}") };
     assert_eq!(*field, "endpoint");
     assert!(message.contains(&ours) && message.contains("the address is in use"), "{message}");
-    let known: Vec<_> = follower.node.known_workers().into_iter().map(|w| w.definition.spec.id).collect();
+    let known: Vec<_> =
+        follower.node.registered_workers().into_iter().map(|w| w.definition.spec.id).collect();
     assert_eq!(known.len(), 1, "the rejected worker is not registered");
     // When the worker is registered again, or another one in its place, the port is free.
     for round in 0..20 {

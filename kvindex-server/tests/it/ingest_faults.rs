@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvindex_core::{BatchSeq, Generation};
 use kvindex_recording::{Faults, Publisher, PublisherOptions, ReplayFault, SeqRange};
 use kvindex_server::ingest::sequencer::Phase;
-use kvindex_server::ingest::{Begin, Resume};
+use kvindex_server::ingest::{Resume, StartMode};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ingest_rig::{LED, Rig, assert_exact, follow, quick, subscription, truth};
@@ -135,7 +135,7 @@ fn a_restored_stream_is_rebuilt_from_the_replay() {
     // Nothing proves that the engine is still in the index's generation.
     let resume = Resume { generation: Generation(0), applied: Some(BatchSeq(3)), payload_digest: None };
     let source = subscription(0, &engine.publish, Some(&engine.replay));
-    later.ingest.subscribe(source, Begin::Led(Some(resume))).unwrap();
+    later.ingest.subscribe(source, StartMode::Led(Some(resume))).unwrap();
     later.wait("rebuilt", |rig| rig.view(0).generation == 1);
     let expected = truth(publisher.recording(), 0, publisher.position());
     later.wait_live(0, expected.len() as u64);
@@ -156,7 +156,7 @@ fn restored(first: &Rig, publisher: &Publisher, with_replay: bool) -> Rig {
     later.restore(0, view);
     let engine = &publisher.endpoints()[0];
     let source = subscription(0, &engine.publish, with_replay.then_some(engine.replay.as_str()));
-    later.ingest.subscribe(source, Begin::Led(Some(resume))).unwrap();
+    later.ingest.subscribe(source, StartMode::Led(Some(resume))).unwrap();
     later.wait("connected", |rig| rig.is_connected(0));
     later
 }

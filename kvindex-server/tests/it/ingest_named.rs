@@ -13,7 +13,7 @@ fn by_name(endpoint: &str) -> String {
 
 #[test]
 fn engines_are_followed_by_host_name_across_restarts() {
-    let options = PublisherOptions { down: Duration::from_millis(100), ..PublisherOptions::default() };
+    let options = PublisherOptions { downtime: Duration::from_millis(100), ..PublisherOptions::default() };
     let publisher = Publisher::start(recording("restart"), options).unwrap();
     let rig = Rig::start(quick());
     for engine in publisher.endpoints() {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use kvindex_core::{DpRank, EngineBlockHash, Filter, GapPolicy, Prompt, Query, StreamId, Tokens, WorkerId};
 use kvindex_recording::{Checkpoint, EngineEndpoints, Header, Truth};
 use kvindex_server::config::Config;
-use kvindex_server::node::{Metrics, Node, Origin, RegisterError, Trust, TrustState};
+use kvindex_server::node::{Metrics, Node, RegisterError, Trust, TrustState, WorkerOrigin};
 use kvindex_server::{RawStream, RawWorker};
 
 const MODEL: &str = "m";
@@ -77,7 +77,7 @@ impl Follower {
 
     pub(crate) fn register(&self, worker: RawWorker) -> Result<(), RegisterError> {
         let definition = worker.check(GapPolicy::Purge).unwrap();
-        self.node.register(&definition, Origin::Registered, true).map(|_| ())
+        self.node.register(&definition, WorkerOrigin::Registered, true).map(|_| ())
     }
 
     /// Registers each engine as a worker with the engine's name and replay socket, after applying `change`.

@@ -11,12 +11,12 @@ use kvindex_core::{
 };
 use kvindex_recording::{Publisher, PublisherOptions, Recording};
 use kvindex_server::ingest::{
-    Begin, Handle, IngestConfig, StreamStatus, Subscription, Wiring, decode, sequencer, start,
+    Handle, IngestConfig, IngestHooks, StartMode, StreamStatus, Subscription, decode, sequencer, start,
 };
 use parking_lot::Mutex;
 
 /// Leads the stream from the start, with an index that has nothing of it.
-pub(crate) const LED: Begin = Begin::Led(None);
+pub(crate) const LED: StartMode = StartMode::Led(None);
 
 /// The registration for which every stream here is followed.
 pub(crate) const REGISTRATION: Registration = Registration(7);
@@ -106,7 +106,7 @@ impl Rig {
         let shared = Arc::clone(&views);
         let thread: Arc<Mutex<PathBuf>> = Arc::default();
         let caller = Arc::clone(&thread);
-        let wiring = Wiring::to(move |commands| {
+        let wiring = IngestHooks::from_fn(move |commands| {
             let task = std::fs::read_link("/proc/thread-self").unwrap_or_default();
             *caller.lock() = Path::new("/proc").join(task);
             let mut views = shared.lock();

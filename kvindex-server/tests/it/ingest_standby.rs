@@ -9,13 +9,15 @@ use std::time::{Duration, Instant};
 use kvindex_core::{Command, Index, StreamId, WorkerSpec};
 use kvindex_recording::{Pace, Publisher, PublisherOptions};
 use kvindex_server::ingest::sequencer::Phase;
-use kvindex_server::ingest::{Begin, Handle, NotTaken, Resume, StreamStatus, Taken, Wiring, start};
+use kvindex_server::ingest::{
+    Handle, IngestHooks, RejectedCommands, Resume, SinkCompletion, StartMode, StreamStatus, start,
+};
 use parking_lot::Mutex;
 
 use crate::ingest_rig::{REGISTRATION, View, quick, recording, stream_id, subscription, truth};
 
 /// Arguments of a sink call.
-type Call = (Vec<Command>, Taken);
+type Call = (Vec<Command>, SinkCompletion);
 
 /// The shared index, in place of replicated ones.
 #[derive(Default)]
@@ -31,7 +33,7 @@ struct SharedIndex {
 }
 
 impl SharedIndex {
-    fn take(&self, commands: Vec<Command>) -> Result<(), NotTaken> {
+    fn take(&self, commands: Vec<Command>) -> Result<(), RejectedCommands> {
         let refuses =
             self.refusals.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)).is_ok();
         // Commands of one stream are rejected. Those of other streams in the same call are taken.
@@ -44,7 +46,7 @@ impl SharedIndex {
             assert_eq!(ignored, [0; 4], "{command:?}");
             views.entry(stream_of(&command).clone()).or_default().apply(command);
         }
-        refused.map_or(Ok(()), |stream| Err(NotTaken::Streams([stream].into())))
+        refused.map_or(Ok(()), |stream| Err(RejectedCommands::Streams([stream].into())))
     }
 
     fn resume(&self, stream: &StreamId) -> Option<Resume> {
@@ -94,7 +96,7 @@ impl Fleet {
 
     fn service(publisher: &Publisher, shared: &Arc<SharedIndex>, with_replay: bool) -> Handle {
         let [sink, applied, fell_back] = [(); 3].map(|()| Arc::clone(shared));
-        let wiring = Wiring {
+        let wiring = IngestHooks {
             // The result is reported later, from another thread, as in a cluster.
             sink: Arc::new(move |commands, taken| {
                 let waiting = &mut *sink.waiting.lock();
@@ -109,14 +111,14 @@ impl Fleet {
                 applied.resume(stream).filter(|_| !applied.hides_position.load(Ordering::Relaxed))
             }),
             fresh: Arc::new(|_| true),
-            fell_back: Arc::new(move |streams| fell_back.fell_back.lock().extend(streams.iter().cloned())),
+            on_fallback: Arc::new(move |streams| fell_back.fell_back.lock().extend(streams.iter().cloned())),
             replicated: true,
         };
         let service = start(quick(), &wiring).unwrap();
         for engine in publisher.endpoints() {
             let replay = with_replay.then_some(engine.replay.as_str());
             let source = subscription(engine.engine, &engine.publish, replay);
-            service.subscribe(source, Begin::OnStandby).unwrap();
+            service.subscribe(source, StartMode::OnStandby).unwrap();
         }
         service
     }

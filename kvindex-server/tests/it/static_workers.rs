@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kvindex_core::{GapPolicy, WorkerId};
 use kvindex_server::config::Config;
-use kvindex_server::{RawWorker, Running, WorkerDefinition};
+use kvindex_server::{RawWorker, RunningApp, WorkerDefinition};
 
 use crate::api_server::{Server, config};
 use crate::cluster_rig::Rig;
@@ -23,14 +23,14 @@ fn workers(ids: &[&str]) -> Vec<WorkerDefinition> {
 }
 
 /// Replaces the configured workers.
-fn list(running: &Running, workers: Vec<WorkerDefinition>) {
-    let mut config: Config = running.live_config().now();
+fn list(running: &RunningApp, workers: Vec<WorkerDefinition>) {
+    let mut config: Config = running.live_config().get();
     config.workers = workers;
-    running.live_config().take(&config, &[]);
+    running.live_config().apply(&config, &[]);
 }
 
-fn known(running: &Running) -> Vec<String> {
-    let known = running.node().known_workers();
+fn known(running: &RunningApp) -> Vec<String> {
+    let known = running.node().registered_workers();
     known.iter().map(|known| known.definition.spec.id.to_string()).collect()
 }
 

@@ -17,7 +17,7 @@ pub(super) struct Engine {
     /// Positions of the records of this generation, to publish them again after a restart.
     pub(super) history: Vec<usize>,
     /// Set after a requested restart: the records of this generation must be published again first.
-    pub(super) again: bool,
+    pub(super) needs_republish: bool,
     pub(super) replay_fault: ReplayFault,
     /// Subscriptions since the sockets were opened.
     pub(super) subscriptions: usize,
@@ -30,8 +30,8 @@ pub(super) struct Engine {
 }
 
 /// Adds the engine and the failed operation to a socket error.
-pub(super) fn failed(engine: u32, doing: &'static str) -> impl Fn(zmq::Error) -> PublisherError {
-    move |source| PublisherError::Socket { engine, doing, source }
+pub(super) fn socket_error(engine: u32, operation: &'static str) -> impl Fn(zmq::Error) -> PublisherError {
+    move |source| PublisherError::Socket { engine, doing: operation, source }
 }
 
 impl Engine {
@@ -62,7 +62,7 @@ impl Engine {
                 replay: address(options.replay_port),
             },
             history: Vec::new(),
-            again: false,
+            needs_republish: false,
             replay_fault: options.faults.replay.get(&header.index).copied().unwrap_or_default(),
             subscriptions: 0,
             buffer: VecDeque::new(),
@@ -99,13 +99,13 @@ impl Engine {
     }
 
     fn open_publish(&mut self, context: &Context, options: &PublisherOptions) -> Result<(), PublisherError> {
-        let setting = failed(self.index, "set up the publish socket");
-        let socket = context.socket(SocketType::XPUB).map_err(&setting)?;
+        let setup_error = socket_error(self.index, "set up the publish socket");
+        let socket = context.socket(SocketType::XPUB).map_err(&setup_error)?;
         // Report every subscription, not only the first one of a topic.
-        socket.set_xpub_verbose(true).map_err(&setting)?;
-        socket.set_sndhwm(options.hwm).map_err(&setting)?;
+        socket.set_xpub_verbose(true).map_err(&setup_error)?;
+        socket.set_sndhwm(options.hwm).map_err(&setup_error)?;
         if self.connects {
-            connect(&socket, &self.endpoints.publish, options).map_err(&setting)?;
+            connect(&socket, &self.endpoints.publish, options).map_err(&setup_error)?;
         } else {
             self.endpoints.publish = bind(&socket, &self.endpoints.publish, options)?;
         }
@@ -114,10 +114,10 @@ impl Engine {
     }
 
     fn open_router(&mut self, context: &Context, options: &PublisherOptions) -> Result<(), PublisherError> {
-        let setting = failed(self.index, "set up the replay socket");
-        let socket = context.socket(SocketType::ROUTER).map_err(&setting)?;
+        let setup_error = socket_error(self.index, "set up the replay socket");
+        let socket = context.socket(SocketType::ROUTER).map_err(&setup_error)?;
         // No limit: a replay may be as long as the buffer, and a full queue would truncate it.
-        socket.set_sndhwm(0).map_err(&setting)?;
+        socket.set_sndhwm(0).map_err(&setup_error)?;
         let endpoint = bind(&socket, &self.endpoints.replay, options)?;
         self.endpoints.replay = endpoint;
         self.router = Some(socket);
@@ -131,11 +131,11 @@ impl Engine {
         };
         let seq = record.seq.to_be_bytes();
         let frames: [&[u8]; 3] = [&record.topic, &seq, &record.payload];
-        socket.send_multipart(frames, 0).map_err(failed(self.index, "publish"))
+        socket.send_multipart(frames, 0).map_err(socket_error(self.index, "publish"))
     }
 
     /// Adds a record to the replay buffer. Drops the oldest one if the buffer is full.
-    pub(super) fn keep(&mut self, position: usize, limit: usize) {
+    pub(super) fn buffer_for_replay(&mut self, position: usize, limit: usize) {
         if self.buffer.len() >= limit {
             self.buffer.pop_front();
         }
@@ -153,7 +153,7 @@ impl Engine {
                 Ok(_) => {}
                 Err(zmq::Error::EAGAIN) => return Ok(()),
                 Err(zmq::Error::EINTR) => {}
-                Err(e) => return Err(failed(self.index, "read subscriptions")(e)),
+                Err(e) => return Err(socket_error(self.index, "read subscriptions")(e)),
             }
         }
     }

@@ -165,7 +165,7 @@ impl Publisher {
     /// Waits until every engine has its [`subscribers`](PublisherOptions::subscribers). Returns false after the timeout
     /// or if the publisher has stopped. Without subscribers, the first messages are lost and must be replayed.
     pub fn wait_for_subscribers(&self, timeout: Duration) -> bool {
-        self.ask(|reply| Command::WaitForSubscribers(timeout, reply)).unwrap_or(false)
+        self.request(|reply| Command::WaitForSubscribers(timeout, reply)).unwrap_or(false)
     }
 
     /// Publishes until `pos` records of the recording are published (the `pos` of a checkpoint), and returns their
@@ -175,7 +175,7 @@ impl Publisher {
     /// # Errors
     /// If a socket fails or the publisher is stopped.
     pub fn play_until(&self, pos: usize) -> Result<usize, PublisherError> {
-        self.ask(|reply| Command::Play(pos, reply))
+        self.request(|reply| Command::Play(pos, reply))
     }
 
     /// Publishes the rest of the recording.
@@ -226,7 +226,7 @@ impl Publisher {
     /// # Errors
     /// If the engine does not exist or its port cannot be bound again.
     pub fn restart(&self, engine: u32) -> Result<(), PublisherError> {
-        self.ask(|reply| Command::Restart(engine, reply))
+        self.request(|reply| Command::Restart(engine, reply))
     }
 
     /// Sets the fault of an engine's replay socket, and reopens the socket if it was closed.
@@ -234,7 +234,7 @@ impl Publisher {
     /// # Errors
     /// If the engine does not exist or its port cannot be bound again.
     pub fn set_replay_fault(&self, engine: u32, fault: ReplayFault) -> Result<(), PublisherError> {
-        self.ask(|reply| Command::SetReplayFault(engine, fault, reply))
+        self.request(|reply| Command::SetReplayFault(engine, fault, reply))
     }
 
     /// Tells the publisher to stop, even while publishing, and returns immediately. For signal handlers and other
@@ -248,10 +248,10 @@ impl Publisher {
     /// # Errors
     /// If the publisher had failed before.
     pub fn stop(mut self) -> Result<(), PublisherError> {
-        self.end()
+        self.stop_and_join()
     }
 
-    fn end(&mut self) -> Result<(), PublisherError> {
+    fn stop_and_join(&mut self) -> Result<(), PublisherError> {
         self.halt();
         match self.thread.take().map(JoinHandle::join) {
             None => Ok(()),
@@ -264,7 +264,7 @@ impl Publisher {
         self.commands.send(command).map_err(|_| PublisherError::Stopped)
     }
 
-    fn ask<T>(
+    fn request<T>(
         &self,
         command: impl FnOnce(SyncSender<Result<T, PublisherError>>) -> Command,
     ) -> Result<T, PublisherError> {

@@ -29,7 +29,7 @@ pub struct PublisherOptions {
     /// How long a closed socket continues to send queued messages.
     pub linger: Duration,
     /// Downtime of a restarting engine.
-    pub down: Duration,
+    pub downtime: Duration,
     /// Number of subscriptions per engine to wait for, at the start and after a restart.
     pub subscribers: usize,
     /// Timeout for subscriptions after a restart. Only applies to engines that had subscribers.
@@ -52,7 +52,7 @@ impl Default for PublisherOptions {
             // More than any recording has: messages are only lost through injected faults.
             hwm: 1_000_000,
             linger: Duration::from_secs(1),
-            down: Duration::from_millis(300),
+            downtime: Duration::from_millis(300),
             subscribers: 1,
             resubscribe_wait: Duration::from_secs(10),
             faults: Faults::default(),
@@ -97,7 +97,7 @@ impl SeqRange {
         Self { engine, seqs }
     }
 
-    fn holds(&self, engine: u32, seq: u64) -> bool {
+    fn contains(&self, engine: u32, seq: u64) -> bool {
         self.engine == engine && self.seqs.contains(&seq)
     }
 }
@@ -143,19 +143,19 @@ pub enum ReplayFault {
 
 impl Faults {
     pub(super) fn drops(&self, engine: u32, seq: u64) -> bool {
-        self.drop.iter().any(|range| range.holds(engine, seq))
+        self.drop.iter().any(|range| range.contains(engine, seq))
     }
 
     pub(super) fn loses(&self, engine: u32, seq: u64) -> bool {
-        self.lose.iter().any(|range| range.holds(engine, seq))
+        self.lose.iter().any(|range| range.contains(engine, seq))
     }
 
-    pub(super) fn doubles(&self, engine: u32, seq: u64) -> bool {
-        self.dup.iter().any(|range| range.holds(engine, seq))
+    pub(super) fn duplicates(&self, engine: u32, seq: u64) -> bool {
+        self.dup.iter().any(|range| range.contains(engine, seq))
     }
 
     /// Returns true if the record at `position` is dropped at random.
-    pub(super) fn drops_by_chance(&self, position: usize) -> bool {
+    pub(super) fn drops_randomly(&self, position: usize) -> bool {
         let random = crate::splitmix64(self.seed ^ crate::splitmix64(position as u64));
         // The upper 53 bits, which an f64 represents exactly, scaled to 0..1.
         ((random >> 11) as f64) / ((1u64 << 53) as f64) < self.drop_fraction

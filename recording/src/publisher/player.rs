@@ -95,7 +95,7 @@ impl Player {
     pub(super) fn run(mut self, commands: &Receiver<Command>) -> Result<(), PublisherError> {
         while !self.stopped() {
             match commands.try_recv() {
-                Ok(command) => self.obey(command),
+                Ok(command) => self.handle_command(command),
                 Err(TryRecvError::Empty) => self.pump(TICK)?,
                 Err(TryRecvError::Disconnected) => break,
             }
@@ -103,7 +103,7 @@ impl Player {
         Ok(())
     }
 
-    fn obey(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         // Ignore send errors: the caller may have stopped waiting.
         match command {
             Command::Play(until, reply) => drop(reply.send(self.play(until))),
@@ -121,8 +121,8 @@ impl Player {
         let recording = Arc::clone(&self.recording);
         let until = until.min(recording.records.len());
         for index in 0..self.engines.len() {
-            if self.engine(index as u32)?.again {
-                self.play_life_again(index as u32)?;
+            if self.engine(index as u32)?.needs_republish {
+                self.republish_generation(index as u32)?;
             }
         }
         let mut clock = Clock::start(self.options.pace);
@@ -141,7 +141,7 @@ impl Player {
             self.advance();
             if self.restarts.remove(&(record.engine, record.seq)) {
                 self.restart(record.engine)?;
-                self.play_life_again(record.engine)?;
+                self.republish_generation(record.engine)?;
             }
         }
         self.pump(Duration::ZERO)?;
@@ -157,32 +157,32 @@ impl Player {
         let position = self.position;
         let faults = &self.options.faults;
         // The loss can only be detected by a later message of the engine; see `Faults::drop_fraction`.
-        let another_comes = self.next_of_engine.get(position).is_some_and(|&next| next < until);
+        let has_successor = self.next_of_engine.get(position).is_some_and(|&next| next < until);
         let lost = faults.loses(record.engine, record.seq);
         let dropped = !lost
             && (faults.drops(record.engine, record.seq)
-                || (another_comes && faults.drops_by_chance(position)));
-        let doubled = !lost && !dropped && faults.doubles(record.engine, record.seq);
+                || (has_successor && faults.drops_randomly(position)));
+        let duplicated = !lost && !dropped && faults.duplicates(record.engine, record.seq);
         let limit = self.options.buffer_steps;
         let engine = self.engine(record.engine)?;
-        for _ in 0..if lost || dropped { 0 } else { 1 + u8::from(doubled) } {
+        for _ in 0..if lost || dropped { 0 } else { 1 + u8::from(duplicated) } {
             engine.send(record)?;
         }
         if !lost {
-            engine.keep(position, limit);
+            engine.buffer_for_replay(position, limit);
         }
         self.shared.count(|stats| {
-            stats.published += u64::from(!lost && !dropped) + u64::from(doubled);
+            stats.published += u64::from(!lost && !dropped) + u64::from(duplicated);
             stats.dropped += u64::from(dropped);
             stats.lost += u64::from(lost);
-            stats.duplicated += u64::from(doubled);
+            stats.duplicated += u64::from(duplicated);
         });
         Ok(())
     }
 
     fn restart_on_request(&mut self, index: u32) -> Result<(), PublisherError> {
         self.restart(index)?;
-        self.engine(index)?.again = true;
+        self.engine(index)?.needs_republish = true;
         Ok(())
     }
 
@@ -190,9 +190,9 @@ impl Player {
     fn restart(&mut self, index: u32) -> Result<(), PublisherError> {
         let had_subscribers = self.engine(index)?.subscriptions > 0;
         // Give queued messages time to be sent before the sockets close.
-        self.pump_for(self.options.down / 2)?;
+        self.pump_for(self.options.downtime / 2)?;
         self.engine(index)?.close();
-        self.pump_for(self.options.down)?;
+        self.pump_for(self.options.downtime)?;
         self.reopen(index)?;
         if had_subscribers {
             let wait = self.options.resubscribe_wait;
@@ -215,7 +215,7 @@ impl Player {
     }
 
     /// Publishes the records of the engine's generation again, from seq 0, without faults.
-    fn play_life_again(&mut self, index: u32) -> Result<(), PublisherError> {
+    fn republish_generation(&mut self, index: u32) -> Result<(), PublisherError> {
         let recording = Arc::clone(&self.recording);
         let limit = self.options.buffer_steps;
         let history = self.engine(index)?.history.clone();
@@ -228,10 +228,10 @@ impl Player {
             }
             let engine = self.engine(index)?;
             engine.send(record)?;
-            engine.keep(position, limit);
+            engine.buffer_for_replay(position, limit);
             self.shared.count(|stats| stats.published += 1);
         }
-        self.engine(index)?.again = false;
+        self.engine(index)?.needs_republish = false;
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 use zmq::{DONTWAIT, Socket};
 
 use super::PublisherError;
-use super::engine::{Engine, failed};
+use super::engine::{Engine, socket_error};
 use super::options::{ReplayFault, ReplayFrames};
 use crate::container::Record;
 
@@ -12,7 +12,7 @@ const END_SEQ: [u8; 8] = [0xff; 8];
 
 /// Counters of handled replay requests.
 #[derive(Default)]
-pub(super) struct Served {
+pub(super) struct ReplayCounts {
     pub(super) requests: u64,
     pub(super) messages: u64,
     pub(super) bad: u64,
@@ -23,14 +23,14 @@ pub(super) fn serve(
     engine: &mut Engine,
     records: &[Record],
     frames: ReplayFrames,
-) -> Result<Served, PublisherError> {
-    let mut served = Served::default();
+) -> Result<ReplayCounts, PublisherError> {
+    let mut served = ReplayCounts::default();
     while let Some(router) = &engine.router {
         let request = match router.recv_multipart(DONTWAIT) {
             Ok(request) => request,
             Err(zmq::Error::EAGAIN) => break,
             Err(zmq::Error::EINTR) => continue,
-            Err(e) => return Err(failed(engine.index, "read a replay request")(e)),
+            Err(e) => return Err(socket_error(engine.index, "read a replay request")(e)),
         };
         let [peer, _delimiter, start] = request.as_slice() else {
             // Like real engines, ignore requests without exactly three frames.
@@ -42,14 +42,14 @@ pub(super) fn serve(
             continue;
         };
         served.requests += 1;
-        let answer = Answer { router, peer, frames };
+        let writer = ReplayWriter { router, peer, frames };
         let wanted = engine
             .buffer
             .iter()
             .filter_map(|&position| records.get(position))
             .filter(|record| record.seq >= u64::from_be_bytes(start));
-        let sent = answer.play(wanted, engine.replay_fault);
-        served.messages += sent.map_err(failed(engine.index, "answer a replay request"))?;
+        let sent = writer.send_records(wanted, engine.replay_fault);
+        served.messages += sent.map_err(socket_error(engine.index, "answer a replay request"))?;
         if matches!(engine.replay_fault, ReplayFault::DieMidway(_)) {
             engine.router = None;
         }
@@ -57,21 +57,21 @@ pub(super) fn serve(
     Ok(served)
 }
 
-struct Answer<'a> {
+struct ReplayWriter<'a> {
     router: &'a Socket,
     peer: &'a [u8],
     frames: ReplayFrames,
 }
 
-impl Answer<'_> {
-    fn play<'r>(
+impl ReplayWriter<'_> {
+    fn send_records<'r>(
         &self,
         records: impl Iterator<Item = &'r Record>,
         fault: ReplayFault,
     ) -> Result<u64, zmq::Error> {
         let limit = match fault {
             ReplayFault::Silent => return Ok(0),
-            ReplayFault::Garbage => return self.garbage(),
+            ReplayFault::Garbage => return self.send_garbage(),
             ReplayFault::DieMidway(n) | ReplayFault::StallAfter(n) => n,
             ReplayFault::None | ReplayFault::NoEndMarker => usize::MAX,
         };
@@ -93,7 +93,7 @@ impl Answer<'_> {
         }
     }
 
-    fn garbage(&self) -> Result<u64, zmq::Error> {
+    fn send_garbage(&self) -> Result<u64, zmq::Error> {
         self.send(&[b"\xde\xad\xbe\xef"])?;
         self.send(&[b"", b"", b"short", b"\xc1"])?;
         self.send(&[b"", b"", b"", b"", b"", b"", b""])?;

@@ -41,7 +41,7 @@ fn while_polling<T: Send>(socket: &Socket, work: impl FnOnce() -> T + Send) -> T
 
 fn to(endpoint: &str) -> PublisherOptions {
     let publish_to = [(0, endpoint.to_owned())].into();
-    PublisherOptions { publish_to, down: Duration::from_millis(50), ..PublisherOptions::default() }
+    PublisherOptions { publish_to, downtime: Duration::from_millis(50), ..PublisherOptions::default() }
 }
 
 #[test]

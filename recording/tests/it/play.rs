@@ -10,7 +10,7 @@ use crate::subscriber::{Received, Subscriber, last_generations};
 use crate::{case, recording};
 
 fn with(faults: Faults) -> PublisherOptions {
-    PublisherOptions { faults, down: Duration::from_millis(100), ..PublisherOptions::default() }
+    PublisherOptions { faults, downtime: Duration::from_millis(100), ..PublisherOptions::default() }
 }
 
 /// Plays a case to its end. Returns the received messages, the publisher's counters and the missing messages.

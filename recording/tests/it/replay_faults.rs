@@ -21,7 +21,7 @@ fn played(options: PublisherOptions) -> (Publisher, Context) {
 fn with(fault: ReplayFault) -> PublisherOptions {
     PublisherOptions {
         faults: Faults { replay: [(0, fault)].into(), ..Faults::default() },
-        down: Duration::from_millis(50),
+        downtime: Duration::from_millis(50),
         ..PublisherOptions::default()
     }
 }

@@ -124,9 +124,9 @@ fn hybrid_models_have_presence_per_group_and_hash_block() {
     let groups: Vec<_> =
         engine.groups.iter().map(|g| (g.event_kind(), g.block_size, g.sliding_window)).collect();
     assert_eq!(groups, [group("full_attention", 32, None), group("sliding_window", 16, Some(40))]);
-    assert!(!header.hides_group_kinds());
-    assert!(Recording::open_header(&case("hybrid-swa-v0.20.2")).unwrap().hides_group_kinds());
-    assert!(!Recording::open_header(&case("basic-v0.20.2")).unwrap().hides_group_kinds());
+    assert!(!header.lacks_group_kinds());
+    assert!(Recording::open_header(&case("hybrid-swa-v0.20.2")).unwrap().lacks_group_kinds());
+    assert!(!Recording::open_header(&case("basic-v0.20.2")).unwrap().lacks_group_kinds());
     let mamba = checkpoints("hybrid-mamba");
     let query = &mamba[3].queries[0];
     assert_eq!(query.engines[0].present, ["1111111", "0000001"]);

@@ -15,12 +15,12 @@ const DEADLINE: Duration = Duration::from_secs(1);
 
 /// Gaps between answers of one node, or of any node.
 #[derive(Debug, Default)]
-struct Silence {
+struct AnswerGaps {
     last: Option<Instant>,
     longest: Duration,
 }
 
-impl Silence {
+impl AnswerGaps {
     fn answered(&mut self, now: Instant) {
         if let Some(last) = self.last.replace(now) {
             self.longest = self.longest.max(now.saturating_duration_since(last));
@@ -29,12 +29,12 @@ impl Silence {
 }
 
 #[derive(Debug, Default)]
-struct Board {
+struct SharedStats {
     /// Whether each node is expected to answer.
     up: Vec<AtomicBool>,
     /// Gaps between answers, per node.
-    silences: Vec<Mutex<Silence>>,
-    any: Mutex<Silence>,
+    silences: Vec<Mutex<AnswerGaps>>,
+    any: Mutex<AnswerGaps>,
     answered: AtomicU64,
     refused: AtomicU64,
     failed: AtomicU64,
@@ -45,13 +45,13 @@ struct Board {
 /// Running clients.
 #[derive(Debug)]
 pub(crate) struct Clients {
-    board: Arc<Board>,
+    board: Arc<SharedStats>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 /// Results of the clients.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Seen {
+pub(crate) struct ClientResults {
     pub(crate) answered: u64,
     /// Queries that a node rejected because it was overloaded.
     pub(crate) refused: u64,
@@ -65,7 +65,7 @@ pub(crate) struct Seen {
     pub(crate) worst: Duration,
 }
 
-impl Seen {
+impl ClientResults {
     /// Adds the results of another run.
     pub(crate) fn add(&mut self, other: Self) {
         self.answered += other.answered;
@@ -84,13 +84,13 @@ fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 impl Clients {
     /// Starts one client per node that sends `request` at the given interval.
     pub(crate) fn start(channels: Vec<Channel>, request: &v1::MatchRequest, every: Duration) -> Self {
-        let board = Arc::new(Board {
+        let board = Arc::new(SharedStats {
             up: channels.iter().map(|_| AtomicBool::new(true)).collect(),
             silences: channels.iter().map(|_| Mutex::default()).collect(),
-            ..Board::default()
+            ..SharedStats::default()
         });
         let ask = |(number, channel)| {
-            tokio::spawn(ask(
+            tokio::spawn(query_loop(
                 Arc::clone(&board),
                 number,
                 QueryServiceClient::new(channel),
@@ -110,14 +110,14 @@ impl Clients {
     }
 
     /// Stops the clients and returns their results.
-    pub(crate) async fn stop(self) -> Seen {
+    pub(crate) async fn stop(self) -> ClientResults {
         self.board.stop.store(true, Ordering::SeqCst);
         for task in self.tasks {
             // A panicked client shows up as missing answers.
             let _ = task.await;
         }
         let board = &self.board;
-        Seen {
+        ClientResults {
             answered: board.answered.load(Ordering::SeqCst),
             refused: board.refused.load(Ordering::SeqCst),
             failed: board.failed.load(Ordering::SeqCst),
@@ -128,8 +128,8 @@ impl Clients {
     }
 }
 
-async fn ask(
-    board: Arc<Board>,
+async fn query_loop(
+    board: Arc<SharedStats>,
     number: usize,
     mut client: QueryServiceClient<Channel>,
     request: v1::MatchRequest,

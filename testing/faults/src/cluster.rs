@@ -12,7 +12,7 @@ use kvindex_client::v1::cluster_service_client::ClusterServiceClient;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Endpoint;
 
-use crate::http::{self, Key};
+use crate::http::{self, Credentials};
 use crate::network::Network;
 use crate::secrets::{Bearer, Role, Secrets};
 
@@ -20,10 +20,10 @@ use crate::secrets::{Bearer, Role, Secrets};
 pub type Channel = InterceptedService<tonic::transport::Channel, Bearer>;
 
 /// Timeout of bootstrap, catch-up and convergence.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
 /// Timeout of a single request.
-const CALL: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Ports used in a network namespace, where no other program uses any.
 const PORTS: (u16, u16) = (9590, 9591);
 
@@ -66,17 +66,17 @@ impl Cluster {
     /// Prepares `count` nodes that form a cluster once they are started with [`Self::run`].
     pub fn start(options: Options, name: &str, count: usize) -> anyhow::Result<Self> {
         let mut cluster = Self::empty(options, name, count)?;
-        cluster.make_room(count)?;
+        cluster.prepare_nodes(count)?;
         Ok(cluster)
     }
 
     /// Like [`Self::start`], with TLS and tokens for clients and mutual TLS between nodes.
-    pub fn locked(options: Options, name: &str, count: usize) -> anyhow::Result<Self> {
+    pub fn start_secured(options: Options, name: &str, count: usize) -> anyhow::Result<Self> {
         let mut cluster = Self::empty(options, name, count)?;
         let hosts = (0..count).map(|number| cluster.options.network.host(number)).collect();
         let folder = cluster.folder.join("secrets");
         cluster.secrets = Some(Secrets::make(&cluster.options.program, &folder, hosts)?);
-        cluster.make_room(count)?;
+        cluster.prepare_nodes(count)?;
         Ok(cluster)
     }
 
@@ -87,19 +87,19 @@ impl Cluster {
     }
 
     /// Prepares a single node without a cluster.
-    pub fn alone(options: Options, name: &str) -> anyhow::Result<Self> {
+    pub fn standalone(options: Options, name: &str) -> anyhow::Result<Self> {
         let mut cluster = Self::start(options, name, 1)?;
         cluster.founders = 0;
         Ok(cluster)
     }
 
     /// Prepares an additional node that joins the cluster. Returns its number.
-    pub fn one_more(&mut self) -> anyhow::Result<usize> {
-        self.make_room(1)?;
+    pub fn add_node(&mut self) -> anyhow::Result<usize> {
+        self.prepare_nodes(1)?;
         Ok(self.nodes.len() - 1)
     }
 
-    fn make_room(&mut self, count: usize) -> anyhow::Result<()> {
+    fn prepare_nodes(&mut self, count: usize) -> anyhow::Result<()> {
         let mut free = free_ports(2 * count)?.into_iter();
         for number in self.nodes.len()..self.nodes.len() + count {
             let host = self.options.network.host(number);
@@ -109,7 +109,8 @@ impl Cluster {
             };
             let listen = format!("{host}:{port}");
             let scheme = if self.secrets.is_some() { "https" } else { "http" };
-            let endpoint = Endpoint::from_shared(format!("{scheme}://{listen}"))?.connect_timeout(CALL);
+            let endpoint =
+                Endpoint::from_shared(format!("{scheme}://{listen}"))?.connect_timeout(CALL_TIMEOUT);
             let channel = match &self.secrets {
                 None => endpoint.connect_lazy(),
                 Some(secrets) => endpoint.tls_config(secrets.grpc())?.connect_lazy(),
@@ -163,7 +164,7 @@ impl Cluster {
     pub fn get(&self, number: usize, path: &str) -> Option<(u16, String)> {
         let key = |secrets: &Secrets| {
             let authorization = secrets.bearer(Role::Operator).ok()?;
-            Some(Key { tls: secrets.http(), authorization })
+            Some(Credentials { tls: secrets.http(), authorization })
         };
         let key = self.secrets.as_ref().and_then(key);
         http::get(&self.address(number), path, key.as_ref())
@@ -276,7 +277,7 @@ impl Cluster {
     pub async fn status(&self, number: usize, digests: bool) -> anyhow::Result<v1::ClusterStatusResponse> {
         let mut client = ClusterServiceClient::new(self.channel(number)?);
         let call = client.cluster_status(v1::ClusterStatusRequest { digests });
-        Ok(tokio::time::timeout(CALL, call).await.context("request timed out")??.into_inner())
+        Ok(tokio::time::timeout(CALL_TIMEOUT, call).await.context("request timed out")??.into_inner())
     }
 
     /// Waits until every node is a member, is a voter of every shard and has applied the log.
@@ -291,7 +292,7 @@ impl Cluster {
                 }
             }
             let Some((number, why)) = waiting else { return Ok(()) };
-            if self.has_ended(number)? || started.elapsed() > PATIENCE {
+            if self.has_ended(number)? || started.elapsed() > WAIT_TIMEOUT {
                 let log = self.log(number);
                 let last: Vec<&str> = log.lines().rev().take(4).collect();
                 bail!("node {} is not ready: {why:#}; last log lines:\n{}", number + 1, last.join("\n"));
@@ -360,7 +361,7 @@ impl Cluster {
             if all.iter().all(|digests| !digests.is_empty() && *digests == all[0]) {
                 return Ok(());
             }
-            if started.elapsed() > PATIENCE {
+            if started.elapsed() > WAIT_TIMEOUT {
                 bail!("the nodes' digests differ: {all:x?}");
             }
             tokio::time::sleep(POLL).await;

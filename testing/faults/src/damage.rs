@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use kvindex_faults::cluster::Cluster;
 
-use crate::rows::{AWAY, LENGTH, others};
-use crate::stage::{Outcome, Play, Stage};
+use crate::rows::{DOWNTIME_S, LENGTH, others};
+use crate::stage::{Harness, Outcome, TestSettings};
 
 /// Time in which a node must stop after its disk is full.
-const MUST_STOP: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Mounts a tmpfs of `mib` MiB as a node's data directory.
 fn small_disk(cluster: &Cluster, number: usize, mib: u32) -> anyhow::Result<()> {
@@ -38,10 +38,10 @@ fn fill(folder: &Path) -> anyhow::Result<PathBuf> {
 
 /// A node with a full disk must stop and log the reason, must not stay up after a restart, and must recover once the
 /// disk has space.
-pub(crate) async fn disk_full(play: &Play, leader: bool) -> anyhow::Result<Outcome> {
+pub(crate) async fn disk_full(play: &TestSettings, leader: bool) -> anyhow::Result<Outcome> {
     let name = if leader { "full-leader" } else { "full-follower" };
     let prepare = |cluster: &Cluster| cluster.all().try_for_each(|number| small_disk(cluster, number, 24));
-    let mut stage = Stage::set_up_with(play, name, LENGTH, false, prepare).await?;
+    let mut stage = Harness::set_up_with(play, name, LENGTH, false, prepare).await?;
     let victim = if leader { stage.leader().await? } else { stage.follower().await? };
     let fault = Instant::now();
     let filler = fill(&stage.cluster.data(victim))?;
@@ -58,13 +58,13 @@ pub(crate) async fn disk_full(play: &Play, leader: bool) -> anyhow::Result<Outco
     stage.finish().await
 }
 
-async fn until_stopped(stage: &mut Stage, victim: usize, fault: Instant) -> anyhow::Result<()> {
+async fn until_stopped(stage: &mut Harness, victim: usize, fault: Instant) -> anyhow::Result<()> {
     while !stage.cluster.has_ended(victim)? {
         if stage.cluster.log(victim).contains("must stop") {
             // The node is shutting down and rejects new calls.
             stage.clients.expect(victim, false);
         }
-        if fault.elapsed() > MUST_STOP {
+        if fault.elapsed() > STOP_TIMEOUT {
             bail!("node {} still runs although it cannot write", victim + 1);
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -105,7 +105,7 @@ fn newest(folder: &Path, fits: &dyn Fn(&Path) -> bool) -> Option<PathBuf> {
 }
 
 /// Starts a node with damaged data. It must log the file `named` and join under a new id.
-async fn comes_back_anew(mut stage: Stage, victim: usize, named: &str) -> anyhow::Result<Outcome> {
+async fn expect_rejoin(mut stage: Harness, victim: usize, named: &str) -> anyhow::Result<Outcome> {
     let before = stage.cluster.node_id(victim)?;
     stage.cluster.run(victim)?;
     stage.until_ready().await?;
@@ -118,8 +118,8 @@ async fn comes_back_anew(mut stage: Stage, victim: usize, named: &str) -> anyhow
 }
 
 /// Corrupts the newest log file.
-pub(crate) async fn corrupt_log(play: &Play) -> anyhow::Result<Outcome> {
-    let mut stage = Stage::set_up(play, "corrupt-log", LENGTH, false).await?;
+pub(crate) async fn corrupt_log(play: &TestSettings) -> anyhow::Result<Outcome> {
+    let mut stage = Harness::set_up(play, "corrupt-log", LENGTH, false).await?;
     let victim = stage.leader().await?;
     let fault = Instant::now();
     stage.kill(victim)?;
@@ -130,17 +130,17 @@ pub(crate) async fn corrupt_log(play: &Play) -> anyhow::Result<Outcome> {
     let file = newest(&stage.cluster.data(victim).join("log"), &is_log).context("no log file")?;
     let place = flip(&file)?;
     stage.note(format!("byte {place} of {} flipped", file.file_name().unwrap_or_default().display()));
-    stage.pause(AWAY).await;
-    comes_back_anew(stage, victim, "is damaged").await
+    stage.pause(DOWNTIME_S).await;
+    expect_rejoin(stage, victim, "is damaged").await
 }
 
 /// Corrupts a snapshot. Snapshots are taken after every MiB of log here.
-pub(crate) async fn corrupt_snapshot(play: &Play) -> anyhow::Result<Outcome> {
+pub(crate) async fn corrupt_snapshot(play: &TestSettings) -> anyhow::Result<Outcome> {
     let mut play = play.clone();
     // A single shard and a higher event rate, so that a snapshot is taken before the recording ends.
     play.options.flags.extend(["--cluster-snapshot-log", "1MiB", "--cluster-shards", "1"].map(String::from));
     play.rate *= 2.0;
-    let mut stage = Stage::set_up(&play, "corrupt-snapshot", LENGTH, false).await?;
+    let mut stage = Harness::set_up(&play, "corrupt-snapshot", LENGTH, false).await?;
     let victim = stage.leader().await?;
     let folder = stage.cluster.data(victim).join("snapshots");
     let is_snapshot = |path: &Path| path.extension().is_some_and(|end| end == "snapshot");
@@ -157,19 +157,19 @@ pub(crate) async fn corrupt_snapshot(play: &Play) -> anyhow::Result<Outcome> {
     stage.measure_gap(fault, &others(&stage, victim)).await?;
     let place = flip(&file)?;
     stage.note(format!("byte {place} of {} flipped", file.file_name().unwrap_or_default().display()));
-    comes_back_anew(stage, victim, "snapshot of shard").await
+    expect_rejoin(stage, victim, "snapshot of shard").await
 }
 
 /// Deletes a node's data directory.
-pub(crate) async fn wipe(play: &Play) -> anyhow::Result<Outcome> {
-    let mut stage = Stage::set_up(play, "wipe", LENGTH, false).await?;
+pub(crate) async fn wipe(play: &TestSettings) -> anyhow::Result<Outcome> {
+    let mut stage = Harness::set_up(play, "wipe", LENGTH, false).await?;
     let victim = stage.leader().await?;
     let before = stage.cluster.node_id(victim)?;
     let fault = Instant::now();
     stage.kill(victim)?;
     stage.measure_gap(fault, &others(&stage, victim)).await?;
     fs::remove_dir_all(stage.cluster.data(victim))?;
-    stage.pause(AWAY).await;
+    stage.pause(DOWNTIME_S).await;
     stage.cluster.run(victim)?;
     stage.until_ready().await?;
     let after = stage.cluster.node_id(victim)?;
@@ -186,8 +186,8 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
 
 /// Starts a node from an outdated copy of its data. It must detect that, stop, and rejoin under a new id without
 /// disturbing the leaders.
-pub(crate) async fn old_copy(play: &Play) -> anyhow::Result<Outcome> {
-    let mut stage = Stage::set_up(play, "old-copy", LENGTH, false).await?;
+pub(crate) async fn old_copy(play: &TestSettings) -> anyhow::Result<Outcome> {
+    let mut stage = Harness::set_up(play, "old-copy", LENGTH, false).await?;
     let victim = stage.follower().await?;
     let before = stage.cluster.node_id(victim)?;
     let data = stage.cluster.data(victim);

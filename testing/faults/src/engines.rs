@@ -17,7 +17,7 @@ use kvindex_recording::{Checkpoint, Pace, Publisher, PublisherOptions, Record, R
 use crate::MODEL;
 
 /// Time in which all nodes must have subscribed to all engines.
-const SUBSCRIBE: Duration = Duration::from_secs(30);
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A recording with the engines' own answers.
 #[derive(Debug)]
@@ -102,9 +102,10 @@ impl Engines {
             client.register(request).await.with_context(|| format!("cannot register {}", engine.name))?;
         }
         let publisher = Arc::clone(&self.publisher);
-        let heard = tokio::task::spawn_blocking(move || publisher.wait_for_subscribers(SUBSCRIBE)).await?;
+        let heard =
+            tokio::task::spawn_blocking(move || publisher.wait_for_subscribers(SUBSCRIBE_TIMEOUT)).await?;
         if !heard {
-            bail!("not all nodes subscribed to all engines within {} s", SUBSCRIBE.as_secs());
+            bail!("not all nodes subscribed to all engines within {} s", SUBSCRIBE_TIMEOUT.as_secs());
         }
         Ok(())
     }

@@ -9,19 +9,19 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 /// Timeout of a request.
-const CALL: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Credentials for a node with TLS and authentication.
-pub(crate) struct Key {
+pub(crate) struct Credentials {
     pub(crate) tls: Arc<ClientConfig>,
     /// Value of the `authorization` header.
     pub(crate) authorization: String,
 }
 
 /// Sends a GET request. Returns status and body, or `None` without an answer.
-pub(crate) fn get(address: &str, path: &str, key: Option<&Key>) -> Option<(u16, String)> {
+pub(crate) fn get(address: &str, path: &str, key: Option<&Credentials>) -> Option<(u16, String)> {
     let stream = TcpStream::connect(address).ok()?;
-    stream.set_read_timeout(Some(CALL)).ok()?;
+    stream.set_read_timeout(Some(CALL_TIMEOUT)).ok()?;
     let authorization =
         key.map(|key| format!("authorization: {}\r\n", key.authorization)).unwrap_or_default();
     let request =

@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 use crate::report;
 use crate::rows::others;
-use crate::stage::{Outcome, Play, Stage};
+use crate::stage::{Harness, Outcome, TestSettings};
 
 /// Seconds before a killed node is restarted.
-const AWAY: f64 = 0.5;
+const DOWNTIME_S: f64 = 0.5;
 
 /// Kills `count` leaders. Returns the text to print and whether the run passed. Uses several clusters in sequence,
 /// because a recording ends before all kills are done.
-pub(crate) async fn run(play: &Play, count: usize) -> anyhow::Result<(String, bool)> {
+pub(crate) async fn run(play: &TestSettings, count: usize) -> anyhow::Result<(String, bool)> {
     let mut report = report::Report::default();
     let mut all = Outcome { equal: true, truth: true, ..Outcome::default() };
     let mut rounds = 0;
@@ -41,9 +41,10 @@ pub(crate) async fn run(play: &Play, count: usize) -> anyhow::Result<(String, bo
     Ok((format!("{summary}\n\n{}", report.text()), good))
 }
 
-async fn round(play: &Play, most: usize, number: usize) -> anyhow::Result<Outcome> {
+async fn round(play: &TestSettings, most: usize, number: usize) -> anyhow::Result<Outcome> {
     // Run as long as the engines have batches to send.
-    let mut stage = Stage::set_up(play, &format!("kills-{number}"), Duration::from_secs(3600), false).await?;
+    let mut stage =
+        Harness::set_up(play, &format!("kills-{number}"), Duration::from_secs(3600), false).await?;
     let mut done = 0;
     while done < most && stage.has_more_than(play.rate as usize * 4) {
         let victim = stage.leader().await?;
@@ -52,7 +53,7 @@ async fn round(play: &Play, most: usize, number: usize) -> anyhow::Result<Outcom
         let gap = stage.measure_gap(fault, &others(&stage, victim)).await?;
         done += 1;
         eprintln!("{number}.{done}: node {} killed, write gap {} ms", victim + 1, gap.as_millis());
-        stage.pause(AWAY).await;
+        stage.pause(DOWNTIME_S).await;
         stage.cluster.run(victim)?;
         stage.until_ready().await?;
         // The restarted node has to subscribe to the engines before the next kill.

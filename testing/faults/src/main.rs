@@ -39,8 +39,8 @@ use kvindex_faults::cluster::Options;
 use kvindex_faults::network::Network;
 
 use engines::Case;
-use rows::Row;
-use stage::{NODES, Play};
+use rows::Fault;
+use stage::{NODES, TestSettings};
 
 /// Model name that workers are registered with.
 const MODEL: &str = "faults-model";
@@ -50,7 +50,7 @@ const MODEL: &str = "faults-model";
 struct Args {
     /// Run only these faults
     #[arg(long, value_delimiter = ',')]
-    only: Vec<Row>,
+    only: Vec<Fault>,
     /// Kill the leader N times instead of running all faults
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "50")]
     kills: Option<usize>,
@@ -105,14 +105,14 @@ fn main() -> anyhow::Result<ExitCode> {
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn play(args: &Args) -> anyhow::Result<Play> {
+fn play(args: &Args) -> anyhow::Result<TestSettings> {
     let beside = std::env::current_exe()?.with_file_name("kvindex");
     let program = args.program.clone().unwrap_or(beside);
     ensure!(program.exists(), "{} not found; run `cargo build --bin kvindex`", program.display());
     let bundled = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../recording/cases").join("conv-a");
     let case = Case::open(args.recording.as_deref().unwrap_or(&bundled))?;
     let network = args.namespaces.clone().map_or(Network::Loopback, Network::Namespaces);
-    Ok(Play {
+    Ok(TestSettings {
         options: Options { program, network, flags: args.flags.clone() },
         case: Arc::new(case),
         rate: args.rate,
@@ -129,7 +129,7 @@ async fn run(args: Args) -> anyhow::Result<bool> {
         _ if args.soak => soak::run(&play, args.minutes, !args.plain).await?,
         Some(count) => kills::run(&play, count).await?,
         None => {
-            let rows = if args.only.is_empty() { Row::ALL.to_vec() } else { args.only.clone() };
+            let rows = if args.only.is_empty() { Fault::ALL.to_vec() } else { args.only.clone() };
             table(&play, &rows).await
         }
     };
@@ -141,7 +141,7 @@ async fn run(args: Args) -> anyhow::Result<bool> {
     Ok(good)
 }
 
-async fn table(play: &Play, rows: &[Row]) -> (String, bool) {
+async fn table(play: &TestSettings, rows: &[Fault]) -> (String, bool) {
     let mut report = report::Report::default();
     for row in rows {
         eprintln!("{} ...", row.name());

@@ -108,7 +108,7 @@ impl Network {
     }
 
     /// Ends a cut.
-    pub fn mend(&self, from: usize, to: usize) -> anyhow::Result<()> {
+    pub fn heal(&self, from: usize, to: usize) -> anyhow::Result<()> {
         self.rule("del", from, to)
     }
 

@@ -5,14 +5,19 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 
 use crate::rows::{LENGTH, others};
-use crate::stage::{Outcome, Play, Stage};
+use crate::stage::{Harness, Outcome, TestSettings};
 
 /// Duration of the partition: several elections, and longer than a node takes to report that it is disconnected.
-const APART: Duration = Duration::from_secs(4);
+const PARTITION_TIME: Duration = Duration::from_secs(4);
 
 /// Drops what the leader sends to the others, what they send to the leader, or both.
-pub(crate) async fn leader(play: &Play, name: &str, sends: bool, hears: bool) -> anyhow::Result<Outcome> {
-    let mut stage = Stage::set_up(play, name, LENGTH, false).await?;
+pub(crate) async fn leader(
+    play: &TestSettings,
+    name: &str,
+    sends: bool,
+    hears: bool,
+) -> anyhow::Result<Outcome> {
+    let mut stage = Harness::set_up(play, name, LENGTH, false).await?;
     let victim = stage.leader().await?;
     let rest = others(&stage, victim);
     let network = stage.cluster.network().clone();
@@ -27,9 +32,9 @@ pub(crate) async fn leader(play: &Play, name: &str, sends: bool, hears: bool) ->
     }
     let fault = Instant::now();
     let gap = stage.measure_gap(fault, &rest).await.context("while the leader was disconnected");
-    stage.pause(APART.saturating_sub(fault.elapsed()).as_secs_f64()).await;
+    stage.pause(PARTITION_TIME.saturating_sub(fault.elapsed()).as_secs_f64()).await;
     for (from, to) in &cuts {
-        network.mend(*from, *to)?;
+        network.heal(*from, *to)?;
     }
     gap?;
     stage.finish().await

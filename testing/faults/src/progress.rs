@@ -12,8 +12,8 @@ use crate::cluster::{Channel, Cluster};
 
 const POLL: Duration = Duration::from_millis(5);
 /// Time without progress after which a node's streams count as stuck.
-const STILL: Duration = Duration::from_secs(20);
-const CALL: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Generation and last applied batch of each worker.
 pub type Applied = BTreeMap<String, (u64, Option<u64>)>;
@@ -33,7 +33,8 @@ pub struct Batch {
 /// Returns an error if the node does not answer in time.
 pub async fn applied(channel: &Channel) -> anyhow::Result<Applied> {
     let mut client = QueryServiceClient::new(channel.clone());
-    let listed = tokio::time::timeout(CALL, client.list_workers(v1::ListWorkersRequest::default())).await;
+    let listed =
+        tokio::time::timeout(CALL_TIMEOUT, client.list_workers(v1::ListWorkersRequest::default())).await;
     let workers = listed.context("request timed out")??.into_inner().workers;
     let trust = |worker: v1::Worker| {
         let trust = worker.streams.into_iter().next().and_then(|stream| stream.trust).unwrap_or_default();
@@ -77,7 +78,7 @@ pub async fn missing(node: &Channel, last: &[Batch]) -> anyhow::Result<u64> {
     let (mut before, mut moved) = (Applied::default(), Instant::now());
     loop {
         let now = applied(node).await?;
-        if last.iter().all(|batch| has(&now, batch)) || moved.elapsed() > STILL {
+        if last.iter().all(|batch| has(&now, batch)) || moved.elapsed() > STALL_TIMEOUT {
             let behind = |batch: &Batch| match now.get(&batch.worker) {
                 Some((0, Some(seq))) => batch.seq.saturating_sub(*seq),
                 _ => batch.seq + 1,

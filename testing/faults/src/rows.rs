@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-use crate::stage::{Outcome, Play, Stage};
+use crate::stage::{Harness, Outcome, TestSettings};
 use crate::{damage, partition};
 
 /// A fault with its name on the command line and in the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Row {
+pub(crate) enum Fault {
     /// SIGKILL of a follower
     KillFollower,
     /// SIGKILL of the leader
@@ -39,11 +39,11 @@ pub(crate) enum Row {
 }
 
 /// Seconds before a killed node is restarted.
-pub(crate) const AWAY: f64 = 3.0;
+pub(crate) const DOWNTIME_S: f64 = 3.0;
 /// Playing time of the engines.
 pub(crate) const LENGTH: Duration = Duration::from_secs(15);
 
-impl Row {
+impl Fault {
     /// All faults in the order of the table.
     pub(crate) const ALL: [Self; 13] = [
         Self::KillFollower,
@@ -81,7 +81,7 @@ impl Row {
     }
 
     /// Runs the fault. Returns `None` if this machine cannot run it.
-    pub(crate) async fn play(self, play: &Play) -> Option<anyhow::Result<Outcome>> {
+    pub(crate) async fn play(self, play: &TestSettings) -> Option<anyhow::Result<Outcome>> {
         if self.needs_namespaces() && !play.options.network.can_cut() {
             return None;
         }
@@ -112,25 +112,25 @@ impl Row {
 }
 
 /// Returns all nodes except `victim`.
-pub(crate) fn others(stage: &Stage, victim: usize) -> Vec<usize> {
+pub(crate) fn others(stage: &Harness, victim: usize) -> Vec<usize> {
     stage.cluster.all().filter(|number| *number != victim).collect()
 }
 
-async fn kill_one(play: &Play, leader: bool) -> anyhow::Result<Outcome> {
+async fn kill_one(play: &TestSettings, leader: bool) -> anyhow::Result<Outcome> {
     let name = if leader { "kill-leader" } else { "kill-follower" };
-    let mut stage = Stage::set_up(play, name, LENGTH, false).await?;
+    let mut stage = Harness::set_up(play, name, LENGTH, false).await?;
     let victim = if leader { stage.leader().await? } else { stage.follower().await? };
     let fault = Instant::now();
     stage.kill(victim)?;
     stage.measure_gap(fault, &others(&stage, victim)).await?;
-    stage.pause(AWAY).await;
+    stage.pause(DOWNTIME_S).await;
     stage.cluster.run(victim)?;
     stage.finish().await
 }
 
 /// Replay sockets are enabled here, because no node receives batches while all are down.
-async fn kill_all(play: &Play) -> anyhow::Result<Outcome> {
-    let mut stage = Stage::set_up(play, "kill-all", LENGTH, true).await?;
+async fn kill_all(play: &TestSettings) -> anyhow::Result<Outcome> {
+    let mut stage = Harness::set_up(play, "kill-all", LENGTH, true).await?;
     let all: Vec<usize> = stage.cluster.all().collect();
     let fault = Instant::now();
     for number in &all {
@@ -143,14 +143,14 @@ async fn kill_all(play: &Play) -> anyhow::Result<Outcome> {
     stage.finish().await
 }
 
-async fn stop_leader(play: &Play) -> anyhow::Result<Outcome> {
-    let mut stage = Stage::set_up(play, "stop-leader", LENGTH, false).await?;
+async fn stop_leader(play: &TestSettings) -> anyhow::Result<Outcome> {
+    let mut stage = Harness::set_up(play, "stop-leader", LENGTH, false).await?;
     let victim = stage.leader().await?;
     stage.clients.expect(victim, false);
     let fault = Instant::now();
     stage.cluster.signal(victim, "STOP")?;
     stage.measure_gap(fault, &others(&stage, victim)).await.context("while the leader was stopped")?;
-    let rest = Duration::from_secs_f64(AWAY).saturating_sub(fault.elapsed());
+    let rest = Duration::from_secs_f64(DOWNTIME_S).saturating_sub(fault.elapsed());
     stage.pause(rest.as_secs_f64()).await;
     stage.cluster.signal(victim, "CONT")?;
     stage.finish().await

@@ -86,7 +86,7 @@ pub struct Secrets {
 
 /// Output of `kvindex token new`.
 #[derive(Deserialize)]
-struct Made {
+struct NewToken {
     token: String,
     entry: String,
 }
@@ -166,7 +166,7 @@ impl Secrets {
     }
 }
 
-fn token(program: &Path, role: Role) -> anyhow::Result<Made> {
+fn token(program: &Path, role: Role) -> anyhow::Result<NewToken> {
     let (name, rights, tenants) = role.entry();
     let mut command = Command::new(program);
     command.args(["token", "new", "--name", name, "--rights", rights, "--tenants", tenants]);

@@ -12,18 +12,18 @@ use kvindex_faults::cluster::{Channel, Cluster, Options};
 use kvindex_faults::progress;
 use kvindex_recording::Checkpoint;
 
-use crate::clients::{Clients, Seen};
+use crate::clients::{ClientResults, Clients};
 use crate::engines::{Case, Engines};
 use crate::{ask, truth};
 
 /// Number of nodes.
 pub(crate) const NODES: usize = 3;
 /// Maximum interruption of writes; longer ones fail the test.
-const PATIENCE: Duration = Duration::from_secs(60);
+const MAX_WRITE_OUTAGE: Duration = Duration::from_secs(60);
 
 /// Settings of all faults.
 #[derive(Debug, Clone)]
-pub(crate) struct Play {
+pub(crate) struct TestSettings {
     pub(crate) options: Options,
     pub(crate) case: Arc<Case>,
     /// Event batches per second of all engines together.
@@ -36,7 +36,7 @@ pub(crate) struct Play {
 /// Result of a fault.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Outcome {
-    pub(crate) seen: Seen,
+    pub(crate) seen: ClientResults,
     /// Duration of each interruption of writes.
     pub(crate) write_gaps: Vec<Duration>,
     pub(crate) lost: u64,
@@ -47,7 +47,7 @@ pub(crate) struct Outcome {
 }
 
 /// A running test.
-pub(crate) struct Stage {
+pub(crate) struct Harness {
     pub(crate) cluster: Cluster,
     pub(crate) clients: Clients,
     engines: Engines,
@@ -58,10 +58,10 @@ pub(crate) struct Stage {
     pub(crate) outcome: Outcome,
 }
 
-impl Stage {
+impl Harness {
     /// Starts cluster, engines and clients. The engines play for about `length`.
     pub(crate) async fn set_up(
-        play: &Play,
+        play: &TestSettings,
         name: &str,
         length: Duration,
         replay: bool,
@@ -71,7 +71,7 @@ impl Stage {
 
     /// Like [`Self::set_up`]; calls `prepare` on the nodes' folders before they start.
     pub(crate) async fn set_up_with(
-        play: &Play,
+        play: &TestSettings,
         name: &str,
         length: Duration,
         replay: bool,
@@ -167,7 +167,7 @@ impl Stage {
         survivors: &[usize],
     ) -> anyhow::Result<Duration> {
         let next = self.engines.next_batches(self.engines.position(), self.checkpoint.pos);
-        let gap = progress::until_applied(&self.channels(survivors)?, &next, fault, PATIENCE).await?;
+        let gap = progress::until_applied(&self.channels(survivors)?, &next, fault, MAX_WRITE_OUTAGE).await?;
         self.outcome.write_gaps.push(gap);
         Ok(gap)
     }
@@ -251,6 +251,6 @@ impl Outcome {
 pub(crate) fn sample(case: &Case, checkpoint: &Checkpoint) -> anyhow::Result<v1::MatchRequest> {
     let questions = checkpoint.queries.iter().enumerate();
     let mut requests =
-        questions.flat_map(|(place, query)| ask::questions(&case.recording.header, place, query));
+        questions.flat_map(|(place, query)| ask::build_queries(&case.recording.header, place, query));
     requests.find_map(|question| question.request).context("the recording has no queries")
 }

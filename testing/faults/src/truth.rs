@@ -1,4 +1,4 @@
-//! Compares the nodes' answers with the engines' own at the end of a test, in the same way as `kvindex demo`.
+//! Compares the nodes' answers with the engines' own at the end of a test, in the same mode as `kvindex demo`.
 
 use std::time::{Duration, Instant};
 
@@ -6,17 +6,17 @@ use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::query_service_client::QueryServiceClient;
 use kvindex_faults::cluster::Channel;
-use kvindex_recording::{Bar, Checkpoint, Header};
+use kvindex_recording::{Baseline, Checkpoint, Header};
 use tonic::Code;
 
 use crate::ask;
-use crate::tally::{Compared, Tally};
+use crate::tally::{Comparison, Tally};
 use crate::verdict::Verdict;
 
 /// Maximum time that a node may reject queries as overloaded, and the pause between attempts.
-const PATIENCE: Duration = Duration::from_secs(30);
-const AGAIN: Duration = Duration::from_millis(50);
-const QUESTIONS_A_CALL: usize = 100;
+const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const QUERIES_PER_CALL: usize = 100;
 /// A batch of answers can exceed the default limit of gRPC clients, 4 MiB.
 const MAX_ANSWER_BYTES: usize = 64 << 20;
 
@@ -29,13 +29,14 @@ pub(crate) async fn compare(
     let mut client = QueryServiceClient::new(node).max_decoding_message_size(MAX_ANSWER_BYTES);
     let mut tally = Tally::default();
     let queries = checkpoint.queries.iter().enumerate();
-    let questions: Vec<_> = queries.flat_map(|(place, query)| ask::questions(header, place, query)).collect();
-    let mut questions = questions.into_iter().peekable();
-    while questions.peek().is_some() {
-        let some: Vec<_> = questions.by_ref().take(QUESTIONS_A_CALL).collect();
+    let build_queries: Vec<_> =
+        queries.flat_map(|(place, query)| ask::build_queries(header, place, query)).collect();
+    let mut build_queries = build_queries.into_iter().peekable();
+    while build_queries.peek().is_some() {
+        let some: Vec<_> = build_queries.by_ref().take(QUERIES_PER_CALL).collect();
         let requests: Vec<_> = some.iter().filter_map(|question| question.request.clone()).collect();
         let asked = requests.len();
-        let results = asked_until_taken(&mut client, v1::MatchBatchRequest { requests }).await?.results;
+        let results = query_with_retries(&mut client, v1::MatchBatchRequest { requests }).await?.results;
         if results.len() != asked || results.iter().any(|result| result.response.is_none()) {
             bail!("the node rejected a query");
         }
@@ -45,11 +46,11 @@ pub(crate) async fn compare(
             count(header, checkpoint, &question, answer.as_ref(), &mut tally);
         }
     }
-    Ok(Verdict::of(&tally, Bar::of(&header.case)))
+    Ok(Verdict::of(&tally, Baseline::of(&header.case)))
 }
 
 /// Retries queries that an overloaded node rejects.
-async fn asked_until_taken(
+async fn query_with_retries(
     client: &mut QueryServiceClient<Channel>,
     batch: v1::MatchBatchRequest,
 ) -> anyhow::Result<v1::MatchBatchResponse> {
@@ -57,8 +58,8 @@ async fn asked_until_taken(
     loop {
         match client.match_batch(batch.clone()).await {
             Ok(answer) => return Ok(answer.into_inner()),
-            Err(status) if status.code() == Code::ResourceExhausted && began.elapsed() < PATIENCE => {
-                tokio::time::sleep(AGAIN).await;
+            Err(status) if status.code() == Code::ResourceExhausted && began.elapsed() < OVERLOAD_TIMEOUT => {
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
             Err(status) => return Err(status).context("match batch"),
         }
@@ -68,7 +69,7 @@ async fn asked_until_taken(
 fn count(
     header: &Header,
     checkpoint: &Checkpoint,
-    question: &ask::Question,
+    question: &ask::DemoQuery,
     answer: Option<&v1::MatchResponse>,
     tally: &mut Tally,
 ) {
@@ -77,13 +78,13 @@ fn count(
         let (Some(engine), Some(own)) = (header.engines.get(*index), query.engines.get(*index)) else {
             continue;
         };
-        tally.count(Compared {
-            way: question.way,
+        tally.count(Comparison {
+            mode: question.mode,
             checkpoint: checkpoint.checkpoint.to_string(),
             query: question.query,
             worker: engine.name.clone(),
-            engine: question.way.own_tokens(own, engine),
-            node: ask::said_of(answer, &engine.name),
+            engine: question.mode.engine_tokens(own, engine),
+            node: ask::node_answer(answer, &engine.name),
         });
     }
 }

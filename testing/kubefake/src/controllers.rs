@@ -11,9 +11,9 @@ use crate::server::World;
 use crate::store::{Part, Store};
 
 /// Delay that groups changes.
-const SETTLE: Duration = Duration::from_millis(20);
+const DEBOUNCE: Duration = Duration::from_millis(20);
 /// Maximum endpoints per slice, as in the real controller.
-const SLICE: usize = 100;
+const MAX_SLICE_ENDPOINTS: usize = 100;
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// Maintains the endpoint slices of all Services that select pods.
@@ -29,7 +29,7 @@ pub(crate) async fn run(world: Arc<World>) {
         if told.changed().await.is_err() {
             return;
         }
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(DEBOUNCE).await;
     }
 }
 
@@ -61,7 +61,7 @@ fn wanted(store: &Store) -> BTreeMap<Key, Value> {
                 });
                 wanted.insert(Key::new(Resource::EndpointSlices, &key.namespace, &name), slice);
             };
-            for (number, chunk) in endpoints.chunks(SLICE).enumerate() {
+            for (number, chunk) in endpoints.chunks(MAX_SLICE_ENDPOINTS).enumerate() {
                 slice(number, json!(chunk));
             }
             if endpoints.is_empty() && family == "IPv4" {

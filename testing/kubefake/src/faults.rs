@@ -28,7 +28,7 @@ impl Default for Faults {
 
 /// A fault that hits every open watch once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Blow {
+pub(crate) enum WatchFault {
     /// The connection breaks.
     Cut,
     /// The connection breaks in the middle of a line.

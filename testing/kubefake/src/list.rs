@@ -60,7 +60,7 @@ fn begin(store: &Store, resource: Resource, selection: &Selection, query: &Query
         let message = format!("Too large resource version: {wanted:?}, current: {}", store.version());
         return Err(Refusal::new(504, message));
     }
-    let selected = store.all(resource).map(|(_, object)| object).filter(|object| selection.takes(object));
+    let selected = store.all(resource).map(|(_, object)| object).filter(|object| selection.matches(object));
     Ok(Page { version: store.version(), rest: selected.map(Arc::clone).collect() })
 }
 

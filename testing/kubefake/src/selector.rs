@@ -35,7 +35,7 @@ impl Selection {
         self.labels.is_empty() && self.fields.is_empty()
     }
 
-    pub(crate) fn takes(&self, object: &Value) -> bool {
+    pub(crate) fn matches(&self, object: &Value) -> bool {
         self.namespace.as_deref().is_none_or(|namespace| namespace == text(object, "/metadata/namespace"))
             && self.labels.iter().all(|(key, op)| passes(object, key, op))
             && self.fields.iter().all(|(path, equal, value)| (text(object, path) == value) == *equal)

@@ -17,7 +17,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use crate::access::Access;
 use crate::controllers;
-use crate::faults::{Blow, Faults};
+use crate::faults::{Faults, WatchFault};
 use crate::http::{GRACE, service};
 use crate::manifest::Manifest;
 use crate::objects::{Key, Resource, stamp, text};
@@ -30,7 +30,7 @@ pub(crate) struct World {
     pub(crate) store: Mutex<Store>,
     pub(crate) access: Mutex<Access>,
     pub(crate) faults: Mutex<Faults>,
-    pub(crate) blows: broadcast::Sender<Blow>,
+    pub(crate) blows: broadcast::Sender<WatchFault>,
     pub(crate) requests: AtomicU64,
 }
 
@@ -136,25 +136,25 @@ impl Fake {
 
     /// Closes every open watch.
     pub fn cut_watches(&self) {
-        self.blow(Blow::Cut);
+        self.inject_watch_fault(WatchFault::Cut);
     }
 
     /// Closes every open watch in the middle of a line.
-    pub fn cut_watches_in_a_line(&self) {
-        self.blow(Blow::HalfLine);
+    pub fn cut_watches_mid_line(&self) {
+        self.inject_watch_fault(WatchFault::HalfLine);
     }
 
     /// Sends an expired-version error to every open watch.
     pub fn expire_watches(&self) {
-        self.blow(Blow::Expire);
+        self.inject_watch_fault(WatchFault::Expire);
     }
 
     /// Sends an error with this status to every open watch.
     pub fn fail_watches(&self, code: u16) {
-        self.blow(Blow::Error(code));
+        self.inject_watch_fault(WatchFault::Error(code));
     }
 
-    fn blow(&self, blow: Blow) {
+    fn inject_watch_fault(&self, blow: WatchFault) {
         // An error only means that there are no watches.
         let _ = self.world.blows.send(blow);
     }

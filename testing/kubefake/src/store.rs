@@ -10,7 +10,7 @@ use crate::objects::{Key, NODE, Resource, now, stamp, text, uid};
 use crate::status::Refusal;
 
 /// Maximum number of changes in the history.
-const KEPT: usize = 20_000;
+const MAX_HISTORY: usize = 20_000;
 
 /// All objects.
 #[derive(Debug)]
@@ -168,7 +168,7 @@ impl Store {
     pub(crate) fn remove(&mut self, key: &Key) -> Result<Arc<Value>, Refusal> {
         let Some(before) = self.objects.remove(key) else { return Err(not_found(key)) };
         self.version += 1;
-        self.note(key.resource, Some(Arc::clone(&before)), None);
+        self.record_change(key.resource, Some(Arc::clone(&before)), None);
         Ok(before)
     }
 
@@ -177,13 +177,13 @@ impl Store {
         stamp(&mut object, &[("resourceVersion", json!(self.version.to_string()))]);
         let object = Arc::new(object);
         let before = self.objects.insert(key.clone(), Arc::clone(&object));
-        self.note(key.resource, before, Some(Arc::clone(&object)));
+        self.record_change(key.resource, before, Some(Arc::clone(&object)));
         object
     }
 
-    fn note(&mut self, resource: Resource, before: Option<Arc<Value>>, after: Option<Arc<Value>>) {
+    fn record_change(&mut self, resource: Resource, before: Option<Arc<Value>>, after: Option<Arc<Value>>) {
         self.log.push_back(Change { version: self.version, resource, before, after });
-        while self.log.len() > KEPT {
+        while self.log.len() > MAX_HISTORY {
             if let Some(change) = self.log.pop_front() {
                 self.compacted = change.version;
             }

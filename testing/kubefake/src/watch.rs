@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, interval_at, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::faults::Blow;
+use crate::faults::WatchFault;
 use crate::http::Query;
 use crate::objects::{Resource, stamp};
 use crate::selector::Selection;
@@ -22,7 +22,7 @@ use crate::store::Change;
 /// Default timeout of a watch.
 const DEFAULT_TIMEOUT_S: u64 = 1800;
 /// Lines buffered for a slow client.
-const WAITING: usize = 256;
+const BUFFERED_LINES: usize = 256;
 
 type Line = Result<Bytes, io::Error>;
 
@@ -58,7 +58,7 @@ pub(crate) fn watch(
     };
     let mut first = Vec::new();
     if initial || wanted.is_none_or(|version| version == 0) {
-        let selected = store.all(resource).map(|(_, object)| object).filter(|o| selection.takes(o));
+        let selected = store.all(resource).map(|(_, object)| object).filter(|o| selection.matches(o));
         first.extend(selected.map(|object| line("ADDED", object)));
     }
     if initial && bookmarks {
@@ -70,7 +70,7 @@ pub(crate) fn watch(
     }
     drop(store);
     let timeout = query.get("timeoutSeconds").parse().unwrap_or(DEFAULT_TIMEOUT_S);
-    let (lines, body) = mpsc::channel(WAITING);
+    let (lines, body) = mpsc::channel(BUFFERED_LINES);
     let watch = Watch { world: Arc::clone(world), resource, selection, bookmarks, lines, version };
     tokio::spawn(watch.run(first, Duration::from_secs(timeout)));
     let mut response = Response::new(Body::from_stream(ReceiverStream::new(body)));
@@ -113,7 +113,7 @@ impl Watch {
                 }
                 blow = blows.recv() => {
                     if let Ok(blow) = blow {
-                        self.suffer(blow).await;
+                        self.apply_fault(blow).await;
                     }
                     return;
                 }
@@ -145,8 +145,8 @@ impl Watch {
     /// Returns the event for a change. An object that starts or stops matching the selectors appears as added or
     /// deleted.
     fn event(&self, change: &Change) -> Option<Bytes> {
-        let before = change.before.as_ref().filter(|object| self.selection.takes(object));
-        let after = change.after.as_ref().filter(|object| self.selection.takes(object));
+        let before = change.before.as_ref().filter(|object| self.selection.matches(object));
+        let after = change.after.as_ref().filter(|object| self.selection.matches(object));
         match (before, after) {
             (None, None) => None,
             (None, Some(after)) => Some(line("ADDED", after)),
@@ -159,15 +159,17 @@ impl Watch {
         }
     }
 
-    async fn suffer(&self, blow: Blow) {
+    async fn apply_fault(&self, blow: WatchFault) {
         let broken = || Err(io::Error::other("injected fault"));
         let lines: Vec<Line> = match blow {
-            Blow::Cut => vec![broken()],
-            Blow::HalfLine => {
+            WatchFault::Cut => vec![broken()],
+            WatchFault::HalfLine => {
                 vec![Ok(Bytes::from_static(b"{\"type\":\"MODIFIED\",\"object\":{\"kind\":\"Po")), broken()]
             }
-            Blow::Expire => vec![Ok(expired(self.version))],
-            Blow::Error(code) => vec![Ok(line("ERROR", &Refusal::new(code, "injected fault").to_json()))],
+            WatchFault::Expire => vec![Ok(expired(self.version))],
+            WatchFault::Error(code) => {
+                vec![Ok(line("ERROR", &Refusal::new(code, "injected fault").to_json()))]
+            }
         };
         for line in lines {
             let _ = self.lines.send(line).await;

@@ -40,7 +40,7 @@ impl Running {
     }
 
     fn stamps(&self) -> BTreeMap<StreamId, StreamStamp> {
-        self.server.look(|index| {
+        self.server.with_index(|index| {
             let streams = index.reader().workers().flat_map(|worker| {
                 let id = worker.worker.id.clone();
                 let stream = move |(dp_rank, stamp, _)| (StreamId { worker: id.clone(), dp_rank }, stamp);
@@ -61,14 +61,14 @@ impl Running {
         (_, next, truth): &(u64, u64, Truth),
     ) -> bool {
         let stream = &engine.stream;
-        if self.server.known_worker(&stream.worker).is_none() || checker.is_mixed(stream) {
+        if self.server.registered_worker(&stream.worker).is_none() || checker.is_mixed(stream) {
             return true;
         }
         let stamp = self.server.stream_stamp(stream).unwrap_or_default();
         if stamp.applied.map_or(0, |seq| seq.0 + 1) != *next {
             return engine.buffer == 0;
         }
-        let held = self.server.look(|index| held_of(index, stream));
+        let held = self.server.with_index(|index| held_of(index, stream));
         if !checker.is_complete(stream) && stamp.coverage != Coverage::Complete {
             return held.iter().all(|(block, copies)| truth.get(block).is_some_and(|most| copies <= most));
         }
@@ -77,7 +77,7 @@ impl Running {
 
     /// Returns the blocks whose number of copies differs from the engine's, with the indexed number.
     pub(crate) fn difference(&self, stream: &StreamId, truth: &Truth) -> Truth {
-        let held = self.server.look(|index| held_of(index, stream));
+        let held = self.server.with_index(|index| held_of(index, stream));
         let all = held.iter().chain(truth);
         let differs = all.filter(|(block, _)| held.get(*block) != truth.get(*block));
         differs.map(|(block, _)| (block.clone(), held.get(block).copied().unwrap_or(0))).collect()

@@ -12,7 +12,7 @@ use crate::rng::Rng;
 pub(crate) type Truth = BTreeMap<(Tier, EngineBlockHash), u32>;
 
 #[derive(Debug, Clone, Copy)]
-struct Held {
+struct CachedBlock {
     used: u64,
     copies: u32,
 }
@@ -24,7 +24,7 @@ pub(crate) struct Cache {
     capacity: usize,
     /// True if a clear also empties the offload tier.
     clears_all: bool,
-    device: BTreeMap<Vec<u8>, Held>,
+    device: BTreeMap<Vec<u8>, CachedBlock>,
     host: BTreeMap<Vec<u8>, u64>,
     clock: u64,
 }
@@ -97,7 +97,7 @@ impl Cache {
         if hit < path.len() {
             events.push(self.stored(path, hit, Tier::Device));
             for len in hit + 1..=path.len() {
-                self.device.insert(path[..len].to_vec(), Held { used: self.clock, copies: 1 });
+                self.device.insert(path[..len].to_vec(), CachedBlock { used: self.clock, copies: 1 });
             }
         }
     }

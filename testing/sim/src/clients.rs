@@ -3,7 +3,7 @@
 
 use kvindex_core::replication::{ReadLevel, ShardId};
 use kvindex_server::cluster::{ClusterError, WorkerError};
-use kvindex_server::node::Origin;
+use kvindex_server::node::WorkerOrigin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -51,14 +51,14 @@ async fn write_register(world: &Arc<World>, running: &Arc<Running>, (shard, numb
     let remote = Arc::clone(running);
     let written = running.process.spawn(async move {
         remote.process.pause.wait().await;
-        let written = remote.cluster.register(register(id, value), Origin::Registered, true).await;
+        let written = remote.cluster.register(register(id, value), WorkerOrigin::Registered, true).await;
         remote.process.pause.wait().await;
         written
     });
     match written.await {
         Ok(Ok(_)) => world.checker.register(RegisterEvent::WriteDone { register: register_of, value }),
         // If the node dies, the outcome is unknown too.
-        Err(_) | Ok(Err(WorkerError::Cluster(ClusterError::Unsure { .. }))) => {}
+        Err(_) | Ok(Err(WorkerError::Cluster(ClusterError::UnknownOutcome { .. }))) => {}
         Ok(Err(error)) => {
             world.trace.log("refused", running.process.node, format!("{value}: {error}"));
             world.checker.register(RegisterEvent::WriteRejected { register: register_of, value });

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kvindex_core::replication::log_store::{Change, LogBackend, LogError, Mark, StoredShard};
+use kvindex_core::replication::log_store::{LogBackend, LogChange, LogError, Mark, StoredShard};
 use kvindex_core::replication::{ShardId, SnapshotStore};
 use kvindex_server::cluster::NodeRecord;
 use parking_lot::Mutex;
@@ -31,11 +31,11 @@ struct Content {
 
 #[derive(Debug, Clone)]
 enum Write {
-    Log(Vec<Change>),
+    Log(Vec<LogChange>),
     Snapshot(ShardId, Bytes),
 }
 
-/// Indexes into [`State::unflushed`].
+/// Indexes into [`DiskState::unflushed`].
 const LOG: usize = 0;
 const SNAPSHOTS: usize = 1;
 
@@ -49,17 +49,17 @@ impl Content {
         }
     }
 
-    fn change(&mut self, change: Change) {
+    fn change(&mut self, change: LogChange) {
         match change {
-            Change::Append { shard, index, record } => {
+            LogChange::Append { shard, index, record } => {
                 self.entries.insert((shard, index), record);
             }
-            Change::Remove { shard, first, last } => {
+            LogChange::Remove { shard, first, last } => {
                 let range = (shard, first)..=(shard, last.max(first));
                 let gone: Vec<_> = self.entries.range(range).map(|(key, _)| *key).collect();
                 gone.iter().for_each(|key| drop(self.entries.remove(key)));
             }
-            Change::Mark { shard, mark, record } => {
+            LogChange::Mark { shard, mark, record } => {
                 self.marks.insert((shard, mark), record);
             }
         }
@@ -67,7 +67,7 @@ impl Content {
 }
 
 #[derive(Debug)]
-struct State {
+struct DiskState {
     /// Content as the operating system shows it.
     written: Content,
     /// Content that survives a power loss.
@@ -91,14 +91,14 @@ pub(crate) struct Disk {
     place: String,
     usual_ms: (u64, u64),
     mutation: Mutation,
-    state: Mutex<State>,
+    state: Mutex<DiskState>,
 }
 
 impl Disk {
     /// Creates an empty disk. `usual_ms` is the range of write durations.
     #[must_use]
     pub(crate) fn new(place: String, usual_ms: (u64, u64), rng: Rng, mutation: Mutation) -> Self {
-        let state = State {
+        let state = DiskState {
             written: Content::default(),
             flushed: Content::default(),
             unflushed: Default::default(),
@@ -152,7 +152,7 @@ impl Disk {
         self.state.lock().was_full
     }
 
-    fn takes(&self) -> Duration {
+    fn write_duration(&self) -> Duration {
         let mut state = self.state.lock();
         let (from, below) = state.takes_ms;
         Duration::from_millis(state.rng.within(from..below))
@@ -253,8 +253,8 @@ impl OpenDisk {
     }
 
     /// Waits for the duration of a write. Returns an error if the process was killed meanwhile.
-    async fn work(&self) -> Result<(), LogError> {
-        tokio::time::sleep(self.disk.takes()).await;
+    async fn wait_for_write(&self) -> Result<(), LogError> {
+        tokio::time::sleep(self.disk.write_duration()).await;
         self.process.pause.wait().await;
         self.alive()
     }
@@ -269,7 +269,7 @@ impl OpenDisk {
         let full = || self.failed("no space left on device");
         let queue = if matches!(write, Write::Log(_)) { LOG } else { SNAPSHOTS };
         let number = self.disk.write(write).ok_or_else(full)?;
-        self.work().await?;
+        self.wait_for_write().await?;
         if durable && self.disk.mutation != Mutation::SkipFlush && !self.disk.flush(queue, number) {
             return Err(full());
         }
@@ -278,14 +278,14 @@ impl OpenDisk {
 }
 
 impl LogBackend for OpenDisk {
-    fn commit(&self, mut changes: Vec<Change>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
+    fn commit(&self, mut changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
         async move {
             if self.disk.mutation == Mutation::SkipVote {
-                changes.retain(|change| !matches!(change, Change::Mark { mark: Mark::Vote, .. }));
+                changes.retain(|change| !matches!(change, LogChange::Mark { mark: Mark::Vote, .. }));
             }
             if changes.is_empty() {
                 self.alive()?;
-                self.work().await?;
+                self.wait_for_write().await?;
                 let flushed = !durable || self.disk.flush(LOG, self.disk.last_write());
                 return if flushed { Ok(()) } else { Err(self.failed("no space left on device")) };
             }
@@ -343,7 +343,7 @@ impl LogBackend for OpenDisk {
         .boxed()
     }
 
-    fn tail_may_be_gone(&self) -> bool {
+    fn tail_may_be_lost(&self) -> bool {
         false
     }
 
@@ -351,7 +351,7 @@ impl LogBackend for OpenDisk {
         Ok(())
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         self.disk.place.clone()
     }
 }

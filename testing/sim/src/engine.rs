@@ -71,7 +71,7 @@ impl SubscriberLink {
 }
 
 #[derive(Debug)]
-struct State {
+struct EngineState {
     cache: Cache,
     run: u64,
     next: u64,
@@ -101,7 +101,7 @@ pub(crate) struct EnginePlan {
 pub(crate) struct Engine {
     /// Parameters of the engine.
     pub plan: EnginePlan,
-    state: Mutex<State>,
+    state: Mutex<EngineState>,
 }
 
 /// Subscription of one node.
@@ -119,12 +119,12 @@ impl Engine {
     pub(crate) fn new(plan: EnginePlan, rng: Rng) -> Arc<Self> {
         let cache = plan.cache(1);
         let (buffer, links) = (VecDeque::new(), BTreeMap::new());
-        let state = State { cache, run: 1, next: 0, buffer, links, lost: 0, rng };
+        let state = EngineState { cache, run: 1, next: 0, buffer, links, lost: 0, rng };
         Arc::new(Self { plan, state: Mutex::new(state) })
     }
 
     /// Runs steps until the simulation stops the engines.
-    pub(crate) async fn work(self: Arc<Self>, world: Arc<World>) {
+    pub(crate) async fn run_steps(self: Arc<Self>, world: Arc<World>) {
         while !world.engines_stopped() {
             let pause = {
                 let (from, below) = self.plan.step_ms;
@@ -180,7 +180,7 @@ impl Engine {
     }
 
     /// Sets the message loss in ‰ on the way to one node, or to all.
-    pub(crate) fn lose(&self, node: Option<u64>, lost: u32) {
+    pub(crate) fn set_loss(&self, node: Option<u64>, lost: u32) {
         let state = &mut *self.state.lock();
         match node.map(|node| state.links.get_mut(&node)) {
             Some(link) => link.into_iter().for_each(|link| link.lost = lost),
@@ -189,14 +189,14 @@ impl Engine {
     }
 
     /// Ends all message loss.
-    pub(crate) fn lose_nothing(&self) {
+    pub(crate) fn clear_loss(&self) {
         let state = &mut *self.state.lock();
         state.lost = 0;
         state.links.values_mut().for_each(|link| link.lost = 0);
     }
 
     /// Returns the run, the number of the next batch, and the cache's content.
-    pub(crate) fn now(&self) -> (u64, u64, Truth) {
+    pub(crate) fn current_state(&self) -> (u64, u64, Truth) {
         let state = self.state.lock();
         (state.run, state.next, state.cache.truth())
     }

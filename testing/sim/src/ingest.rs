@@ -8,7 +8,7 @@ use kvindex_core::{Batch, BlockHasher, Command, EngineProfile, GapPolicy, Regist
 use kvindex_server::cluster::{self, Cluster};
 use kvindex_server::ingest::sequencer::{Action, Arrival, Input, Resume, SequencerConfig};
 use kvindex_server::ingest::standby::Follower;
-use kvindex_server::ingest::{Batcher, IngestError, NotTaken, Subscription as Source, Wiring};
+use kvindex_server::ingest::{Batcher, IngestError, IngestHooks, RejectedCommands, Subscription as Source};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -31,11 +31,11 @@ const IDLE: Duration = Duration::from_millis(500);
 /// Interval of the streams' idle timers.
 const TICK: Duration = Duration::from_millis(125);
 /// Capacity of the queue of orders.
-const ORDERS: usize = 256;
+const CONTROL_CAPACITY: usize = 256;
 
 /// Order to the ingest thread.
 #[derive(Debug)]
-pub(crate) enum Order {
+pub(crate) enum ControlMessage {
     Follow(Box<Source>),
     Leave(StreamId, oneshot::Sender<()>),
     Lead(StreamId, Option<Resume>),
@@ -47,14 +47,17 @@ pub(crate) enum Order {
 pub(crate) struct Streams {
     world: Weak<World>,
     process: Arc<ProcessRun>,
-    orders: mpsc::Sender<Order>,
+    orders: mpsc::Sender<ControlMessage>,
 }
 
 impl Streams {
     /// Creates the sender and the queue that the process's ingest thread reads.
     #[must_use]
-    pub(crate) fn new(world: &Arc<World>, process: &Arc<ProcessRun>) -> (Self, mpsc::Receiver<Order>) {
-        let (orders, receiver) = mpsc::channel(ORDERS);
+    pub(crate) fn new(
+        world: &Arc<World>,
+        process: &Arc<ProcessRun>,
+    ) -> (Self, mpsc::Receiver<ControlMessage>) {
+        let (orders, receiver) = mpsc::channel(CONTROL_CAPACITY);
         (Self { world: Arc::downgrade(world), process: Arc::clone(process), orders }, receiver)
     }
 
@@ -65,7 +68,7 @@ impl Streams {
     }
 
     /// Sends an order and waits until it was carried out or the thread has ended.
-    async fn send_and_wait(&self, order: impl FnOnce(oneshot::Sender<()>) -> Order) {
+    async fn send_and_wait(&self, order: impl FnOnce(oneshot::Sender<()>) -> ControlMessage) {
         let (done, answer) = oneshot::channel();
         if self.orders.send(order(done)).await.is_ok() {
             let _ = answer.await;
@@ -74,32 +77,32 @@ impl Streams {
 }
 
 impl cluster::Streams for Streams {
-    fn follow(&self, source: Source) -> BoxFuture<'_, Result<(), IngestError>> {
+    fn subscribe(&self, source: Source) -> BoxFuture<'_, Result<(), IngestError>> {
         async move {
             self.log("follows", source.stream.to_string());
-            let ordered = self.orders.send(Order::Follow(Box::new(source))).await;
+            let ordered = self.orders.send(ControlMessage::Follow(Box::new(source))).await;
             ordered.map_err(|_| IngestError::ShutDown)
         }
         .boxed()
     }
 
-    fn leave<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
+    fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
         self.log("unfollows", stream.to_string());
-        self.send_and_wait(|done| Order::Leave(stream.clone(), done)).boxed()
+        self.send_and_wait(|done| ControlMessage::Leave(stream.clone(), done)).boxed()
     }
 
     fn lead<'a>(&'a self, stream: &'a StreamId, resume: Option<Resume>) -> BoxFuture<'a, ()> {
         async move {
             self.log("leads", format!("{stream} from {resume:?}"));
             // Fails only if the thread has ended.
-            let _ = self.orders.send(Order::Lead(stream.clone(), resume)).await;
+            let _ = self.orders.send(ControlMessage::Lead(stream.clone(), resume)).await;
         }
         .boxed()
     }
 
     fn stand_by<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
         self.log("standby", stream.to_string());
-        self.send_and_wait(|done| Order::StandBy(stream.clone(), done)).boxed()
+        self.send_and_wait(|done| ControlMessage::StandBy(stream.clone(), done)).boxed()
     }
 }
 
@@ -108,7 +111,7 @@ pub(crate) fn start(
     world: &Arc<World>,
     node: &Arc<Node>,
     running: &Arc<Running>,
-    orders: mpsc::Receiver<Order>,
+    orders: mpsc::Receiver<ControlMessage>,
 ) {
     let process = &running.process;
     let seed = format!("ingest on node {} in life {}", node.number, process.number);
@@ -133,8 +136,8 @@ struct Thread {
     process: Arc<ProcessRun>,
     cluster: Weak<Cluster>,
     /// Callbacks of the cluster. The sink is unused, because it blocks its thread.
-    wiring: Wiring,
-    orders: mpsc::Receiver<Order>,
+    wiring: IngestHooks,
+    orders: mpsc::Receiver<ControlMessage>,
     streams: BTreeMap<StreamId, FollowedStream>,
     rng: Rng,
     batcher: Batcher,
@@ -170,7 +173,7 @@ impl Thread {
         loop {
             sleep(Duration::from_millis(self.rng.within(1..9))).await;
             self.process.pause.wait().await;
-            self.handle_orders();
+            self.handle_control();
             let tick = Instant::now() >= next_tick;
             if tick {
                 next_tick = Instant::now() + TICK;
@@ -191,23 +194,23 @@ impl Thread {
         }
     }
 
-    fn handle_orders(&mut self) {
+    fn handle_control(&mut self) {
         while let Ok(order) = self.orders.try_recv() {
             match order {
-                Order::Follow(source) => {
+                ControlMessage::Follow(source) => {
                     if let Some(followed) = self.follow(*source) {
                         self.streams.insert(followed.stream.clone(), followed);
                     }
                 }
-                Order::Leave(stream, done) => {
+                ControlMessage::Leave(stream, done) => {
                     self.streams.remove(&stream);
                     let _ = done.send(());
                 }
-                Order::Lead(stream, resume) => {
+                ControlMessage::Lead(stream, resume) => {
                     let resume = resume.filter(|_| self.world.mutation != Mutation::ForgetStamp);
                     self.streams.get_mut(&stream).into_iter().for_each(|followed| followed.lead(resume));
                 }
-                Order::StandBy(stream, done) => {
+                ControlMessage::StandBy(stream, done) => {
                     self.streams.get_mut(&stream).into_iter().for_each(FollowedStream::stand_by);
                     let _ = done.send(());
                 }
@@ -253,26 +256,26 @@ impl Thread {
             }
         }
         if !fell_back.is_empty() {
-            (self.wiring.fell_back)(&fell_back);
+            (self.wiring.on_fallback)(&fell_back);
         }
     }
 
     /// Proposes the commands. Sometimes proposes accepted commands again, which must have no effect.
-    async fn propose(&mut self, commands: Vec<Command>) -> Result<(), NotTaken> {
-        let Some(cluster) = self.cluster.upgrade() else { return Err(NotTaken::All) };
+    async fn propose(&mut self, commands: Vec<Command>) -> Result<(), RejectedCommands> {
+        let Some(cluster) = self.cluster.upgrade() else { return Err(RejectedCommands::All) };
         let acknowledged = acknowledgements(self.node.number, &commands, self.world.plan.shards);
         let checker = &self.world.checker;
         if self.world.mutation == Mutation::AnswerEarly {
             acknowledged.iter().for_each(|of_a_shard| checker.acknowledged(of_a_shard));
         }
         let again = self.rng.percent(15).then(|| commands.clone());
-        let taken = cluster.take_in(commands).await;
+        let taken = cluster.propose_commands(commands).await;
         self.process.pause.wait().await;
         if taken.is_ok() {
             acknowledged.iter().for_each(|of_a_shard| checker.acknowledged(of_a_shard));
             if let Some(commands) = again {
                 // The result does not matter.
-                let _ = cluster.take_in(commands).await;
+                let _ = cluster.propose_commands(commands).await;
                 self.process.pause.wait().await;
             }
         }
@@ -341,10 +344,10 @@ impl FollowedStream {
         }
     }
 
-    fn tick(&mut self, wiring: &Wiring, round: &mut PollRound<'_>) {
+    fn tick(&mut self, wiring: &IngestHooks, round: &mut PollRound<'_>) {
         if self.follower.is_led() {
             self.step(Input::Tick, round.now_ms, round);
-        } else if self.follower.wants_trim() {
+        } else if self.follower.needs_trim() {
             self.follower.trim((wiring.applied)(&self.stream));
         }
     }
@@ -377,16 +380,16 @@ impl FollowedStream {
     }
 
     /// Handles the outcome of the round's proposal. Returns true if the stream moved to standby.
-    fn finish_round(&mut self, refused: Option<&NotTaken>) -> bool {
+    fn finish_round(&mut self, refused: Option<&RejectedCommands>) -> bool {
         let concerned = refused.is_some_and(|refused| match refused {
-            NotTaken::All => true,
-            NotTaken::Streams(streams) => streams.contains(&self.stream),
+            RejectedCommands::All => true,
+            RejectedCommands::Streams(streams) => streams.contains(&self.stream),
         });
         let falls_back = std::mem::take(&mut self.has_commands) && concerned;
         if falls_back {
             self.stand_by();
         } else {
-            self.follower.taken();
+            self.follower.commands_accepted();
         }
         falls_back
     }

@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     }
     if let Some(seed) = arguments.seed {
         let run = run_of(&arguments, seed, !arguments.quiet);
-        let report = run.go();
+        let report = run.execute();
         println!("{}", summary(&report));
         return print_violation(&arguments, &report);
     }
@@ -112,7 +112,7 @@ fn all(arguments: &Arguments) -> ExitCode {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     // Sending fails once the main thread has stopped after a violation.
-                    if seed >= end || sender.send(run_of(arguments, seed, false).go()).is_err() {
+                    if seed >= end || sender.send(run_of(arguments, seed, false).execute()).is_err() {
                         return;
                     }
                 }

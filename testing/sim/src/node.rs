@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use kvindex_core::replication::{NodeId, Replica, Role, ShardId};
-use kvindex_server::cluster::{Cluster, ClusterSettings, Parts};
+use kvindex_server::cluster::{Cluster, ClusterDeps, ClusterSettings};
 use kvindex_server::config::{ClusterConfig, Config};
 use kvindex_server::node::{Metrics, Node as Server};
 use parking_lot::Mutex;
@@ -138,18 +138,18 @@ fn build(world: &Arc<World>, node: &Node, process: &Arc<ProcessRun>, streams: in
         Recorder::new(Arc::clone(process), Arc::clone(&checker), world.mutation, Arc::clone(&server));
     let recorder = Arc::new(recorder);
     let disk = Arc::new(OpenDisk { disk: Arc::clone(&node.disk), process: Arc::clone(process) });
-    let cluster = Cluster::new(Parts {
+    let cluster = Cluster::new(ClusterDeps {
         settings: ClusterSettings {
             address: address(node.number),
             peers: plan.peers(),
             size: plan.size_for(node.number),
             shards: Some(plan.shards),
             standby: plan.standby,
-            pace: plan.settings(node.number, process.number),
-            patience: CHANGE_TIMEOUT,
+            raft: plan.settings(node.number, process.number),
+            change_timeout: CHANGE_TIMEOUT,
         },
         node: Arc::clone(&server),
-        home: Arc::new(SimStorage { disk, checker }),
+        storage: Arc::new(SimStorage { disk, checker }),
         durability: plan.durability,
         transport: Arc::new(SimTransport {
             network: Arc::clone(&world.network),
@@ -157,7 +157,7 @@ fn build(world: &Arc<World>, node: &Node, process: &Arc<ProcessRun>, streams: in
         }),
         streams: Arc::new(streams),
         observer: Some(Arc::new(RecorderAdapter(Arc::clone(&recorder)))),
-        run: Rng::of(plan.seed, &format!("run {} of node {}", process.number, node.number)).next(),
+        process_nonce: Rng::of(plan.seed, &format!("run {} of node {}", process.number, node.number)).next(),
     });
     Running { process: Arc::clone(process), cluster, server, recorder }
 }
@@ -166,7 +166,7 @@ fn build(world: &Arc<World>, node: &Node, process: &Arc<ProcessRun>, streams: in
 async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
     let (streams, orders) = ingest::Streams::new(&world, &process);
     let running = Arc::new(build(&world, &node, &process, streams));
-    let came_back = running.cluster.come_back().await;
+    let came_back = running.cluster.rejoin().await;
     if process.is_killed() {
         running.cluster.shutdown().await;
         return;
@@ -179,11 +179,11 @@ async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
     world.network.join(&running);
     ingest::start(&world, &node, &running, orders);
     process.add_tasks(running.cluster.start());
-    process.spawn(watch_over(world, node, running));
+    process.spawn(supervise(world, node, running));
 }
 
 /// Ends the process when its log or a shard has failed, as the server does.
-async fn watch_over(world: Arc<World>, node: Arc<Node>, running: Arc<Running>) {
+async fn supervise(world: Arc<World>, node: Arc<Node>, running: Arc<Running>) {
     let reason = running.cluster.until_failed().await;
     world.stopped_itself(&node, &reason);
     node.kill(&world);

@@ -1,7 +1,7 @@
 //! Derives the parameters of a run from its seed: cluster size, engines, quality of network and disks, and the faults
 //! with their times.
 
-use kvindex_core::replication::{Settings, log_store::Durability};
+use kvindex_core::replication::{RaftSettings, log_store::Durability};
 use kvindex_core::{DpRank, StreamId, WorkerId};
 use std::fmt;
 use std::time::Duration;
@@ -175,13 +175,13 @@ impl Plan {
 
     /// Returns the replication settings of one process.
     #[must_use]
-    pub(crate) fn settings(&self, node: u64, run: u64) -> Settings {
-        Settings {
+    pub(crate) fn settings(&self, node: u64, run: u64) -> RaftSettings {
+        RaftSettings {
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
             snapshot_after: self.snapshot_after,
             keep_entries: self.keep_entries,
-            install: Duration::from_secs(3),
+            install_timeout: Duration::from_secs(3),
             seed: Rng::of(self.seed, &format!("elections of node {node} in life {run}")).next(),
         }
     }

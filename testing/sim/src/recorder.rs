@@ -2,7 +2,7 @@
 //! to the checker.
 
 use bytes::Bytes;
-use kvindex_core::replication::{LogPosition, Machine, ShardCommand, ShardId, encode};
+use kvindex_core::replication::{LogPosition, ShardCommand, ShardId, StateMachine, encode};
 use kvindex_server::cluster;
 use kvindex_server::node::Node;
 use parking_lot::Mutex;
@@ -24,9 +24,9 @@ pub(crate) struct ShardProgress {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct RecorderState {
     progress: BTreeMap<ShardId, ShardProgress>,
-    machine: Option<Arc<dyn Machine>>,
+    machine: Option<Arc<dyn StateMachine>>,
 }
 
 /// Observer of one process.
@@ -36,7 +36,7 @@ pub(crate) struct Recorder {
     checker: Arc<Checker>,
     mutation: Mutation,
     node: Arc<Node>,
-    state: Mutex<State>,
+    state: Mutex<RecorderState>,
 }
 
 impl Recorder {
@@ -80,7 +80,7 @@ impl Recorder {
 
     fn with_replica(
         &self,
-        machine: &dyn Machine,
+        machine: &dyn StateMachine,
         shard: ShardId,
         progress: ShardProgress,
         visit: impl FnOnce(&ShardReplica<'_>),
@@ -88,7 +88,7 @@ impl Recorder {
         let (node, run) = (self.process.node, self.process.number);
         // Changes in a killed process's memory do not matter.
         if !self.process.is_killed() {
-            self.node.look(|index| visit(&ShardReplica { node, run, shard, progress, machine, index }));
+            self.node.with_index(|index| visit(&ShardReplica { node, run, shard, progress, machine, index }));
         }
     }
 }
@@ -96,7 +96,7 @@ impl Recorder {
 /// A state machine with its observer.
 #[derive(Debug)]
 struct RecordedMachine {
-    machine: Arc<dyn Machine>,
+    machine: Arc<dyn StateMachine>,
     recorder: Arc<Recorder>,
 }
 
@@ -105,9 +105,10 @@ struct RecordedMachine {
 pub(crate) struct RecorderAdapter(pub Arc<Recorder>);
 
 impl cluster::ApplyObserver for RecorderAdapter {
-    fn wrap(&self, machine: Arc<dyn Machine>) -> Arc<dyn Machine> {
+    fn wrap(&self, machine: Arc<dyn StateMachine>) -> Arc<dyn StateMachine> {
         let recorder = Arc::clone(&self.0);
-        *recorder.state.lock() = State { machine: Some(Arc::clone(&machine)), ..State::default() };
+        *recorder.state.lock() =
+            RecorderState { machine: Some(Arc::clone(&machine)), ..RecorderState::default() };
         if !recorder.process.is_killed() {
             recorder.checker.process_started(recorder.process.node, recorder.process.number);
         }
@@ -115,7 +116,7 @@ impl cluster::ApplyObserver for RecorderAdapter {
     }
 }
 
-impl Machine for RecordedMachine {
+impl StateMachine for RecordedMachine {
     fn apply(&self, shard: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String> {
         let entry = encode(&commands).map_err(|error| error.to_string())?;
         let recorded = commands.clone();

@@ -57,7 +57,7 @@ impl Run {
     /// # Panics
     /// Panics if the async runtime cannot be created.
     #[must_use]
-    pub fn go(&self) -> Report {
+    pub fn execute(&self) -> Report {
         record_panics();
         PANICS.with_borrow_mut(Vec::clear);
         let mut builder = tokio::runtime::Builder::new_current_thread();

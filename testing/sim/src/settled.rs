@@ -25,7 +25,7 @@ impl World {
                 return Some(format!(
                     "node {} is not a member: {}",
                     node.number,
-                    running.cluster.waits_for()
+                    running.cluster.not_joined_reason()
                 ));
             };
             listed.insert(id, address(node.number));
@@ -40,7 +40,7 @@ impl World {
             for status in running.cluster.status() {
                 let members: BTreeMap<_, _> =
                     status.members.iter().map(|(id, member)| (*id, member.address.clone())).collect();
-                if members != listed || status.changing {
+                if members != listed || status.changing_voters {
                     return Some(format!("node {number} has members {members:?} of {}", status.shard));
                 }
                 let voters = |id: &NodeId| directory.get(*id).is_some_and(|known| known.voter);
@@ -80,10 +80,10 @@ impl World {
             let mut engines = self.engines.iter();
             let behind = engines.find(|engine| {
                 shard_of(&engine.plan.stream.worker, self.plan.shards) == shard
-                    && !running.matches_engine(&self.checker, &engine.plan, &engine.now())
+                    && !running.matches_engine(&self.checker, &engine.plan, &engine.current_state())
             });
             if let Some(engine) = behind {
-                let (run, next, truth) = engine.now();
+                let (run, next, truth) = engine.current_state();
                 let stream = &engine.plan.stream;
                 return Some(format!(
                     "node {number} has {stream} at {:?}, the engine is at batch {next} of run {run}; held and truth \

@@ -29,7 +29,7 @@ impl cluster::NodeStorage for SimStorage {
         Ok(self.disk.record())
     }
 
-    fn keep(&self, record: &NodeRecord) -> Result<(), IdentityError> {
+    fn store(&self, record: &NodeRecord) -> Result<(), IdentityError> {
         let incarnation = self.disk.store_record(record).map_err(|why| self.unusable(why))?;
         self.checker.id_stored(self.disk.process.node, incarnation, record.identity.node);
         Ok(())
@@ -48,7 +48,7 @@ impl cluster::NodeStorage for SimStorage {
         Ok(Arc::clone(&self.disk) as _)
     }
 
-    fn put_aside(&self) -> Result<String, StorageError> {
+    fn move_aside(&self) -> Result<String, StorageError> {
         self.disk.put_aside().map_err(|why| self.unusable(why))?;
         Ok("aside".into())
     }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Number of events kept for the report of a violation.
-const KEPT: usize = 120;
+const MAX_RECENT_EVENTS: usize = 120;
 
 /// An event. Frequent events carry only numbers, which are cheap and still distinguish runs; rare ones carry text.
 #[derive(Debug, Clone)]
@@ -35,11 +35,11 @@ impl fmt::Display for Line {
 pub(crate) struct Trace {
     begin: Instant,
     verbose: bool,
-    state: Mutex<State>,
+    state: Mutex<TraceState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct TraceState {
     digest: u64,
     count: u64,
     recent: VecDeque<Line>,
@@ -86,7 +86,7 @@ impl Trace {
         bytes.extend_from_slice(line.text.as_bytes());
         state.digest = xxh3_64_with_seed(&bytes, state.digest);
         state.count += 1;
-        if state.recent.len() >= KEPT {
+        if state.recent.len() >= MAX_RECENT_EVENTS {
             state.recent.pop_front();
         }
         state.recent.push_back(line);

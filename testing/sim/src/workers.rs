@@ -63,5 +63,5 @@ pub(crate) fn register(id: WorkerId, value: u64) -> WorkerDefinition {
 /// Returns a register's value, or `None` if it was never written.
 #[must_use]
 pub(crate) fn value(node: &Node, id: &WorkerId) -> Option<u64> {
-    node.known_worker(id)?.definition.spec.labels.get(VALUE)?.parse().ok()
+    node.registered_worker(id)?.definition.spec.labels.get(VALUE)?.parse().ok()
 }

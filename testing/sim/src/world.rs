@@ -2,7 +2,7 @@
 
 use kvindex_core::replication::ShardId;
 use kvindex_server::WorkerDefinition;
-use kvindex_server::node::Origin;
+use kvindex_server::node::WorkerOrigin;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::workers;
 
 /// Virtual time in which the cluster must recover after the last repair. Covers a node that lost its data: it has to
 /// join again, and its old id has to be removed from every shard step by step.
-const RECOVERY: Duration = Duration::from_secs(15);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Virtual time that the engines keep running after the last fault.
 const ENGINES_CONTINUE: Duration = Duration::from_millis(700);
 /// Number of attempts for the final write.
@@ -200,18 +200,19 @@ impl World {
         if self.plan.faults_during_bootstrap {
             return true;
         }
-        let fine = self.until(RECOVERY, || workers.is_finished()).await;
+        let fine = self.until(RECOVERY_TIMEOUT, || workers.is_finished()).await;
         if !fine {
-            self.checker.fail("cluster bootstrap", format!("not bootstrapped: {}", self.obstacles()));
+            self.checker.fail("cluster bootstrap", format!("not bootstrapped: {}", self.join_blockers()));
         }
         fine
     }
 
     /// Returns the reason why each node is not a member yet.
-    fn obstacles(&self) -> String {
+    fn join_blockers(&self) -> String {
         let running = self.network.all_running();
-        let obstacles =
-            running.iter().map(|one| format!("node {}: {}", one.process.node, one.cluster.waits_for()));
+        let obstacles = running
+            .iter()
+            .map(|one| format!("node {}: {}", one.process.node, one.cluster.not_joined_reason()));
         obstacles.collect::<Vec<_>>().join("; ")
     }
 
@@ -236,7 +237,7 @@ impl World {
         let remote = Arc::clone(running);
         let registered = running.process.spawn(async move {
             remote.process.pause.wait().await;
-            let registered = remote.cluster.register(worker, Origin::Registered, true).await;
+            let registered = remote.cluster.register(worker, WorkerOrigin::Registered, true).await;
             remote.process.pause.wait().await;
             registered.is_ok()
         });
@@ -245,7 +246,7 @@ impl World {
 
     async fn run_faults(self: &Arc<Self>) -> bool {
         for engine in &self.engines {
-            tokio::spawn(Arc::clone(engine).work(Arc::clone(self)));
+            tokio::spawn(Arc::clone(engine).run_steps(Arc::clone(self)));
         }
         for client in 1..=self.plan.clients {
             tokio::spawn(clients::run(Arc::clone(self), client));
@@ -263,7 +264,7 @@ impl World {
     /// Repairs everything and starts all nodes.
     fn heal(self: &Arc<Self>) {
         self.network.heal();
-        self.engines.iter().for_each(|engine| engine.lose_nothing());
+        self.engines.iter().for_each(|engine| engine.clear_loss());
         for node in self.nodes() {
             node.pause.set(None);
             node.disk.fill(false);
@@ -286,8 +287,9 @@ impl World {
                 false
             }
         };
-        if !self.until(RECOVERY, settled).await {
-            self.checker.fail("liveness", format!("{RECOVERY:?} after the last fault: {}", unsettled.lock()));
+        if !self.until(RECOVERY_TIMEOUT, settled).await {
+            self.checker
+                .fail("liveness", format!("{RECOVERY_TIMEOUT:?} after the last fault: {}", unsettled.lock()));
             return;
         }
         if !self.final_write().await {
@@ -295,7 +297,7 @@ impl World {
             return;
         }
         let settled = || self.unsettled().is_none();
-        if !self.until(RECOVERY, settled).await {
+        if !self.until(RECOVERY_TIMEOUT, settled).await {
             self.checker.fail("liveness", "nodes differ after a new write");
         }
     }
@@ -322,7 +324,7 @@ impl World {
     fn finish(&self) {
         if self.checker.violation().is_none() {
             for running in self.members() {
-                if let Err(reason) = running.server.look(|index| index.check_invariants()) {
+                if let Err(reason) = running.server.with_index(|index| index.check_invariants()) {
                     self.checker.fail("consistent index", reason);
                 }
                 running.recorder.for_each_replica(|replica| self.checker.settled(replica));

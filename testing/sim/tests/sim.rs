@@ -5,7 +5,7 @@ use kvindex_sim::Run;
 #[test]
 fn invariants_hold_for_24_seeds() {
     for seed in 1..=24 {
-        let report = Run { seed, ..Run::default() }.go();
+        let report = Run { seed, ..Run::default() }.execute();
         assert_eq!(report.violation, None, "seed {seed}: {}\n{}", report.plan, report.recent.join("\n"));
         assert!(
             report.committed.iter().sum::<usize>() > 20,

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const PLAIN: Paint = Paint { width: 80, colours: false };
+const PLAIN: OutputStyle = OutputStyle { width: 80, colours: false };
 
 fn tier(tier: &str, blocks: u64, prefix_blocks: u64) -> v1::TierMatch {
     v1::TierMatch { tier: tier.into(), blocks, prefix_blocks, prefix_tokens: prefix_blocks * 16 }
@@ -84,7 +84,7 @@ fn no_line_is_wider_than_the_terminal() {
     let workers =
         many.chain([worker(&long, 3, vec![tier("device", 3, 3)], &"word ".repeat(100))]).collect::<Vec<_>>();
     for width in [40, 80, 160] {
-        let picture = draw(&answer(workers.clone()), &Paint { width, ..PLAIN }, 0);
+        let picture = draw(&answer(workers.clone()), &OutputStyle { width, ..PLAIN }, 0);
         let widest = picture.lines().map(UnicodeWidthStr::width).max().unwrap();
         assert!(widest <= width, "{width}: {widest}\n{picture}");
         assert!(picture.contains("200 workers and ranks in all"), "{picture}");
@@ -98,7 +98,7 @@ fn only_own_colour_codes_reach_the_terminal() {
     let plain = draw(&answer(vec![evil.clone()]), &PLAIN, 0);
     assert!(!plain.contains(|c: char| c.is_control() && c != '\n'), "{plain:?}");
     assert!(plain.contains("a\\u{1b}[2Jb\\u{a}c rank 0"), "{plain}");
-    let coloured = draw(&answer(vec![evil]), &Paint { colours: true, ..PLAIN }, 0);
+    let coloured = draw(&answer(vec![evil]), &OutputStyle { colours: true, ..PLAIN }, 0);
     let mut stripped = coloured.clone();
     for code in ["0", "1", "2", "31", "32", "33"] {
         stripped = stripped.replace(&format!("\u{1b}[{code}m"), "");

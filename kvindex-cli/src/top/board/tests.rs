@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::*;
-use crate::top::page::Page;
+use crate::top::page::MetricsPage;
 
 fn stream(generation: u64, applied_seq: Option<u64>) -> v1::WorkerStream {
     let trust = v1::Trust {
@@ -37,7 +37,7 @@ fn sample(at: Instant, streams: &[(&str, u64, Option<u64>)], applied: Option<u64
     let page =
         "kvindex_api_call_seconds_bucket{le=\"+Inf\",method=\"match\"} 0\nprocess_cpu_seconds_total 1.0\n";
     let workers = streams.iter().map(worker).collect();
-    Sample { at, workers, cluster: Ok(cluster), page: Ok(Page::read(page)), hot: None }
+    Sample { at, workers, cluster: Ok(cluster), page: Ok(MetricsPage::parse(page)), hot: None }
 }
 
 #[test]
@@ -46,10 +46,10 @@ fn rates_cover_the_time_between_two_samples() {
     let before = sample(start, &[("a", 1, None), ("b", 1, Some(9)), ("c", 1, Some(9))], Some(100));
     let streams = [("a", 1, Some(3)), ("b", 2, Some(11)), ("c", 1, Some(9)), ("d", 1, Some(5))];
     let mut now = sample(start + Duration::from_secs(2), &streams, Some(150));
-    now.page = Ok(Page::read(
+    now.page = Ok(MetricsPage::parse(
         "kvindex_api_call_seconds_bucket{le=\"+Inf\",method=\"match\"} 40\nprocess_cpu_seconds_total 1.5\n",
     ));
-    let board = Board::new("http://n", &now, Some(&before));
+    let board = Dashboard::new("http://n", &now, Some(&before));
     let rates: Vec<Option<f64>> = board.workers.iter().map(|row| row.batches_per_s).collect();
     // Four new batches; a restarted engine; no new batch; a new worker.
     assert_eq!(rates, [Some(2.0), None, Some(0.0), None]);
@@ -66,7 +66,7 @@ fn rates_cover_the_time_between_two_samples() {
 
 #[test]
 fn first_sample_has_no_rates() {
-    let board = Board::new("http://n", &sample(Instant::now(), &[("a", 1, Some(3))], Some(1)), None);
+    let board = Dashboard::new("http://n", &sample(Instant::now(), &[("a", 1, Some(3))], Some(1)), None);
     assert_eq!((board.workers[0].batches_per_s, board.node.batches_per_s), (None, None));
     assert_eq!((board.shards[0].entries_per_s, board.node.queries_per_s), (None, None));
 }
@@ -76,7 +76,7 @@ fn missing_data_is_noted_and_the_rest_is_shown() {
     let mut now = sample(Instant::now(), &[("a", 1, Some(3))], Some(1));
     (now.cluster, now.page) = (Err("no right".into()), Err("no metrics".into()));
     now.workers.push(v1::Worker { worker_id: "silent".into(), ..v1::Worker::default() });
-    let board = Board::new("http://n", &now, Some(&now.clone()));
+    let board = Dashboard::new("http://n", &now, Some(&now.clone()));
     assert_eq!(board.notes, ["no right", "no metrics"]);
     assert_eq!((board.shards.len(), board.node.cluster_id.clone(), board.node.bytes), (0, None, None));
     assert_eq!((board.node.workers, board.node.streams, board.workers.len()), (2, 1, 2));
@@ -97,7 +97,7 @@ fn hot_prefixes_and_query_rate_come_from_the_node() {
         ..v1::HotPrefix::default()
     };
     now.hot = Some(v1::HotPrefixesResponse { prefixes: vec![prefix], queries_per_s: 30.0 });
-    let board = Board::new("http://n", &now, None);
+    let board = Dashboard::new("http://n", &now, None);
     assert_eq!(board.node.queries_per_s, Some(30.0));
     let hot = &board.hot[0];
     assert_eq!((hot.sequence_hash.as_str(), hot.blocks, hot.held_by), ("00000000000000ab", 3, 2));

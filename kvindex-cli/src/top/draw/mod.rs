@@ -7,7 +7,7 @@ use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Borders, Cell, Clear, Paragraph, Row, Table};
 use ratatui::{Frame, Terminal};
 
-use super::board::{Board, HotRow, NodeLine, ShardRow, WorkerRow};
+use super::board::{Dashboard, HotRow, NodeLine, ShardRow, WorkerRow};
 use super::format::{bytes, count, milliseconds, rate};
 use super::keys;
 use super::view::View;
@@ -26,10 +26,10 @@ const BOLD: Style = Style::new().add_modifier(Modifier::BOLD);
 const DIM: Style = Style::new().add_modifier(Modifier::DIM);
 const BAD: Style = Style::new().fg(Color::Red);
 
-/// Draws the whole screen. `gone` is the error to show while the node does not respond.
-pub(super) fn screen(frame: &mut Frame<'_>, board: &Board, view: &mut View, gone: Option<&str>) {
+/// Draws the whole screen. `error` is the error to show while the node does not respond.
+pub(super) fn screen(frame: &mut Frame<'_>, board: &Dashboard, view: &mut View, error: Option<&str>) {
     let rows = view.rows(board).len();
-    let notes = u16::try_from(board.notes.len() + usize::from(gone.is_some())).unwrap_or(u16::MAX);
+    let notes = u16::try_from(board.notes.len() + usize::from(error.is_some())).unwrap_or(u16::MAX);
     let third = (frame.area().height / 3).max(3);
     // Two more lines for the title and the headings.
     let height = |shown: bool, rows: usize| match rows {
@@ -46,9 +46,9 @@ pub(super) fn screen(frame: &mut Frame<'_>, board: &Board, view: &mut View, gone
         Constraint::Length(hot),
         Constraint::Length(1),
     ]);
-    let [header, said, middle, below, bottom, footer] = parts.areas(frame.area());
+    let [header, notes_area, middle, below, bottom, footer] = parts.areas(frame.area());
     frame.render_widget(Paragraph::new(node_lines(&board.node)), header);
-    frame.render_widget(Paragraph::new(note_lines(board, gone)), said);
+    frame.render_widget(Paragraph::new(note_lines(board, error)), notes_area);
     if view.shows_workers {
         let [table, details] = Layout::vertical([Constraint::Fill(1), Constraint::Length(1)]).areas(middle);
         workers(frame, table, board, view);
@@ -63,14 +63,14 @@ pub(super) fn screen(frame: &mut Frame<'_>, board: &Board, view: &mut View, gone
     if hot > 0 {
         hot_table(frame, bottom, &board.hot);
     }
-    frame.render_widget(Paragraph::new(foot_line(view)), footer);
+    frame.render_widget(Paragraph::new(footer_line(view)), footer);
     if view.help {
         help(frame);
     }
 }
 
 /// Returns the screen as text, with as many lines as it needs.
-pub(super) fn as_text(board: &Board, view: &View, width: usize) -> anyhow::Result<String> {
+pub(super) fn as_text(board: &Dashboard, view: &View, width: usize) -> anyhow::Result<String> {
     let mut view = view.clone();
     // Text output has no selected row.
     view.cursor.select(None);
@@ -98,7 +98,7 @@ pub(super) fn as_text(board: &Board, view: &View, width: usize) -> anyhow::Resul
 
 fn node_lines(node: &NodeLine) -> Text<'static> {
     let version = node.version.as_deref().unwrap_or("-");
-    let place = match (&node.cluster_id, node.node_id) {
+    let membership = match (&node.cluster_id, node.node_id) {
         (Some(cluster), Some(id)) => format!(
             "node {id} of cluster {}, {} nodes, leads {} shards",
             printable::name(cluster),
@@ -116,7 +116,7 @@ fn node_lines(node: &NodeLine) -> Text<'static> {
     Text::from(vec![
         Line::from(vec![
             Span::styled(format!("kvindex {}", printable::name(version)), BOLD),
-            Span::raw(format!("  {}  {place}", printable::name(&node.server))),
+            Span::raw(format!("  {}  {membership}", printable::name(&node.server))),
         ]),
         Line::from(format!(
             "{} workers, {} streams, {} live   {} blocks   index {size}   cpu {cpu}",
@@ -135,11 +135,11 @@ fn node_lines(node: &NodeLine) -> Text<'static> {
     ])
 }
 
-fn note_lines(board: &Board, gone: Option<&str>) -> Text<'static> {
-    let gone =
-        gone.map(|why| Line::styled(printable::name(why).into_owned(), BAD.add_modifier(Modifier::BOLD)));
+fn note_lines(board: &Dashboard, error: Option<&str>) -> Text<'static> {
+    let error =
+        error.map(|why| Line::styled(printable::name(why).into_owned(), BAD.add_modifier(Modifier::BOLD)));
     let notes = board.notes.iter().map(|note| Line::styled(printable::name(note).into_owned(), DIM));
-    Text::from(gone.into_iter().chain(notes).collect::<Vec<_>>())
+    Text::from(error.into_iter().chain(notes).collect::<Vec<_>>())
 }
 
 fn right(text: impl Into<String>) -> Cell<'static> {
@@ -155,7 +155,7 @@ fn section(title: String) -> Block<'static> {
     Block::new().borders(Borders::TOP).border_style(DIM).title(Line::styled(title, BOLD))
 }
 
-fn workers(frame: &mut Frame<'_>, area: Rect, board: &Board, view: &mut View) {
+fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View) {
     let wide = area.width >= WIDE;
     let rows = view.rows(board);
     let mut names = vec!["worker", "rank", "model", "trust", "lag ms", "gen", "blocks", "batches/s"];
@@ -178,7 +178,7 @@ fn workers(frame: &mut Frame<'_>, area: Rect, board: &Board, view: &mut View) {
         " workers: {} of {} streams, by {}{order} ",
         rows.len(),
         board.workers.len(),
-        view.sort.word()
+        view.sort.name()
     );
     if !view.filter.is_empty() || view.typing {
         title += &format!("filter /{}{} ", printable::name(&view.filter), if view.typing { "_" } else { "" });
@@ -218,11 +218,11 @@ fn worker_row(row: &WorkerRow, wide: bool) -> Row<'static> {
 fn details_of(row: &WorkerRow) -> String {
     let batch = row.applied_seq.map_or_else(|| "none".into(), |seq| seq.to_string());
     let why = if row.reason.is_empty() { String::new() } else { format!("; {}", row.reason) };
-    let said = format!(
+    let text = format!(
         "{}: {}, tenant {}, events from {}, last batch {batch}{why}",
         row.worker_id, row.engine, row.tenant, row.events_from
     );
-    printable::name(&said).into_owned()
+    printable::name(&text).into_owned()
 }
 
 fn shard_table(frame: &mut Frame<'_>, area: Rect, shards: &[ShardRow]) {
@@ -309,7 +309,7 @@ fn hot_table(frame: &mut Frame<'_>, area: Rect, hot: &[HotRow]) {
     frame.render_widget(table, area);
 }
 
-fn foot_line(view: &View) -> Line<'static> {
+fn footer_line(view: &View) -> Line<'static> {
     if view.typing {
         return Line::from("type a filter; Enter keeps it, Esc clears it");
     }
@@ -325,10 +325,10 @@ fn help(frame: &mut Frame<'_>) {
     let height = u16::try_from(keys::HELP.len() + 2).unwrap_or(u16::MAX);
     let area = frame.area();
     let (width, height) = (area.width.min(78), area.height.min(height));
-    let place = Rect::new((area.width - width) / 2, (area.height - height) / 2, width, height);
-    frame.render_widget(Clear, place);
+    let popup = Rect::new((area.width - width) / 2, (area.height - height) / 2, width, height);
+    frame.render_widget(Clear, popup);
     let text = Paragraph::new(lines.collect::<Vec<_>>()).block(Block::bordered().title(" keys "));
-    frame.render_widget(text, place);
+    frame.render_widget(text, popup);
 }
 
 #[cfg(test)]

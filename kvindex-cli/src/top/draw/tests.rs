@@ -3,7 +3,7 @@
 use super::super::view::Column;
 use super::*;
 
-fn board(workers: usize) -> Board {
+fn board(workers: usize) -> Dashboard {
     let row = |n: usize| WorkerRow {
         worker_id: format!("worker-{n}"),
         dp_rank: Some(0),
@@ -34,7 +34,7 @@ fn board(workers: usize) -> Board {
         bytes: Some(1 << 20),
         ..NodeLine::default()
     };
-    Board {
+    Dashboard {
         node,
         workers: (0..workers).map(row).collect(),
         shards: vec![shard],
@@ -44,7 +44,7 @@ fn board(workers: usize) -> Board {
 }
 
 /// Returns the lines that a terminal of this size shows.
-fn shown(board: &Board, view: &mut View, gone: Option<&str>, width: u16, height: u16) -> Vec<String> {
+fn shown(board: &Dashboard, view: &mut View, gone: Option<&str>, width: u16, height: u16) -> Vec<String> {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal.draw(|frame| screen(frame, board, view, gone)).unwrap();
     let buffer = terminal.backend().buffer();

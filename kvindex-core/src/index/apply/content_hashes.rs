@@ -3,7 +3,7 @@
 
 use crate::command::StoredRun;
 use crate::hash::SequenceHash;
-use crate::index::apply::Applying;
+use crate::index::apply::BatchApplier;
 use crate::index::tree::NamespaceId;
 use crate::index::tree::owner_set::OwnerSlot;
 use crate::index::workers::Stream;
@@ -11,7 +11,7 @@ use crate::index::workers::Stream;
 /// Maximum number of positions kept for one block.
 const MAX_POSITIONS: usize = 64;
 
-impl Applying<'_> {
+impl BatchApplier<'_> {
     /// Stores blocks of an engine that hashes content only. The owner then holds a block at every position at which it
     /// was ever announced. A position is the content of the previous block and that of the block itself.
     pub(crate) fn store_content(
@@ -22,7 +22,7 @@ impl Applying<'_> {
         new: &[bool],
     ) {
         let max = self.index.limits.max_orphans_per_owner;
-        let referred = namespace_id.and_then(|namespace_id| self.index.refer_to(namespace_id));
+        let namespace_ref = namespace_id.and_then(|namespace_id| self.index.namespace_ref(namespace_id));
         let Some(holder) = self.index.registry.owner_mut(owner) else { return };
         let content_of = |parent| holder.blocks.content_of(parent).and_then(|c| c.local);
         let mut before = run.parent.map(content_of);
@@ -34,19 +34,19 @@ impl Applying<'_> {
                 changed.extend(known.into_iter().flat_map(|content| content.positions.iter().copied()));
             }
         }
-        let placeable = referred
+        let placeable = namespace_ref
             .iter()
             .flat_map(|namespace_id| run.local_hashes.iter().map(move |local| (namespace_id, local)));
         let blocks = run.engine_hashes.iter().zip(new).zip(placeable);
         for ((block, new), (namespace_id, local)) in blocks {
-            if holder.blocks.content_of(*block).is_some() || holder.blocks.contents_known() < max {
+            if holder.blocks.content_of(*block).is_some() || holder.blocks.content_count() < max {
                 let content = holder.blocks.content(*block);
                 content.local = Some(*local);
                 let position = match before {
                     None => Some(SequenceHash::chain(None, *local)),
                     Some(known) => known.map(|k| SequenceHash::chain(Some(SequenceHash(k.0)), *local)),
                 };
-                let position = position.map(|hash| (namespace_id.namespace_id(), hash));
+                let position = position.map(|hash| (namespace_id.id(), hash));
                 let fresh = position.filter(|p| !content.positions.contains(p));
                 let fresh = fresh.filter(|_| content.positions.len() < MAX_POSITIONS);
                 if let Some(position) = fresh.filter(|(_, hash)| holder.blocks.claim(namespace_id, *hash)) {
@@ -61,13 +61,13 @@ impl Applying<'_> {
             }
             before = Some(Some(*local));
         }
-        if holder.blocks.contents_known() >= max {
+        if holder.blocks.content_count() >= max {
             self.mark_incomplete();
         }
         let stream = self.index.registry.stream(self.stream);
         let with_holes = stream.is_some_and(Stream::has_holes);
         for (namespace_id, hash) in changed {
-            let at = self.index.stretch(namespace_id, None, &[hash]).position;
+            let at = self.index.ensure_stretch(namespace_id, None, &[hash]).position;
             self.index.hold(at, 1, owner);
             self.index.ages.touch(at.run);
             if with_holes {

@@ -4,15 +4,15 @@
 use crate::command::StoredRun;
 use crate::engine::GroupKind;
 use crate::hash::SequenceHash;
-use crate::index::apply::Applying;
+use crate::index::apply::BatchApplier;
 use crate::index::tree::owner_set::OwnerSlot;
 use crate::index::tree::{NamespaceId, Position};
 use crate::index::workers::owner_state::Map;
 
-impl Applying<'_> {
+impl BatchApplier<'_> {
     /// Places the blocks of a hybrid model's group on the chain of hash units. A block's position is that of its last
     /// unit.
-    pub(crate) fn place_marked(
+    pub(crate) fn place_hybrid(
         &mut self,
         namespace_id: NamespaceId,
         owner: OwnerSlot,
@@ -27,28 +27,29 @@ impl Applying<'_> {
         });
         let chain: Vec<SequenceHash> = chain.collect();
         let positions = self.positions(namespace_id, owner, run, &chain);
-        let (mut blocks, mut marks) = (Vec::new(), Vec::new());
+        let (mut blocks, mut last_units) = (Vec::new(), Vec::new());
         for (block, position) in run.engine_hashes.iter().zip(positions) {
             let Some(position) = position.filter(|_| self.position(owner, *block).is_none()) else {
                 continue;
             };
-            if marks.last().is_none_or(|last| *last < position) {
+            if last_units.last().is_none_or(|last| *last < position) {
                 blocks.push(*block);
-                marks.push(position);
+                last_units.push(position);
             }
         }
         let (mut at, mut next, mut parent) = (0, 0, after);
         let (mut placed, mut touched) = (Vec::with_capacity(blocks.len()), Vec::new());
-        let end = marks.last().map_or(0, |last| last + 1).min(chain.len());
+        let end = last_units.last().map_or(0, |last| last + 1).min(chain.len());
         while at < end {
-            let stretch = self.index.stretch(namespace_id, parent, &chain[at..end]);
+            let stretch = self.index.ensure_stretch(namespace_id, parent, &chain[at..end]);
             let (run, offset) = (stretch.position.run, stretch.position.offset);
-            while let Some(mark) = marks.get(next).filter(|mark| **mark < at + stretch.n) {
-                let here = Position { run, offset: offset + (mark - at) as u32 };
+            while let Some(last_unit) = last_units.get(next).filter(|last_unit| **last_unit < at + stretch.n)
+            {
+                let here = Position { run, offset: offset + (last_unit - at) as u32 };
                 // If an event lists an engine hash twice, the first position counts.
                 if self.position(owner, blocks[next]).is_none() {
                     if self.index.place_block(owner, blocks[next], here) {
-                        self.notify_stored(owner, namespace_id, &chain[*mark..=*mark]);
+                        self.notify_stored(owner, namespace_id, &chain[*last_unit..=*last_unit]);
                     }
                     placed.push((blocks[next], here));
                 }

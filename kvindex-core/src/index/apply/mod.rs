@@ -15,20 +15,20 @@ use crate::engine::gcd;
 use crate::hash::EngineBlockHash;
 use crate::ids::{BatchSeq, Group, Tier};
 use crate::index::Index;
-use crate::index::apply::report_mode::Reports;
-use crate::index::apply::steps::{STEP, Work};
-use crate::index::journal::{Cause, Departure};
+use crate::index::apply::report_mode::ReportModeDetector;
+use crate::index::apply::steps::{STEP_BUDGET, Work};
+use crate::index::journal::{Removal, RemovalCause};
 use crate::index::outcome::{ChangeEvent, Outcome};
 use crate::index::tree::namespaces::NamespaceKey;
 use crate::index::tree::owner_set::OwnerSlot;
 use crate::index::tree::{NamespaceId, Position};
-use crate::index::workers::owner_state::Copies;
+use crate::index::workers::owner_state::CopyRemoval;
 use crate::index::workers::{Coverage, Owner};
 use crate::limits::MAX_BLOCK_SIZE;
 use crate::worker::CopyPolicy;
 
 /// The index while one batch of one stream is applied.
-pub(crate) struct Applying<'a> {
+pub(crate) struct BatchApplier<'a> {
     pub(crate) index: &'a mut Index,
     pub(crate) stream: u32,
     pub(crate) batch: BatchSeq,
@@ -37,22 +37,22 @@ pub(crate) struct Applying<'a> {
     pub(crate) outcome: &'a mut Outcome,
 }
 
-impl Applying<'_> {
+impl BatchApplier<'_> {
     /// Updates the properties of a stored run's KV-cache group. Returns true if the run has blocks to store.
-    pub(crate) fn learn_from(&mut self, run: &StoredRun) -> bool {
+    pub(crate) fn begin_store(&mut self, run: &StoredRun) -> bool {
         self.index.ages.tick();
         if run.block_size.saturating_mul(run.stride) > MAX_BLOCK_SIZE {
             self.refuse(run);
             return false;
         }
-        self.learn(run);
+        self.update_group(run);
         !run.engine_hashes.is_empty()
     }
 
     /// Returns true if the index may grow by the run's blocks; otherwise counts them as refused.
-    pub(crate) fn has_room(&mut self, run: &StoredRun) -> bool {
-        let room = self.index.limits.max_entries.saturating_sub(self.index.entries);
-        let fits = run.engine_hashes.len() <= room;
+    pub(crate) fn check_capacity(&mut self, run: &StoredRun) -> bool {
+        let available = self.index.limits.max_entries.saturating_sub(self.index.entries);
+        let fits = run.engine_hashes.len() <= available;
         if !fits {
             self.refuse(run);
         }
@@ -66,10 +66,10 @@ impl Applying<'_> {
 
     /// Stores a run, or a part of a run that has `announced` blocks in total.
     pub(crate) fn store(&mut self, run: &StoredRun, announced: usize) {
-        let Some((namespace_id, owner, counted)) = self.room_for(run, announced) else {
+        let Some((namespace_id, owner, counted)) = self.open_store_target(run, announced) else {
             return self.refuse(run);
         };
-        let by_content = self.names_content(owner).unwrap_or(run.scheme.content_only);
+        let by_content = self.uses_content_hashes(owner).unwrap_or(run.scheme.content_only);
         // An owner has either content hashes or prefix hashes. Runs of the other kind are placed by engine hash only.
         let whole = run.local_hashes.len() == run.engine_hashes.len();
         let namespace_id =
@@ -89,14 +89,14 @@ impl Applying<'_> {
     }
 
     /// Returns true if an owner's engine hashes cover content only, `None` if it holds no blocks.
-    fn names_content(&self, owner: OwnerSlot) -> Option<bool> {
+    fn uses_content_hashes(&self, owner: OwnerSlot) -> Option<bool> {
         let blocks = &self.index.registry.owner(owner)?.blocks;
-        let known = blocks.contents_known() > 0;
+        let known = blocks.content_count() > 0;
         (known || !blocks.is_empty()).then_some(known)
     }
 
     /// Updates the properties of the run's KV-cache group, and whether queries may treat the stream as a simple one.
-    fn learn(&mut self, run: &StoredRun) {
+    fn update_group(&mut self, run: &StoredRun) {
         let Some(stream) = self.index.registry.stream_mut(self.stream) else { return };
         let simple = stream.groups.is_simple(&stream.spec.groups);
         stream.groups.learn(run);
@@ -108,7 +108,7 @@ impl Applying<'_> {
 
     /// Returns true if the run repeats held blocks without being a new copy, see
     /// [`apply::report_mode`](crate::index::apply::report_mode).
-    pub(crate) fn only_reports(&mut self, run: &StoredRun) -> bool {
+    pub(crate) fn is_repeated_hit(&mut self, run: &StoredRun) -> bool {
         let Some(stream) = self.index.registry.stream(self.stream) else { return false };
         let counted = stream.spec.copies == CopyPolicy::Count && stream.profile.may_announce_hits();
         if run.tier != Tier::Device || !counted {
@@ -120,61 +120,61 @@ impl Applying<'_> {
             owner.is_some_and(|owner| self.index.held_blocks().position(owner, *block).is_some())
         };
         let repeats = run.parent.is_none() && blocks.iter().all(on_device);
-        let goes_on = run.parent.is_some() && stream.reports.awaits(batch, group);
-        let new = goes_on && blocks.first().is_some_and(|first| !on_device(first));
+        let continues = run.parent.is_some() && stream.report_mode.expects_continuation(batch, group);
+        let new = continues && blocks.first().is_some_and(|first| !on_device(first));
         let owner = owner.and_then(|owner| self.index.registry.owner(owner)).filter(|_| repeats);
         let copies =
             |owner: &Owner| blocks.iter().map(|block| (*block, owner.blocks.copies(*block))).collect();
         let copies: Vec<(EngineBlockHash, u32)> = owner.map(copies).unwrap_or_default();
         let Some(stream) = self.index.registry.stream_mut(self.stream) else { return false };
         if run.parent.is_none()
-            && let Some(uncounted) = stream.reports.echoed(batch, group, blocks, repeats)
+            && let Some(uncounted) = stream.report_mode.record_echo(batch, group, blocks, repeats)
         {
             return uncounted;
         }
         if repeats {
-            return stream.reports.repeated(batch, group, &copies);
+            return stream.report_mode.record_repeat(batch, group, &copies);
         }
-        let copies = stream.reports.went_on(batch, group, run.parent, new);
+        let copies = stream.report_mode.record_store(batch, group, run.parent, new);
         if !copies.is_empty() {
-            self.later(Work::TakeBack { copies });
+            self.defer(Work::UndoCopies { copies });
         }
         false
     }
 
     /// Removes copies that were counted for repeated hits, last ones first, up to the limit of a step.
-    pub(crate) fn take_back(&mut self, mut copies: Vec<(Group, EngineBlockHash, u32)>) {
-        while self.index.spent < STEP
+    pub(crate) fn undo_copies(&mut self, mut copies: Vec<(Group, EngineBlockHash, u32)>) {
+        while self.index.work_done < STEP_BUDGET
             && let Some((group, block, times)) = copies.pop()
         {
-            self.index.spent += 1;
+            self.index.work_done += 1;
             self.remove(&Tier::Device, group, &[block]);
             if times > 1 {
                 copies.push((group, block, times - 1));
             }
         }
         if !copies.is_empty() {
-            self.later(Work::TakeBack { copies });
+            self.defer(Work::UndoCopies { copies });
         }
     }
 
     /// Returns the namespace of a run (`None` if it has no tokens), its owner, and whether copies are counted. Returns
     /// `None` if a limit is exceeded.
-    fn room_for(
+    fn open_store_target(
         &mut self,
         run: &StoredRun,
         announced: usize,
     ) -> Option<(Option<NamespaceId>, OwnerSlot, bool)> {
         let stream = self.index.registry.stream(self.stream)?;
         let spec = Arc::clone(&stream.spec);
-        let family = NamespaceKey { tenant: &spec.tenant, model: &spec.model, lora: run.lora.as_deref() };
+        let key = NamespaceKey { tenant: &spec.tenant, model: &spec.model, lora: run.lora.as_deref() };
         let counted = spec.copies == CopyPolicy::Count;
         let has_holes = stream.has_holes();
         let in_chunks = stream.profile.offloads_in_chunks() && run.tier != Tier::Device;
         let namespace_id = if run.local_hashes.is_empty() {
             None
         } else {
-            Some(self.index.intern(family, run.block_size, run.scheme)?)
+            Some(self.index.intern(key, run.block_size, run.scheme)?)
         };
         if let Some(namespace_id) = namespace_id.filter(|_| has_holes) {
             self.index.allow_holes_in(namespace_id);
@@ -218,74 +218,85 @@ impl Applying<'_> {
             self.outcome.removed_unknown += hashes.len() as u64;
             return;
         };
-        let own = self.index.registry.owner(slot).filter(|owner| hashes.len() > 1 && owner.blocks.own() > 0);
+        let own = self
+            .index
+            .registry
+            .owner(slot)
+            .filter(|owner| hashes.len() > 1 && owner.blocks.private_count() > 0);
         if let Some(owner) = own {
             owner.blocks.prefetch(hashes);
         }
         let mut rest = hashes;
         while let Some(block) = rest.first() {
-            let n = self.remove_row(slot, rest, (tier, group));
+            let n = self.remove_range(slot, rest, (tier, group));
             rest = &rest[n.max(1)..];
             if n > 0 {
                 continue;
             }
             match self.index.take_copy(slot, *block) {
-                Copies::Unknown => self.outcome.removed_unknown += 1,
-                Copies::Other => {}
-                Copies::Last(position) => {
+                CopyRemoval::Unknown => self.outcome.removed_unknown += 1,
+                CopyRemoval::OthersRemain => {}
+                CopyRemoval::Last(position) => {
                     self.outcome.removed += 1;
-                    self.lose(slot, *block, position, Cause::Removed, (tier, group));
+                    self.on_last_copy_removed(slot, *block, position, RemovalCause::Removed, (tier, group));
                 }
             }
         }
     }
 
     /// Updates the index after the last copy of a block, which was at `position`, was removed from an owner.
-    pub(crate) fn lose(
+    pub(crate) fn on_last_copy_removed(
         &mut self,
         slot: OwnerSlot,
         block: EngineBlockHash,
         position: Option<Position>,
-        cause: Cause,
+        cause: RemovalCause,
         (tier, group): (&Tier, Group),
     ) {
         if let Some(stream) = self.index.registry.stream_mut(self.stream) {
-            stream.reports.gone(group, block);
+            stream.report_mode.record_removal(group, block);
         }
         let Some(owner) = self.index.registry.owner_mut(slot) else { return };
         self.index.entries -= 1;
-        let gone = position.is_some_and(|at| owner.blocks.leave(at));
+        let gone = position.is_some_and(|at| owner.blocks.remove_hash_at(at));
         if let Some(at) = position.filter(|_| gone) {
-            self.depart(slot, at, cause, (tier, group));
+            self.release_and_record(slot, at, cause, (tier, group));
         }
         self.forget_content(slot, block);
     }
 
     fn forget_content(&mut self, slot: OwnerSlot, block: EngineBlockHash) {
         let Some(owner) = self.index.registry.owner(slot) else { return };
-        if owner.blocks.contents_known() == 0 {
+        if owner.blocks.content_count() == 0 {
             return;
         }
         let Some(content) = owner.blocks.content_of(block) else { return };
-        self.index.spent += content.positions.len();
+        self.index.work_done += content.positions.len();
         for (namespace_id, hash) in content.positions.clone() {
             if let Some(run) = self.index.view.tree.head(namespace_id, hash) {
                 self.index.release(Position { run, offset: 0 }, slot);
             }
         }
         if let Some(owner) = self.index.registry.owner_mut(slot) {
-            owner.blocks.forget_gone_contents();
+            owner.blocks.prune_stale_contents();
         }
     }
 
     /// Removes an owner from the holders of a block, and reports this to the journal and to subscribers.
-    fn depart(&mut self, slot: OwnerSlot, at: Position, cause: Cause, (tier, group): (&Tier, Group)) {
+    fn release_and_record(
+        &mut self,
+        slot: OwnerSlot,
+        at: Position,
+        cause: RemovalCause,
+        (tier, group): (&Tier, Group),
+    ) {
         let Index { view, registry, journal, has_listeners, .. } = &mut *self.index;
         let Some(stream) = registry.stream(self.stream) else { return };
         if let (Some(block), Some(run)) = (view.tree.hash_at(at), view.tree.run(at.run)) {
             let (batch, at_ms) = (self.batch, self.at_ms);
-            journal.note(Departure::new((block, batch, at_ms), stream.serial, cause), tier);
-            let has_listeners = matches!(cause, Cause::Removed | Cause::Evicted) && *has_listeners;
+            journal.record(Removal::new((block, batch, at_ms), stream.serial, cause), tier);
+            let has_listeners =
+                matches!(cause, RemovalCause::Removed | RemovalCause::Evicted) && *has_listeners;
             if let Some(namespace) =
                 view.namespaces.get(NamespaceId(run.namespace_id)).filter(|_| has_listeners)
             {
@@ -299,12 +310,12 @@ impl Applying<'_> {
     /// Drops the blocks of a stream whose engine has cleared its cache. The stream's coverage is complete again if no
     /// block can be left: after a clear of all tiers, or of the only tier in use.
     pub(crate) fn clear(&mut self, tier: Option<&Tier>) {
-        self.drop_blocks(tier, Cause::Cleared);
+        self.drop_blocks(tier, RemovalCause::Cleared);
         let Some(stream) = self.index.registry.stream_mut(self.stream) else { return };
-        stream.reports = Reports::default();
+        stream.report_mode = ReportModeDetector::default();
         stream.silent_clear |= stream.other_tiers;
-        stream.missed &= tier.is_some();
-        if tier.is_none() || stream.slots.is_empty() && !stream.other_tiers && !stream.missed {
+        stream.missed_events &= tier.is_some();
+        if tier.is_none() || stream.slots.is_empty() && !stream.other_tiers && !stream.missed_events {
             stream.stamp.coverage = Coverage::Complete;
         } else if stream.slots.is_empty() && stream.stamp.coverage == Coverage::Suspect {
             // Without blocks, results can no longer be too high.
@@ -327,7 +338,7 @@ impl Applying<'_> {
     }
 
     /// Drops all blocks of the stream, on one tier or on all.
-    pub(crate) fn drop_blocks(&mut self, tier: Option<&Tier>, cause: Cause) {
+    pub(crate) fn drop_blocks(&mut self, tier: Option<&Tier>, cause: RemovalCause) {
         let Some(stream) = self.index.registry.stream(self.stream) else { return };
         let (slots, id) = (stream.slots.clone(), stream.id.clone());
         let mut dropped = 0;
@@ -341,7 +352,7 @@ impl Applying<'_> {
         self.index.update_plain_owners(self.stream);
         self.outcome.dropped += dropped;
         if let Some(stream) = self.index.registry.stream_mut(self.stream).filter(|_| tier.is_none()) {
-            (stream.reports, stream.silent_clear) = (Reports::default(), false);
+            (stream.report_mode, stream.silent_clear) = (ReportModeDetector::default(), false);
         }
         if dropped > 0 {
             (self.on_change)(ChangeEvent::Cleared { stream: &id, tier, blocks: dropped });
@@ -349,12 +360,12 @@ impl Applying<'_> {
     }
 
     /// Closes an owner: it holds no blocks from now on, and is removed from its runs later. Returns how many it held.
-    fn drop_owner(&mut self, slot: OwnerSlot, cause: Cause) -> u64 {
+    fn drop_owner(&mut self, slot: OwnerSlot, cause: RemovalCause) -> u64 {
         let serial = self.index.registry.stream(self.stream).map_or(0, |stream| stream.serial);
         let Some(owner) = self.index.close_owner(slot) else { return 0 };
         let held = owner.blocks.len();
         self.index.entries -= held;
-        self.later(Work::Release { slot, owner: Box::new(owner), serial, cause });
+        self.defer(Work::Release { slot, owner: Box::new(owner), serial, cause });
         held as u64
     }
 
@@ -365,33 +376,33 @@ impl Applying<'_> {
         slot: OwnerSlot,
         mut owner: Box<Owner>,
         serial: u32,
-        cause: Cause,
+        cause: RemovalCause,
     ) {
-        self.index.spent += 1;
+        self.index.work_done += 1;
         let Some(number) = owner.runs.pop_last() else {
             if owner.blocks.free_some() {
-                self.index.spent += STEP / 4;
-                return self.later(Work::Release { slot, owner, serial, cause });
+                self.index.work_done += STEP_BUDGET / 4;
+                return self.defer(Work::Release { slot, owner, serial, cause });
             }
             return self.index.registry.free_slot(slot);
         };
         for part in self.index.parts_of(number, slot).into_iter().rev() {
-            self.index.spent += 1 + part.len() / 8;
+            self.index.work_done += 1 + part.len() / 8;
             let Index { view, journal, .. } = &mut *self.index;
             let blocks =
                 view.tree.run(number).and_then(|run| run.blocks.get(part.start as usize..part.end as usize));
             for block in blocks.unwrap_or_default().iter().rev() {
-                journal.note(Departure::new((*block, self.batch, self.at_ms), serial, cause), &owner.tier);
+                journal.record(Removal::new((*block, self.batch, self.at_ms), serial, cause), &owner.tier);
             }
-            self.index.release_row(Position { run: number, offset: part.start }, part.len(), slot);
+            self.index.release_range(Position { run: number, offset: part.start }, part.len(), slot);
         }
-        self.index.shared_hashes.leave(number, slot);
-        self.later(Work::Release { slot, owner, serial, cause });
+        self.index.shared_hashes.unmark_private(number, slot);
+        self.defer(Work::Release { slot, owner, serial, cause });
     }
 
     pub(crate) fn mark_suspect(&mut self) {
         if let Some(stream) = self.index.registry.stream_mut(self.stream) {
-            (stream.stamp.coverage, stream.missed) = (Coverage::Suspect, true);
+            (stream.stamp.coverage, stream.missed_events) = (Coverage::Suspect, true);
         }
     }
 

@@ -6,27 +6,27 @@ use crate::command::StoredRun;
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
 use crate::ids::Tier;
 use crate::index::Index;
-use crate::index::apply::Applying;
-use crate::index::apply::steps::{STEP, Work};
+use crate::index::apply::BatchApplier;
+use crate::index::apply::steps::{STEP_BUDGET, Work};
 use crate::index::tree::owner_set::OwnerSlot;
 use crate::index::tree::{NamespaceId, Position};
 use crate::index::workers::owner_state::{Orphan, Set};
 use crate::index::workers::{Owner, Stream};
 use smallvec::SmallVec;
 
-impl Applying<'_> {
+impl BatchApplier<'_> {
     pub(crate) fn position(&self, owner: OwnerSlot, block: EngineBlockHash) -> Option<Position> {
         self.index.held_blocks().position(owner, block).flatten()
     }
 
     /// Returns the stream's owners, one per tier and group. An engine hash identifies the same prefix in all of them.
-    fn siblings(&self) -> &[OwnerSlot] {
+    fn stream_owners(&self) -> &[OwnerSlot] {
         self.index.registry.stream(self.stream).map_or(&[], |s| s.slots.as_slice())
     }
 
     /// Returns the position of a block that the stream holds, on any tier and in any group.
     fn position_anywhere(&self, owner: OwnerSlot, block: EngineBlockHash) -> Option<Position> {
-        let elsewhere = || self.siblings().iter().find_map(|slot| self.position(*slot, block));
+        let elsewhere = || self.stream_owners().iter().find_map(|slot| self.position(*slot, block));
         self.position(owner, block).or_else(elsewhere)
     }
 
@@ -40,7 +40,8 @@ impl Applying<'_> {
         let inside = |at: &Position| {
             self.index.view.tree.run(at.run).is_some_and(|run| run.namespace_id == namespace_id.0)
         };
-        let elsewhere = || self.siblings().iter().find_map(|slot| self.position(*slot, block).filter(inside));
+        let elsewhere =
+            || self.stream_owners().iter().find_map(|slot| self.position(*slot, block).filter(inside));
         self.position(owner, block).filter(inside).or_else(elsewhere)
     }
 
@@ -51,7 +52,7 @@ impl Applying<'_> {
             if self.position(owner, *block).is_none()
                 && let Some(at) = self.position_anywhere(owner, *block)
             {
-                self.hold_at(owner, *block, at);
+                self.place_at(owner, *block, at);
             }
         }
     }
@@ -87,17 +88,17 @@ impl Applying<'_> {
         let after = match run.parent.map(|parent| self.position_within(namespace_id, owner, parent)) {
             None => None,
             Some(Some(at)) => Some(at),
-            Some(None) => return self.orphan(namespace_id, owner, run),
+            Some(None) => return self.store_orphans(namespace_id, owner, run),
         };
         if whole {
-            self.place_chain(namespace_id, owner, after, &run.engine_hashes, &run.local_hashes);
+            self.place_chain_and_wake(namespace_id, owner, after, &run.engine_hashes, &run.local_hashes);
         } else {
-            self.place_marked(namespace_id, owner, after, run);
+            self.place_hybrid(namespace_id, owner, after, run);
         }
     }
 
     /// Places held blocks, consecutive from `after` on, and all blocks that waited for one of them.
-    fn place_chain(
+    fn place_chain_and_wake(
         &mut self,
         namespace_id: NamespaceId,
         owner: OwnerSlot,
@@ -105,30 +106,30 @@ impl Applying<'_> {
         engine: &[EngineBlockHash],
         local: &[LocalBlockHash],
     ) {
-        let placed = self.settle_chain(namespace_id, owner, after, engine, local, Set::default());
+        let placed = self.place_held_chain(namespace_id, owner, after, engine, local, Set::default());
         self.wake(owner, placed);
     }
 
     /// Returns true if other blocks may get a position when `owner` places blocks.
-    pub(crate) fn is_awaited(&self, owner: OwnerSlot) -> bool {
-        self.siblings().iter().any(|slot| self.awaits(*slot, owner))
+    pub(crate) fn has_waiters(&self, owner: OwnerSlot) -> bool {
+        self.stream_owners().iter().any(|slot| self.waits_for(*slot, owner))
     }
 
     /// Returns true if blocks of `slot` may get a position when `owner` places blocks.
-    fn awaits(&self, slot: OwnerSlot, owner: OwnerSlot) -> bool {
+    fn waits_for(&self, slot: OwnerSlot, owner: OwnerSlot) -> bool {
         self.index.registry.owner(slot).is_some_and(|holder| {
-            let by_name = slot != owner && (holder.blocks.without_position() > 0 || holder.by_tokens);
-            by_name || holder.blocks.orphans() > 0
+            let by_engine_hash = slot != owner && (holder.blocks.without_position() > 0 || holder.by_tokens);
+            by_engine_hash || holder.blocks.orphans() > 0
         })
     }
 
     /// Queues the placement of all blocks that waited for one of these blocks of `owner`.
     pub(crate) fn wake(&mut self, owner: OwnerSlot, placed: Vec<(EngineBlockHash, Position)>) {
-        if placed.is_empty() || !self.is_awaited(owner) {
+        if placed.is_empty() || !self.has_waiters(owner) {
             return;
         }
         for (block, at) in placed {
-            self.later(Work::Wake { owner, block, at });
+            self.defer(Work::Wake { owner, block, at });
         }
     }
 
@@ -137,29 +138,27 @@ impl Applying<'_> {
     /// placed.
     pub(crate) fn wake_at(&mut self, owner: OwnerSlot, block: EngineBlockHash, at: Position) {
         let namespace_id = self.index.view.tree.run(at.run).map(|run| NamespaceId(run.namespace_id));
-        let siblings: SmallVec<[OwnerSlot; 8]> = self.siblings().into();
-        self.index.spent += siblings.len();
+        let siblings: SmallVec<[OwnerSlot; 8]> = self.stream_owners().into();
+        self.index.work_done += siblings.len();
         for slot in siblings {
-            self.correct(owner, slot, block, at);
+            self.correct_position(owner, slot, block, at);
             let Some(holder) = self.index.registry.owner_mut(slot) else { continue };
             if holder.blocks.has_no_position(block) {
-                self.hold_at(slot, block, at);
+                self.place_at(slot, block, at);
                 self.outcome.joined += 1;
             }
             let Some(holder) = self.index.registry.owner_mut(slot) else { continue };
-            let orphans = holder.blocks.take_waiting(block, STEP);
-            self.index.spent += orphans.len();
-            if orphans.len() == STEP {
+            let orphans = holder.blocks.take_waiting(block, STEP_BUDGET);
+            self.index.work_done += orphans.len();
+            if orphans.len() == STEP_BUDGET {
                 // There may be more.
-                self.later(Work::Wake { owner, block, at });
+                self.defer(Work::Wake { owner, block, at });
             }
-            for orphan in
-                orphans.into_iter().filter(|orphan| Some(orphan.namespace_id.namespace_id()) == namespace_id)
-            {
+            for orphan in orphans.into_iter().filter(|orphan| Some(orphan.namespace.id()) == namespace_id) {
                 self.outcome.joined += 1;
                 let (block, local) = ([orphan.block], [orphan.local]);
-                let placed = self.settle_chain(
-                    orphan.namespace_id.namespace_id(),
+                let placed = self.place_held_chain(
+                    orphan.namespace.id(),
                     slot,
                     Some(at),
                     &block,
@@ -167,31 +166,31 @@ impl Applying<'_> {
                     Set::default(),
                 );
                 for (block, at) in placed {
-                    self.later(Work::Wake { owner: slot, block, at });
+                    self.defer(Work::Wake { owner: slot, block, at });
                 }
             }
         }
     }
 
     /// Moves a block that `slot` placed by tokens alone to the position that the device has for it.
-    fn correct(&mut self, owner: OwnerSlot, slot: OwnerSlot, block: EngineBlockHash, at: Position) {
+    fn correct_position(&mut self, owner: OwnerSlot, slot: OwnerSlot, block: EngineBlockHash, at: Position) {
         let registry = &self.index.registry;
         let device = registry.owner(owner).is_some_and(|owner| owner.tier == Tier::Device);
         if !device || !registry.owner(slot).is_some_and(|holder| holder.by_tokens) {
             return;
         }
         let Some(old) = self.position(slot, block).filter(|old| *old != at) else { return };
-        self.index.use_own_hashes(old.run, slot);
+        self.index.make_hashes_private(old.run, slot);
         let Some(holder) = self.index.registry.owner_mut(slot) else { return };
-        if holder.blocks.leave(old) {
+        if holder.blocks.remove_hash_at(old) {
             self.notify_removed(slot, old);
             self.index.release(old, slot);
         }
-        self.hold_at(slot, block, at);
+        self.place_at(slot, block, at);
     }
 
     /// Makes `owner` hold a block at a position that another owner of the stream has for it.
-    fn hold_at(&mut self, owner: OwnerSlot, block: EngineBlockHash, at: Position) {
+    fn place_at(&mut self, owner: OwnerSlot, block: EngineBlockHash, at: Position) {
         let Some(namespace_id) = self.index.view.tree.run(at.run).map(|run| NamespaceId(run.namespace_id))
         else {
             return;
@@ -203,12 +202,12 @@ impl Applying<'_> {
         if self.index.place_block(owner, block, at) {
             self.notify_stored(owner, namespace_id, &[hash]);
         }
-        self.look_for_neighbours(owner, namespace_id, at);
+        self.detect_neighbours(owner, namespace_id, at);
     }
 
     /// Records that an owner's engine hashes stand for single blocks, not for chunks, once it holds two neighbouring
     /// blocks.
-    fn look_for_neighbours(&mut self, slot: OwnerSlot, namespace_id: NamespaceId, at: Position) {
+    fn detect_neighbours(&mut self, slot: OwnerSlot, namespace_id: NamespaceId, at: Position) {
         let Index { registry, view, .. } = &mut *self.index;
         let unit = view.namespaces.get(namespace_id).map_or(1, |namespace| namespace.block_size);
         let block_size =
@@ -224,7 +223,7 @@ impl Applying<'_> {
 
     /// Places held blocks, each one below the previous one. Returns all newly placed ones with their positions. `fresh`
     /// are blocks that the same event placed just before: a repetition of their engine hashes is ignored.
-    pub(crate) fn settle_chain(
+    pub(crate) fn place_held_chain(
         &mut self,
         namespace_id: NamespaceId,
         owner: OwnerSlot,
@@ -263,7 +262,7 @@ impl Applying<'_> {
                 hash
             });
             let hashes: Vec<SequenceHash> = chained.collect();
-            after = self.seat_all(namespace_id, owner, after, blocks, &hashes);
+            after = self.place_unpositioned(namespace_id, owner, after, blocks, &hashes);
             placed.extend(blocks.iter().filter_map(|block| Some((*block, self.position(owner, *block)?))));
             from = range.end;
             fresh.clear();
@@ -272,7 +271,7 @@ impl Applying<'_> {
     }
 
     /// Places held blocks without a position on the chain `hashes`. Returns the position of the last one.
-    fn seat_all(
+    fn place_unpositioned(
         &mut self,
         namespace_id: NamespaceId,
         owner: OwnerSlot,
@@ -282,7 +281,7 @@ impl Applying<'_> {
     ) -> Option<Position> {
         let (mut at, mut parent, mut last) = (0, after, after);
         while at < hashes.len() {
-            let stretch = self.index.stretch(namespace_id, parent, &hashes[at..]);
+            let stretch = self.index.ensure_stretch(namespace_id, parent, &hashes[at..]);
             let run = stretch.position.run;
             for offset in stretch.position.offset..stretch.position.offset + stretch.n as u32 {
                 // If an event lists an engine hash twice, the first position counts.
@@ -302,7 +301,7 @@ impl Applying<'_> {
 
     /// Keeps a run with an unknown parent. If the stream holds one of its blocks elsewhere, that block is placed there
     /// and the rest below it. Until then, every block waits for the previous one.
-    fn orphan(&mut self, namespace_id: NamespaceId, owner: OwnerSlot, run: &StoredRun) {
+    fn store_orphans(&mut self, namespace_id: NamespaceId, owner: OwnerSlot, run: &StoredRun) {
         let (engine, local) = (&run.engine_hashes, &run.local_hashes);
         if run.stride != 1 || local.len() != engine.len() {
             return self.place_by_hash(owner, engine);
@@ -310,21 +309,27 @@ impl Applying<'_> {
         let stream = self.index.registry.stream(self.stream);
         let simple = stream.is_none_or(|stream| stream.groups.is_simple(&stream.spec.groups));
         let max = self.index.limits.max_orphans_per_owner;
-        let Some(referred) = self.index.refer_to(namespace_id) else { return };
+        let Some(namespace_ref) = self.index.namespace_ref(namespace_id) else { return };
         let mut parent = run.parent;
         let mut is_elsewhere = parent.is_some_and(|parent| self.position_anywhere(owner, parent).is_some());
         for (i, block) in engine.iter().enumerate() {
             let known = self.position_anywhere(owner, *block);
             if let Some(at) = known.and_then(|_| self.position_within(namespace_id, owner, *block)) {
                 if self.position(owner, *block).is_none() {
-                    self.hold_at(owner, *block, at);
+                    self.place_at(owner, *block, at);
                 }
-                return self.place_chain(namespace_id, owner, Some(at), &engine[i + 1..], &local[i + 1..]);
+                return self.place_chain_and_wake(
+                    namespace_id,
+                    owner,
+                    Some(at),
+                    &engine[i + 1..],
+                    &local[i + 1..],
+                );
             }
             // Blocks in another namespace, and those below them, cannot be joined here. But groups and tiers with
             // different block sizes have different namespaces, so the block itself is placed there.
             if let Some(at) = known.filter(|_| !simple && self.position(owner, *block).is_none()) {
-                self.hold_at(owner, *block, at);
+                self.place_at(owner, *block, at);
             }
             let below = std::mem::replace(&mut is_elsewhere, known.is_some());
             if below || is_elsewhere {
@@ -334,7 +339,7 @@ impl Applying<'_> {
             let Some(holder) = self.index.registry.owner_mut(owner) else { return };
             if let Some(parent) = parent {
                 if holder.blocks.orphans() < max {
-                    let orphan = Orphan { block: *block, namespace_id: referred.clone(), local: local[i] };
+                    let orphan = Orphan { block: *block, namespace: namespace_ref.clone(), local: local[i] };
                     holder.blocks.wait_for(parent, orphan);
                     self.outcome.orphaned += 1;
                 } else {

@@ -20,15 +20,15 @@ use crate::hash::EngineBlockHash;
 use crate::ids::{BatchSeq, Group};
 
 /// Weight of one sign. The total weight decreases by 1 with each stored event.
-const SIGN: u32 = 32;
+const SIGN_WEIGHT: u32 = 32;
 /// The mode is certain above this weight: four signs within 32 events.
-const CERTAIN: u32 = 3 * SIGN;
+const CERTAIN_WEIGHT: u32 = 3 * SIGN_WEIGHT;
 /// Maximum number of blocks whose counted copies are remembered. If there are more, all are forgotten.
 const MAX_REMEMBERED: usize = 65_536;
 
 /// What the events of a stream have revealed about its report mode.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Reports {
+pub(crate) struct ReportModeDetector {
     weight: u32,
     suspected: bool,
     certain: bool,
@@ -40,7 +40,7 @@ pub(crate) struct Reports {
     counted: BTreeMap<(Group, EngineBlockHash), u32>,
 }
 
-impl Reports {
+impl ReportModeDetector {
     pub(crate) fn heap_bytes(&self) -> usize {
         crate::index::memory::tree_bytes::<(Group, EngineBlockHash), u32>(self.counted.len())
     }
@@ -52,7 +52,7 @@ impl Reports {
 
     /// Records an event without parent that only repeats held blocks, each with its number of copies. Returns true if
     /// it must not be counted.
-    pub(crate) fn repeated(
+    pub(crate) fn record_repeat(
         &mut self,
         batch: BatchSeq,
         group: Group,
@@ -65,13 +65,13 @@ impl Reports {
             // If this is a hit, one of the copies is real.
             *counted = (*counted).min(copies.saturating_sub(1)) + 1;
         }
-        self.forget_too_many();
+        self.clear_if_over_limit();
         self.certain
     }
 
     /// Records an event without parent if it repeats what another group announced just before, and returns true if it
     /// must not be counted. Returns `None` for other events. `held` is true if the repeating group holds all blocks.
-    pub(crate) fn echoed(
+    pub(crate) fn record_echo(
         &mut self,
         batch: BatchSeq,
         group: Group,
@@ -89,23 +89,23 @@ impl Reports {
         for block in blocks.iter().filter(|_| !self.certain) {
             *self.counted.entry((group, *block)).or_default() += 1;
         }
-        self.forget_too_many();
+        self.clear_if_over_limit();
         Some(self.certain)
     }
 
-    fn forget_too_many(&mut self) {
+    fn clear_if_over_limit(&mut self) {
         if self.counted.len() > MAX_REMEMBERED {
             self.counted.clear();
         }
     }
 
     /// Returns true if the next event of this group and batch may be a sign.
-    pub(crate) fn awaits(&self, batch: BatchSeq, group: Group) -> bool {
+    pub(crate) fn expects_continuation(&self, batch: BatchSeq, group: Group) -> bool {
         self.last.is_some_and(|(at, of, _)| at == batch && of == group)
     }
 
     /// Forgets the counted copies of a block whose last copy was removed.
-    pub(crate) fn gone(&mut self, group: Group, block: EngineBlockHash) {
+    pub(crate) fn record_removal(&mut self, group: Group, block: EngineBlockHash) {
         if !self.counted.is_empty() {
             self.counted.remove(&(group, block));
         }
@@ -113,7 +113,7 @@ impl Reports {
 
     /// Records any other stored event. `new` is true if its first block is new. If it is the sign that makes the mode
     /// certain, returns the blocks whose copies must be removed, with the number of copies.
-    pub(crate) fn went_on(
+    pub(crate) fn record_store(
         &mut self,
         batch: BatchSeq,
         group: Group,
@@ -132,8 +132,8 @@ impl Reports {
             return Vec::new();
         }
         self.suspected |= self.weight > 0;
-        self.weight += if self.echoed { 2 * SIGN } else { SIGN };
-        self.certain = self.weight > CERTAIN;
+        self.weight += if self.echoed { 2 * SIGN_WEIGHT } else { SIGN_WEIGHT };
+        self.certain = self.weight > CERTAIN_WEIGHT;
         if !self.certain {
             return Vec::new();
         }
@@ -157,28 +157,28 @@ mod tests {
 
     /// Announces a hit on blocks with this many copies, then new blocks below it. Returns the number of copies to
     /// remove.
-    fn pair(reports: &mut Reports, batch: u64, copies: u32) -> u32 {
-        reports.repeated(BatchSeq(batch), G, &[(X, copies), (Y, copies)]);
-        self::copies(&reports.went_on(BatchSeq(batch), G, Some(Y), true))
+    fn pair(reports: &mut ReportModeDetector, batch: u64, copies: u32) -> u32 {
+        reports.record_repeat(BatchSeq(batch), G, &[(X, copies), (Y, copies)]);
+        self::copies(&reports.record_store(BatchSeq(batch), G, Some(Y), true))
     }
 
     #[test]
     fn frequent_signs_detect_the_report_mode() {
-        let mut reports = Reports::default();
+        let mut reports = ReportModeDetector::default();
         assert_eq!((pair(&mut reports, 1, 1), reports.suspected()), (0, false));
         assert_eq!((pair(&mut reports, 2, 2), reports.suspected()), (0, true));
         assert_eq!(pair(&mut reports, 3, 3), 0);
         assert_eq!(pair(&mut reports, 4, 4), 8, "copies counted twice are removed");
-        assert!(reports.repeated(BatchSeq(5), G, &[(X, 1)]), "later repeats are not counted");
+        assert!(reports.record_repeat(BatchSeq(5), G, &[(X, 1)]), "later repeats are not counted");
     }
 
     #[test]
     fn rare_signs_do_not_detect_the_report_mode() {
-        let mut reports = Reports::default();
+        let mut reports = ReportModeDetector::default();
         for batch in 0..10 {
             assert_eq!(pair(&mut reports, batch * 100, 1), 0);
-            for _ in 0..SIGN {
-                reports.went_on(BatchSeq(batch * 100 + 1), G, None, true);
+            for _ in 0..SIGN_WEIGHT {
+                reports.record_store(BatchSeq(batch * 100 + 1), G, None, true);
             }
         }
         assert!(!reports.suspected());
@@ -187,32 +187,36 @@ mod tests {
     /// One counted copy was removed. The next hit shows that the block is still held, so the other copy is real.
     #[test]
     fn one_copy_of_a_repeated_block_is_always_kept() {
-        let mut reports = Reports::default();
-        reports.repeated(BatchSeq(0), G, &[(X, 1), (Y, 1)]);
+        let mut reports = ReportModeDetector::default();
+        reports.record_repeat(BatchSeq(0), G, &[(X, 1), (Y, 1)]);
         let taken: Vec<u32> = (1..5).map(|batch| pair(&mut reports, batch, batch as u32)).collect();
         assert_eq!(taken, [0, 0, 0, 8], "one of five copies of each block is kept");
     }
 
     #[test]
     fn copies_counted_by_another_groups_echo_are_removed() {
-        let mut reports = Reports::default();
+        let mut reports = ReportModeDetector::default();
         let mut step = |batch: u64| {
-            reports.repeated(BatchSeq(batch), G, &[(X, batch as u32), (Y, batch as u32)]);
-            reports.echoed(BatchSeq(batch), Group(1), &[X, Y], false);
-            copies(&reports.went_on(BatchSeq(batch), G, Some(Y), true))
+            reports.record_repeat(BatchSeq(batch), G, &[(X, batch as u32), (Y, batch as u32)]);
+            reports.record_echo(BatchSeq(batch), Group(1), &[X, Y], false);
+            copies(&reports.record_store(BatchSeq(batch), G, Some(Y), true))
         };
         assert_eq!([step(1), step(2), step(3)], [0, 8, 0], "an echo doubles the weight of a sign");
-        assert_eq!(reports.echoed(BatchSeq(3), Group(1), &[X, Y], false), None, "new blocks came between");
+        assert_eq!(
+            reports.record_echo(BatchSeq(3), Group(1), &[X, Y], false),
+            None,
+            "new blocks came between"
+        );
     }
 
     #[test]
     fn only_a_continuation_in_the_same_batch_is_a_sign() {
-        let mut reports = Reports::default();
+        let mut reports = ReportModeDetector::default();
         for batch in 0..8 {
-            reports.repeated(BatchSeq(batch), G, &[(X, 1)]);
-            reports.went_on(BatchSeq(batch + 1), G, Some(X), true);
-            reports.repeated(BatchSeq(batch), G, &[(X, 1)]);
-            reports.went_on(BatchSeq(batch), G, Some(EngineBlockHash(9)), true);
+            reports.record_repeat(BatchSeq(batch), G, &[(X, 1)]);
+            reports.record_store(BatchSeq(batch + 1), G, Some(X), true);
+            reports.record_repeat(BatchSeq(batch), G, &[(X, 1)]);
+            reports.record_store(BatchSeq(batch), G, Some(EngineBlockHash(9)), true);
         }
         assert!(!reports.suspected());
     }

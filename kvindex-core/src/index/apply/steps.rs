@@ -1,6 +1,6 @@
 //! Applies commands in steps, so that a program with the index behind a lock can let readers in between them.
 //!
-//! A step does about [`STEP`] units of work, whatever the size of the command or of the index. Follow-up work of a
+//! A step does about [`STEP_BUDGET`] units of work, whatever the size of the command or of the index. Follow-up work of a
 //! change (a closed owner leaves its runs, a placed block is the parent of waiting ones) is queued as [`Task`]s, which
 //! are all done before the next change. Queries can run between two steps. They may see a part of the current command's
 //! changes, as in the engine itself between two blocks.
@@ -10,8 +10,8 @@ use std::ops::Range;
 use crate::command::{Change, Command, StoredRun, StreamEvents};
 use crate::hash::EngineBlockHash;
 use crate::ids::{BatchSeq, Group};
-use crate::index::apply::Applying;
-use crate::index::journal::Cause;
+use crate::index::apply::BatchApplier;
+use crate::index::journal::RemovalCause;
 use crate::index::outcome::{ChangeEvent, Outcome};
 use crate::index::tree::Position;
 use crate::index::tree::owner_set::OwnerSlot;
@@ -20,7 +20,7 @@ use crate::index::{Index, LostBatches};
 
 /// Units of work in one step. A unit is a block stored, removed or released, or a run visited. Most take less than
 /// three microseconds.
-pub(crate) const STEP: usize = 1024;
+pub(crate) const STEP_BUDGET: usize = 1024;
 
 /// Longest run that is compared as a whole with its owner's blocks, to distinguish a repeated hit from a copy. Also the
 /// longest list of hash units in which blocks without positions are searched for. A million tokens have 62,500 blocks
@@ -28,10 +28,10 @@ pub(crate) const STEP: usize = 1024;
 const MAX_COMPARED: usize = 1 << 16;
 /// Maximum number of blocks without positions that are searched for in one event, each among all owners of the stream.
 /// A group that leaves out blocks lists those of its window, or its last states.
-const MAX_SEARCHED: usize = STEP;
+const MAX_SEARCHED: usize = STEP_BUDGET;
 
 /// Typical number of positions of a block that is hashed by content only. At worst there are a few times as many.
-const POSITIONS: usize = 16;
+const TYPICAL_POSITIONS: usize = 16;
 
 /// A command that is being applied in steps; see [`Index::step`].
 ///
@@ -52,16 +52,16 @@ pub struct Progress<'c> {
     stream: Option<u32>,
     batch: usize,
     change: usize,
-    stage: Stage,
+    stage: ChangeStage,
     outcome: Outcome,
 }
 
 /// Progress of the current change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum ChangeStage {
     Begin,
     /// The properties of the change's KV-cache group are updated.
-    Learned,
+    GroupUpdated,
     /// This many of its blocks are done.
     Blocks(usize),
 }
@@ -79,11 +79,11 @@ pub(crate) struct Task {
 #[derive(Debug)]
 pub(crate) enum Work {
     /// Removes a closed owner from its runs, and frees its slot.
-    Release { slot: OwnerSlot, owner: Box<Owner>, serial: u32, cause: Cause },
+    Release { slot: OwnerSlot, owner: Box<Owner>, serial: u32, cause: RemovalCause },
     /// Places the blocks that waited for a block which `owner` now holds at a known position.
     Wake { owner: OwnerSlot, block: EngineBlockHash, at: Position },
     /// Removes this many copies of each block, last blocks first.
-    TakeBack { copies: Vec<(Group, EngineBlockHash, u32)> },
+    UndoCopies { copies: Vec<(Group, EngineBlockHash, u32)> },
     /// Records that queries must continue after a missing block, for the namespaces of an owner's runs from `from` on.
     AllowHoles { slot: OwnerSlot, from: u32 },
     /// Evicts these blocks, last ones first.
@@ -95,7 +95,7 @@ impl<'c> Progress<'c> {
     #[must_use]
     pub fn new(command: &'c Command) -> Self {
         let (stream, outcome) = (None, Outcome::default());
-        Self { command, stream, batch: 0, change: 0, stage: Stage::Begin, outcome }
+        Self { command, stream, batch: 0, change: 0, stage: ChangeStage::Begin, outcome }
     }
 
     /// Returns the counts of all steps so far.
@@ -115,19 +115,19 @@ impl Index {
         on_change: Option<&mut dyn FnMut(ChangeEvent<'_>)>,
     ) -> bool {
         self.has_listeners = on_change.is_some();
-        self.spent = 0;
-        let mut nobody = |_: ChangeEvent<'_>| {};
-        let on_change = on_change.unwrap_or(&mut nobody);
+        self.work_done = 0;
+        let mut ignore = |_: ChangeEvent<'_>| {};
+        let on_change = on_change.unwrap_or(&mut ignore);
         let mut done = false;
-        while !done && self.spent < STEP {
+        while !done && self.work_done < STEP_BUDGET {
             match self.tasks.pop() {
-                Some(task) => self.work_on(task, on_change, &mut progress.outcome),
+                Some(task) => self.run_task(task, on_change, &mut progress.outcome),
                 None => done = !self.advance(progress, on_change),
             }
         }
         self.free_namespaces();
         if done {
-            self.registry.tidy();
+            self.registry.reset_if_empty();
         }
         done
     }
@@ -138,10 +138,10 @@ impl Index {
         if let Command::Events(events) = command {
             return self.advance_events(events, progress, on_change);
         }
-        if progress.stage != Stage::Begin {
+        if progress.stage != ChangeStage::Begin {
             return false;
         }
-        progress.stage = Stage::Learned;
+        progress.stage = ChangeStage::GroupUpdated;
         let outcome = &mut progress.outcome;
         match command {
             Command::Register(spec, number) => self.register(spec, *number, on_change, outcome),
@@ -151,9 +151,9 @@ impl Index {
             }
             Command::Gap { stream, generation, first, last, policy, at_ms, registration } => {
                 let gap = LostBatches { first: *first, last: *last, policy: *policy, at_ms: *at_ms };
-                self.gap(stream, (*registration, *generation), gap, on_change, outcome);
+                self.apply_gap(stream, (*registration, *generation), gap, on_change, outcome);
             }
-            Command::Forget(blocks) => self.forget(blocks, outcome),
+            Command::Forget(blocks) => self.queue_eviction(blocks, outcome),
             Command::Events(_) => {}
         }
         true
@@ -166,41 +166,47 @@ impl Index {
         on_change: &mut dyn FnMut(ChangeEvent<'_>),
     ) -> bool {
         let Some(stream) = progress.stream else {
-            if progress.stage != Stage::Begin {
+            if progress.stage != ChangeStage::Begin {
                 return false;
             }
-            let life = (events.registration, events.generation);
-            progress.stream =
-                self.enter_generation(&events.stream, life, events.at_ms, on_change, &mut progress.outcome);
+            let generation = (events.registration, events.generation);
+            progress.stream = self.enter_generation(
+                &events.stream,
+                generation,
+                events.at_ms,
+                on_change,
+                &mut progress.outcome,
+            );
             return progress.stream.is_some();
         };
         let Some(batch) = events.batches.get(progress.batch) else { return false };
-        if progress.change == 0 && progress.stage == Stage::Begin && self.was_applied(stream, batch.seq) {
+        if progress.change == 0 && progress.stage == ChangeStage::Begin && self.was_applied(stream, batch.seq)
+        {
             progress.outcome.duplicates += 1;
             progress.batch += 1;
             return true;
         }
         let Some(change) = batch.changes.get(progress.change) else {
-            self.batch_applied(stream, batch.seq, events);
+            self.mark_applied(stream, batch.seq, events);
             progress.outcome.batches += 1;
             (progress.batch, progress.change) = (progress.batch + 1, 0);
             return true;
         };
-        let mut applying = self.applying(stream, batch.seq, events.at_ms, on_change, &mut progress.outcome);
-        match applying.change_part(change, progress.stage) {
+        let mut applier = self.applier(stream, batch.seq, events.at_ms, on_change, &mut progress.outcome);
+        match applier.advance_change(change, progress.stage) {
             Some(stage) => progress.stage = stage,
-            None => (progress.change, progress.stage) = (progress.change + 1, Stage::Begin),
+            None => (progress.change, progress.stage) = (progress.change + 1, ChangeStage::Begin),
         }
         true
     }
 
     /// Does all queued work, for changes that are not made in steps.
-    pub(crate) fn finish(&mut self) {
+    pub(crate) fn drain_tasks(&mut self) {
         let mut outcome = Outcome::default();
         while let Some(task) = self.tasks.pop() {
-            self.work_on(task, &mut |_| {}, &mut outcome);
+            self.run_task(task, &mut |_| {}, &mut outcome);
         }
-        self.registry.tidy();
+        self.registry.reset_if_empty();
     }
 
     fn was_applied(&self, stream: u32, seq: BatchSeq) -> bool {
@@ -213,7 +219,7 @@ impl Index {
     }
 
     /// Updates the stream's stamp. Call it only when the whole batch is in the index.
-    fn batch_applied(&mut self, stream: u32, seq: BatchSeq, events: &StreamEvents) {
+    fn mark_applied(&mut self, stream: u32, seq: BatchSeq, events: &StreamEvents) {
         if let Some(state) = self.registry.stream_mut(stream) {
             state.stamp.applied = Some(seq);
             state.stamp.applied_at_ms = events.at_ms;
@@ -222,60 +228,63 @@ impl Index {
     }
 
     /// Does a task, or the next part of it.
-    pub(crate) fn work_on(
+    pub(crate) fn run_task(
         &mut self,
         task: Task,
         on_change: &mut dyn FnMut(ChangeEvent<'_>),
         outcome: &mut Outcome,
     ) {
         let Task { stream, batch, at_ms, work } = task;
-        let mut applying = self.applying(stream, batch, at_ms, on_change, outcome);
+        let mut applier = self.applier(stream, batch, at_ms, on_change, outcome);
         match work {
             Work::Release { slot, owner, serial, cause } => {
-                applying.release_closed(slot, owner, serial, cause);
+                applier.release_closed(slot, owner, serial, cause);
             }
-            Work::Wake { owner, block, at } => applying.wake_at(owner, block, at),
-            Work::TakeBack { copies } => applying.take_back(copies),
-            Work::AllowHoles { slot, from } => applying.allow_holes_from(slot, from),
-            Work::Evict { slot, blocks } => applying.evict_last(slot, blocks),
+            Work::Wake { owner, block, at } => applier.wake_at(owner, block, at),
+            Work::UndoCopies { copies } => applier.undo_copies(copies),
+            Work::AllowHoles { slot, from } => applier.allow_holes_from(slot, from),
+            Work::Evict { slot, blocks } => applier.evict_last(slot, blocks),
         }
     }
 }
 
-impl Applying<'_> {
+impl BatchApplier<'_> {
     /// Queues work to be done before the next change.
-    pub(crate) fn later(&mut self, work: Work) {
+    pub(crate) fn defer(&mut self, work: Work) {
         let (stream, batch, at_ms) = (self.stream, self.batch, self.at_ms);
         self.index.tasks.push(Task { stream, batch, at_ms, work });
     }
 
     /// Applies the next part of a change. Returns the change's progress, or `None` when it is done.
-    fn change_part(&mut self, change: &Change, stage: Stage) -> Option<Stage> {
-        self.index.spent += 1;
+    fn advance_change(&mut self, change: &Change, stage: ChangeStage) -> Option<ChangeStage> {
+        self.index.work_done += 1;
         match (change, stage) {
-            (Change::Stored(run), Stage::Begin) => self.learn_from(run).then_some(Stage::Learned),
-            (Change::Stored(run), Stage::Learned) => {
-                let compared = run.engine_hashes.len() <= MAX_COMPARED;
-                self.index.spent += if compared { run.engine_hashes.len() / 8 } else { 0 };
-                let counts = self.has_room(run) && !(compared && self.only_reports(run));
-                counts.then_some(Stage::Blocks(0))
+            (Change::Stored(run), ChangeStage::Begin) => {
+                self.begin_store(run).then_some(ChangeStage::GroupUpdated)
             }
-            (Change::Stored(run), Stage::Blocks(from)) => {
+            (Change::Stored(run), ChangeStage::GroupUpdated) => {
+                let compared = run.engine_hashes.len() <= MAX_COMPARED;
+                self.index.work_done += if compared { run.engine_hashes.len() / 8 } else { 0 };
+                let counts = self.check_capacity(run) && !(compared && self.is_repeated_hit(run));
+                counts.then_some(ChangeStage::Blocks(0))
+            }
+            (Change::Stored(run), ChangeStage::Blocks(from)) => {
                 let all = run.engine_hashes.len();
-                let step = if run.scheme.content_only { STEP / POSITIONS } else { STEP };
+                let step =
+                    if run.scheme.content_only { STEP_BUDGET / TYPICAL_POSITIONS } else { STEP_BUDGET };
                 let to = (from + step.div_ceil(run.stride.max(1) as usize)).min(all);
                 let part = part_of(run, from..to);
                 let (stored, to) = part.as_ref().map_or((run, all), |part| (part, to));
-                self.index.spent += stored.engine_hashes.len().max(stored.local_hashes.len());
+                self.index.work_done += stored.engine_hashes.len().max(stored.local_hashes.len());
                 self.store(stored, all);
-                (to < all).then_some(Stage::Blocks(to))
+                (to < all).then_some(ChangeStage::Blocks(to))
             }
             (Change::Removed { tier, group, hashes }, _) => {
-                let from = if let Stage::Blocks(from) = stage { from } else { 0 };
-                let to = (from + STEP).min(hashes.len());
-                self.index.spent += to - from;
+                let from = if let ChangeStage::Blocks(from) = stage { from } else { 0 };
+                let to = (from + STEP_BUDGET).min(hashes.len());
+                self.index.work_done += to - from;
                 self.remove(tier, *group, &hashes[from..to]);
-                (to < hashes.len()).then_some(Stage::Blocks(to))
+                (to < hashes.len()).then_some(ChangeStage::Blocks(to))
             }
             (Change::Cleared { tier }, _) => {
                 self.clear(tier.as_ref());
@@ -297,7 +306,7 @@ fn part_of(run: &StoredRun, blocks: Range<usize>) -> Option<StoredRun> {
     let stride = run.stride.max(1) as usize;
     let numbered = units == all * stride;
     let whole = if numbered || units == 0 {
-        units.max(all) <= if run.scheme.content_only { STEP / POSITIONS } else { STEP }
+        units.max(all) <= if run.scheme.content_only { STEP_BUDGET / TYPICAL_POSITIONS } else { STEP_BUDGET }
     } else {
         units <= MAX_COMPARED && all <= MAX_SEARCHED
     };

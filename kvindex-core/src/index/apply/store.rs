@@ -4,7 +4,7 @@
 
 use crate::command::StoredRun;
 use crate::hash::{EngineBlockHash, SequenceHash};
-use crate::index::apply::Applying;
+use crate::index::apply::BatchApplier;
 use crate::index::outcome::ChangeEvent;
 use crate::index::tree::owner_set::OwnerSlot;
 use crate::index::tree::{NamespaceId, Position};
@@ -21,13 +21,13 @@ struct Chain<'a> {
 
 /// Consecutive blocks of a [`Chain`]: `n` blocks from index `from` on, the first one at `position`.
 #[derive(Clone, Copy)]
-struct Part {
+struct ChainPart {
     from: usize,
     position: Position,
     n: usize,
 }
 
-impl Applying<'_> {
+impl BatchApplier<'_> {
     /// Stores a run of blocks below `after`. No copy of them has been counted yet.
     pub(crate) fn store_chain(
         &mut self,
@@ -37,7 +37,7 @@ impl Applying<'_> {
         run: &StoredRun,
         counted: bool,
     ) {
-        let mut hashes = std::mem::take(&mut self.index.chain);
+        let mut hashes = std::mem::take(&mut self.index.chain_buffer);
         let mut before = after.and_then(|at| self.index.view.tree.hash_at(at));
         hashes.extend(run.local_hashes.iter().map(|local| {
             let hash = SequenceHash::chain(before, *local);
@@ -45,7 +45,7 @@ impl Applying<'_> {
             hash
         }));
         let chain = Chain { namespace_id, owner, engine: &run.engine_hashes, hashes: &hashes, counted };
-        let awaited = self.is_awaited(owner);
+        let has_waiters = self.has_waiters(owner);
         let (mut stored, mut last, mut placed) = (0, after, Vec::new());
         // Blocks from this index on were not held before the event.
         let mut fresh = 0;
@@ -54,20 +54,20 @@ impl Applying<'_> {
             if !new {
                 fresh = stored + n;
             }
-            if awaited && new {
+            if has_waiters && new {
                 let position = |block: &EngineBlockHash| Some((*block, self.position(owner, *block)?));
                 placed.extend(chain.engine[stored..stored + n].iter().filter_map(position));
             }
             stored += n;
         }
         hashes.clear();
-        self.index.chain = hashes;
+        self.index.chain_buffer = hashes;
         let rest = &run.engine_hashes[stored..];
         if !rest.is_empty() {
             self.add_copies(owner, rest, counted);
             let fresh = run.engine_hashes[fresh..stored].iter().copied().collect();
             let local = &run.local_hashes[stored..];
-            placed.extend(self.settle_chain(namespace_id, owner, last, rest, local, fresh));
+            placed.extend(self.place_held_chain(namespace_id, owner, last, rest, local, fresh));
         }
         self.wake(owner, placed);
     }
@@ -81,7 +81,7 @@ impl Applying<'_> {
         last: &mut Option<Position>,
     ) -> Option<(usize, bool)> {
         let stretch = self.index.view.tree.stretch(chain.namespace_id, *last, &chain.hashes[from..]);
-        let part = Part { from, position: stretch.position, n: stretch.n };
+        let part = ChainPart { from, position: stretch.position, n: stretch.n };
         let stored = if stretch.new { self.store_new(chain, part) } else { self.store_known(chain, part) };
         let (n, new) = stored?;
         self.index.ages.touch(part.position.run);
@@ -90,18 +90,18 @@ impl Applying<'_> {
     }
 
     /// Stores blocks that are already in the tree.
-    fn store_known(&mut self, chain: &Chain<'_>, part: Part) -> Option<(usize, bool)> {
+    fn store_known(&mut self, chain: &Chain<'_>, part: ChainPart) -> Option<(usize, bool)> {
         let (owner, position) = (chain.owner, part.position);
         let index = &mut *self.index;
         let holder = index.registry.owner_mut(owner)?;
         let blocks = &chain.engine[part.from..part.from + part.n];
-        let apart = index.shared_hashes.uses_own_hashes(position.run, owner);
-        let n = if apart { 0 } else { index.shared_hashes.follow(holder.domain, position, blocks) };
+        let is_private = index.shared_hashes.is_private(position.run, owner);
+        let n = if is_private { 0 } else { index.shared_hashes.match_len(holder.domain, position, blocks) };
         if n == 0 {
-            return self.store_own(chain, part, false);
+            return self.store_private(chain, part, false);
         }
-        let (end, held) = index.view.tree.uniform(position, n, owner);
-        let part = Part { n: (end - position.offset) as usize, ..part };
+        let (end, held) = index.view.tree.uniform_until(position, n, owner);
+        let part = ChainPart { n: (end - position.offset) as usize, ..part };
         let blocks = &blocks[..part.n];
         if held {
             for block in blocks.iter().filter(|_| chain.counted) {
@@ -110,47 +110,47 @@ impl Applying<'_> {
             self.outcome.copies += part.n as u64;
             return Some((part.n, false));
         }
-        if holder.blocks.owns_any(blocks) {
+        if holder.blocks.holds_any_private(blocks) {
             return None;
         }
-        holder.blocks.share(part.n);
+        holder.blocks.add_shared(part.n);
         self.hold(chain, part, false);
         Some((part.n, true))
     }
 
     /// Stores blocks that are new to the tree.
-    fn store_new(&mut self, chain: &Chain<'_>, part: Part) -> Option<(usize, bool)> {
+    fn store_new(&mut self, chain: &Chain<'_>, part: ChainPart) -> Option<(usize, bool)> {
         let (owner, position) = (chain.owner, part.position);
         let index = &mut *self.index;
         let holder = index.registry.owner_mut(owner)?;
         let blocks = &chain.engine[part.from..part.from + part.n];
-        if holder.blocks.owns_any(blocks) {
+        if holder.blocks.holds_any_private(blocks) {
             return None;
         }
-        let apart = index.shared_hashes.uses_own_hashes(position.run, owner);
-        if apart || !index.shared_hashes.adopt(holder.domain, position, blocks) {
-            return self.store_own(chain, part, true);
+        let is_private = index.shared_hashes.is_private(position.run, owner);
+        if is_private || !index.shared_hashes.try_insert(holder.domain, position, blocks) {
+            return self.store_private(chain, part, true);
         }
-        holder.blocks.share(part.n);
+        holder.blocks.add_shared(part.n);
         self.hold(chain, part, true);
         Some((part.n, true))
     }
 
     /// Stores blocks by the owner's private hashes.
-    fn store_own(&mut self, chain: &Chain<'_>, part: Part, create: bool) -> Option<(usize, bool)> {
+    fn store_private(&mut self, chain: &Chain<'_>, part: ChainPart, create: bool) -> Option<(usize, bool)> {
         let (owner, position) = (chain.owner, part.position);
-        let (end, held) = self.index.view.tree.uniform(position, part.n, owner);
-        let part = Part { n: (end - position.offset) as usize, ..part };
+        let (end, held) = self.index.view.tree.uniform_until(position, part.n, owner);
+        let part = ChainPart { n: (end - position.offset) as usize, ..part };
         let blocks = &chain.engine[part.from..part.from + part.n];
-        let shares = self.index.registry.owner(owner)?.blocks.shared() > 0;
+        let shares = self.index.registry.owner(owner)?.blocks.shared_count() > 0;
         if shares && blocks.iter().any(|block| self.position(owner, *block).is_some()) {
             return None;
         }
-        self.index.use_own_hashes(position.run, owner);
+        self.index.make_hashes_private(position.run, owner);
         let holder = self.index.registry.owner_mut(owner)?;
         if holder.blocks.add_at(blocks, position, held).is_none() {
-            if self.index.has_left(position, part.n, owner) {
-                self.index.shared_hashes.leave(position.run, owner);
+            if self.index.has_left_run(position, part.n, owner) {
+                self.index.shared_hashes.unmark_private(position.run, owner);
             }
             return None;
         }
@@ -164,7 +164,7 @@ impl Applying<'_> {
     }
 
     /// Adds the owner to the holders of blocks that it did not hold. `create` is true if they are new to the tree.
-    fn hold(&mut self, chain: &Chain<'_>, part: Part, create: bool) {
+    fn hold(&mut self, chain: &Chain<'_>, part: ChainPart, create: bool) {
         let position = part.position;
         self.index.entries += part.n;
         self.outcome.stored += part.n as u64;

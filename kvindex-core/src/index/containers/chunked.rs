@@ -11,11 +11,11 @@ const CHUNK: usize = 1 << BITS;
 
 /// A vector in chunks of 4096 items.
 #[derive(Debug, Clone)]
-pub(crate) struct Chunked<T> {
+pub(crate) struct ChunkedVec<T> {
     chunks: Vec<Vec<T>>,
 }
 
-impl<T> Default for Chunked<T> {
+impl<T> Default for ChunkedVec<T> {
     fn default() -> Self {
         Self { chunks: Vec::new() }
     }
@@ -26,7 +26,7 @@ fn split(at: u32) -> (usize, usize) {
     ((at >> BITS) as usize, at as usize & (CHUNK - 1))
 }
 
-impl<T> Chunked<T> {
+impl<T> ChunkedVec<T> {
     #[inline]
     pub(crate) fn get(&self, at: u32) -> Option<&T> {
         let (chunk, at) = split(at);
@@ -118,7 +118,7 @@ fn reserve<T>(items: &mut Vec<T>, chunk: usize) {
     }
 }
 
-impl<T> std::ops::Index<u32> for Chunked<T> {
+impl<T> std::ops::Index<u32> for ChunkedVec<T> {
     type Output = T;
 
     #[inline]
@@ -128,7 +128,7 @@ impl<T> std::ops::Index<u32> for Chunked<T> {
     }
 }
 
-impl<T> std::ops::IndexMut<u32> for Chunked<T> {
+impl<T> std::ops::IndexMut<u32> for ChunkedVec<T> {
     #[inline]
     fn index_mut(&mut self, at: u32) -> &mut T {
         let (chunk, at) = split(at);
@@ -136,7 +136,7 @@ impl<T> std::ops::IndexMut<u32> for Chunked<T> {
     }
 }
 
-impl<T> FromIterator<T> for Chunked<T> {
+impl<T> FromIterator<T> for ChunkedVec<T> {
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
         let mut all = Self::default();
         items.into_iter().for_each(|item| all.push(item));
@@ -144,64 +144,64 @@ impl<T> FromIterator<T> for Chunked<T> {
     }
 }
 
-/// Allocates numbers for items of a [`Chunked`] that cannot be moved. Returned numbers are reused, those of the first
+/// Allocates numbers for items of a [`ChunkedVec`] that cannot be moved. Returned numbers are reused, those of the first
 /// chunks first, so that the last chunks become empty.
 #[derive(Debug, Default)]
-pub(crate) struct Numbers {
-    chunks: Vec<Given>,
+pub(crate) struct IdAllocator {
+    chunks: Vec<ChunkIds>,
     /// Chunks with unused numbers.
     open: BTreeSet<u32>,
 }
 
 #[derive(Debug, Default)]
-struct Given {
+struct ChunkIds {
     /// Numbers from here on were never used.
     end: u16,
-    returned: Vec<u16>,
+    free_list: Vec<u16>,
 }
 
-impl Numbers {
-    /// Returns the number that the next [`take`](Self::take) will return.
-    pub(crate) fn next(&self) -> u32 {
+impl IdAllocator {
+    /// Returns the number that the next [`allocate`](Self::allocate) will return.
+    pub(crate) fn peek(&self) -> u32 {
         let chunk = self.open.first().copied().unwrap_or(self.chunks.len() as u32);
-        let given = self.chunks.get(chunk as usize);
-        let at = given.map_or(0, |given| given.returned.last().copied().unwrap_or(given.end));
+        let ids = self.chunks.get(chunk as usize);
+        let at = ids.map_or(0, |ids| ids.free_list.last().copied().unwrap_or(ids.end));
         chunk << BITS | u32::from(at)
     }
 
-    pub(crate) fn take(&mut self) -> u32 {
-        let number = self.next();
+    pub(crate) fn allocate(&mut self) -> u32 {
+        let number = self.peek();
         let chunk = number >> BITS;
         if self.chunks.len() == chunk as usize {
-            self.chunks.push(Given::default());
+            self.chunks.push(ChunkIds::default());
             self.open.insert(chunk);
         }
-        let given = &mut self.chunks[chunk as usize];
-        if given.returned.pop().is_none() {
-            given.end += 1;
+        let ids = &mut self.chunks[chunk as usize];
+        if ids.free_list.pop().is_none() {
+            ids.end += 1;
         }
-        if given.returned.is_empty() && usize::from(given.end) == CHUNK {
+        if ids.free_list.is_empty() && usize::from(ids.end) == CHUNK {
             self.open.remove(&chunk);
         }
         number
     }
 
     /// Makes a number available again. Returns true if no number of its chunk is in use any more.
-    pub(crate) fn give_back(&mut self, number: u32) -> bool {
+    pub(crate) fn release(&mut self, number: u32) -> bool {
         let (chunk, at) = split(number);
-        let given = &mut self.chunks[chunk];
-        given.returned.push(at as u16);
-        let unused = given.returned.len() == usize::from(given.end);
+        let ids = &mut self.chunks[chunk];
+        ids.free_list.push(at as u16);
+        let unused = ids.free_list.len() == usize::from(ids.end);
         if unused {
-            *given = Given::default();
+            *ids = ChunkIds::default();
         }
         self.open.insert(chunk as u32);
         unused
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        let returned = self.chunks.iter().map(|given| vec_bytes::<u16>(given.returned.capacity()));
-        vec_bytes::<Given>(self.chunks.capacity()) + returned.sum::<usize>()
+        let returned = self.chunks.iter().map(|ids| vec_bytes::<u16>(ids.free_list.capacity()));
+        vec_bytes::<ChunkIds>(self.chunks.capacity()) + returned.sum::<usize>()
     }
 }
 
@@ -211,8 +211,8 @@ mod tests {
 
     #[test]
     fn growing_does_not_move_items() {
-        let mut items: Chunked<u32> = (0..2 * CHUNK as u32).collect();
-        let at = |items: &Chunked<u32>, number| std::ptr::from_ref(&items[number]);
+        let mut items: ChunkedVec<u32> = (0..2 * CHUNK as u32).collect();
+        let at = |items: &ChunkedVec<u32>, number| std::ptr::from_ref(&items[number]);
         let before = at(&items, 5000);
         (0..100_000).for_each(|number| items.push(number));
         *items.get_or_default(1_000_000) = 7;
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn numbers_are_unique_until_returned() {
-        let mut numbers = Numbers::default();
+        let mut numbers = IdAllocator::default();
         let mut used = BTreeSet::new();
         let mut x = 3u32;
         for step in 0..200_000 {
@@ -235,16 +235,16 @@ mod tests {
             let number = x >> 8 & 0x7fff;
             // Grows to some ten thousand numbers, then shrinks to none.
             if step < 60_000 && x >> 31 == 0 || !used.contains(&number) && step < 100_000 {
-                let next = numbers.next();
-                assert!(numbers.take() == next && used.insert(next));
+                let next = numbers.peek();
+                assert!(numbers.allocate() == next && used.insert(next));
             } else if let Some(number) = used.range(number..).next().or(used.first()).copied() {
                 used.remove(&number);
                 let chunk = number >> BITS << BITS;
                 let unused = used.range(chunk..chunk + CHUNK as u32).next().is_none();
-                assert_eq!(numbers.give_back(number), unused);
+                assert_eq!(numbers.release(number), unused);
             }
         }
         assert!(used.is_empty());
-        assert_eq!(numbers.take(), 0);
+        assert_eq!(numbers.allocate(), 0);
     }
 }

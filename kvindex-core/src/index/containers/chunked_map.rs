@@ -3,18 +3,18 @@
 
 use std::hash::Hash;
 
-use crate::index::containers::chunked::Chunked;
+use crate::index::containers::chunked::ChunkedVec;
 use crate::index::containers::table::NumberTable;
 
 #[derive(Debug)]
 pub(crate) struct ChunkedMap<K, V> {
-    entries: Chunked<(K, V)>,
+    entries: ChunkedVec<(K, V)>,
     table: NumberTable,
 }
 
 impl<K, V> Default for ChunkedMap<K, V> {
     fn default() -> Self {
-        Self { entries: Chunked::default(), table: NumberTable::default() }
+        Self { entries: ChunkedVec::default(), table: NumberTable::default() }
     }
 }
 

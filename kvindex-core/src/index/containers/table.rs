@@ -18,7 +18,7 @@ const SLOTS: usize = 8;
 /// Bits per number.
 pub(crate) const NUMBER_BITS: u32 = 36;
 /// Average number of entries per part above which the table gets another part.
-const PART: usize = 4096;
+const PARTITION_LEN: usize = 4096;
 /// Number of keys that are read at a time.
 const BATCH: usize = 64;
 const ONES: u64 = 0x0101_0101_0101_0101;
@@ -37,7 +37,7 @@ struct Bucket {
 #[derive(Debug, Default)]
 pub(crate) struct NumberTable {
     hasher: RandomState,
-    parts: Vec<Part>,
+    parts: Vec<Partition>,
     len: usize,
     /// Bytes of the parts' buckets.
     bytes: usize,
@@ -45,15 +45,15 @@ pub(crate) struct NumberTable {
 
 /// A part of the table: the numbers whose hashes agree in some bits.
 #[derive(Debug, Default)]
-struct Part {
+struct Partition {
     buckets: Box<[Bucket]>,
     /// For each bucket, how many numbers passed it because it was full. A count that has reached 255 stays there.
-    passed: Box<[u8]>,
+    overflows: Box<[u8]>,
     len: usize,
 }
 
 /// Returns the part that contains the numbers of `part` until that part is created.
-fn half_of(part: usize) -> usize {
+fn split_source(part: usize) -> usize {
     part ^ 1 << part.ilog2()
 }
 
@@ -62,12 +62,12 @@ fn tag(hash: u64) -> u8 {
 }
 
 /// Returns a mask with the top bit of every byte of `tags` that equals `tag`.
-fn equal(tags: [u8; SLOTS], tag: u8) -> u64 {
+fn match_tag(tags: [u8; SLOTS], tag: u8) -> u64 {
     let differs = u64::from_le_bytes(tags) ^ (ONES * u64::from(tag));
     !(((differs & LOW_BITS) + LOW_BITS) | differs | LOW_BITS)
 }
 
-/// Returns the slots in a mask from [`equal`].
+/// Returns the slots in a mask from [`match_tag`].
 fn slots(mut found: u64) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
         let slot = (found != 0).then(|| found.trailing_zeros() as usize / 8);
@@ -87,54 +87,54 @@ impl Bucket {
     }
 }
 
-impl Part {
+impl Partition {
     /// Creates an empty part for this many numbers.
-    fn with_room(numbers: usize) -> Self {
+    fn with_capacity(numbers: usize) -> Self {
         let buckets = numbers * 12 / (11 * SLOTS) + 2;
-        Self { buckets: vec![Bucket::default(); buckets].into(), passed: vec![0; buckets].into(), len: 0 }
+        Self { buckets: vec![Bucket::default(); buckets].into(), overflows: vec![0; buckets].into(), len: 0 }
     }
 
-    fn has_room(&self, more: usize) -> bool {
+    fn has_capacity(&self, more: usize) -> bool {
         (self.len + more) * 12 <= self.buckets.len() * SLOTS * 11
     }
 
     fn heap_bytes(&self) -> usize {
-        vec_bytes::<Bucket>(self.buckets.len()) + vec_bytes::<u8>(self.passed.len())
+        vec_bytes::<Bucket>(self.buckets.len()) + vec_bytes::<u8>(self.overflows.len())
     }
 
     fn home(&self, hash: u64) -> usize {
         ((u128::from(hash) * self.buckets.len() as u128) >> 64) as usize
     }
 
-    fn after(&self, at: usize) -> usize {
+    fn next_bucket(&self, at: usize) -> usize {
         if at + 1 == self.buckets.len() { 0 } else { at + 1 }
     }
 
     /// Returns the bucket and slot of a number with this hash for which `is_match` returns true.
     #[inline(always)]
-    fn find(&self, hash: u64, is_it: impl Fn(u64) -> bool) -> Option<(usize, usize)> {
+    fn find(&self, hash: u64, is_match: impl Fn(u64) -> bool) -> Option<(usize, usize)> {
         let home = self.home(hash);
-        match self.find_in(home, hash, &is_it) {
-            None if self.passed[home] > 0 => self.find_after(home, hash, is_it),
+        match self.find_in(home, hash, &is_match) {
+            None if self.overflows[home] > 0 => self.find_after(home, hash, is_match),
             found => found,
         }
     }
 
     #[inline(always)]
-    fn find_in(&self, at: usize, hash: u64, is_it: impl Fn(u64) -> bool) -> Option<(usize, usize)> {
+    fn find_in(&self, at: usize, hash: u64, is_match: impl Fn(u64) -> bool) -> Option<(usize, usize)> {
         let bucket = &self.buckets[at];
-        let slot = slots(equal(bucket.tags, tag(hash))).find(|slot| is_it(bucket.number(*slot)))?;
+        let slot = slots(match_tag(bucket.tags, tag(hash))).find(|slot| is_match(bucket.number(*slot)))?;
         Some((at, slot))
     }
 
     #[inline(never)]
-    fn find_after(&self, home: usize, hash: u64, is_it: impl Fn(u64) -> bool) -> Option<(usize, usize)> {
+    fn find_after(&self, home: usize, hash: u64, is_match: impl Fn(u64) -> bool) -> Option<(usize, usize)> {
         let mut at = home;
         // A part always has a free slot, but numbers may have passed every bucket: stop after one round.
         for _ in 1..self.buckets.len() {
-            at = self.after(at);
-            let found = self.find_in(at, hash, &is_it);
-            if found.is_some() || self.passed[at] == 0 {
+            at = self.next_bucket(at);
+            let found = self.find_in(at, hash, &is_match);
+            if found.is_some() || self.overflows[at] == 0 {
                 return found;
             }
         }
@@ -146,7 +146,7 @@ impl Part {
         let mut at = self.home(hash);
         loop {
             let bucket = &mut self.buckets[at];
-            let empty = equal(bucket.tags, 0);
+            let empty = match_tag(bucket.tags, 0);
             if empty != 0 {
                 let slot = empty.trailing_zeros() as usize / 8;
                 bucket.tags[slot] = tag(hash);
@@ -154,8 +154,8 @@ impl Part {
                 self.len += 1;
                 return;
             }
-            self.passed[at] = self.passed[at].saturating_add(1);
-            at = self.after(at);
+            self.overflows[at] = self.overflows[at].saturating_add(1);
+            at = self.next_bucket(at);
         }
     }
 
@@ -166,16 +166,16 @@ impl Part {
         self.len -= 1;
         let mut at = self.home(hash);
         while at != bucket {
-            if self.passed[at] < u8::MAX {
-                self.passed[at] -= 1;
+            if self.overflows[at] < u8::MAX {
+                self.overflows[at] -= 1;
             }
-            at = self.after(at);
+            at = self.next_bucket(at);
         }
         true
     }
 
     fn numbers(&self) -> impl Iterator<Item = u64> {
-        let used = |bucket: &Bucket| !equal(bucket.tags, 0) & !LOW_BITS;
+        let used = |bucket: &Bucket| !match_tag(bucket.tags, 0) & !LOW_BITS;
         self.buckets.iter().flat_map(move |bucket| slots(used(bucket)).map(|slot| bucket.number(slot)))
     }
 }
@@ -218,12 +218,12 @@ impl NumberTable {
         key_of: impl Fn(u64) -> K,
     ) -> bool {
         debug_assert!(number >> NUMBER_BITS == 0, "{number}");
-        if self.len >= self.parts.len() * PART {
-            self.divide(&key_of);
+        if self.len >= self.parts.len() * PARTITION_LEN {
+            self.split(&key_of);
         }
         let hash = self.hasher.hash_one(key);
         let at = self.part_of(hash);
-        if !self.parts[at].has_room(1) {
+        if !self.parts[at].has_capacity(1) {
             self.resize(at, 1, &key_of);
         }
         let part = &mut self.parts[at];
@@ -237,32 +237,35 @@ impl NumberTable {
 
     /// Adds a part, and moves the numbers that now belong there.
     #[cold]
-    fn divide<K: Hash>(&mut self, key_of: &impl Fn(u64) -> K) {
+    fn split<K: Hash>(&mut self, key_of: &impl Fn(u64) -> K) {
         let new = self.parts.len();
         if new == 0 {
-            return self.put_part(0, Part::with_room(0));
+            return self.put_part(0, Partition::with_capacity(0));
         }
-        let old = half_of(new);
-        self.put_part(new, Part::default());
-        let (mut stay, mut go) = (Part::with_room(self.room_of(old)), Part::with_room(self.room_of(new)));
+        let old = split_source(new);
+        self.put_part(new, Partition::default());
+        let (mut kept, mut moved) = (
+            Partition::with_capacity(self.capacity_for(old)),
+            Partition::with_capacity(self.capacity_for(new)),
+        );
         self.for_each(&self.parts[old], key_of, |hash, number| {
-            let part = if self.part_of(hash) == old { &mut stay } else { &mut go };
+            let part = if self.part_of(hash) == old { &mut kept } else { &mut moved };
             part.add(hash, number);
         });
-        self.put_part(old, stay);
-        self.put_part(new, go);
+        self.put_part(old, kept);
+        self.put_part(new, moved);
     }
 
     /// Returns how many numbers a part has when it is split next, plus a margin. With `shares` equal parts, part `n` is
     /// split when there are `n + shares` parts.
-    fn room_of(&self, part: usize) -> usize {
+    fn capacity_for(&self, part: usize) -> usize {
         let shares = self.parts.len().next_power_of_two();
-        PART * (part + shares) / shares * 17 / 16
+        PARTITION_LEN * (part + shares) / shares * 17 / 16
     }
 
     /// Calls `f` for each number of a part, with its hash. Keys are far apart in memory; in a loop that only reads them,
     /// the CPU waits for many at a time.
-    fn for_each<K: Hash>(&self, part: &Part, key_of: &impl Fn(u64) -> K, mut f: impl FnMut(u64, u64)) {
+    fn for_each<K: Hash>(&self, part: &Partition, key_of: &impl Fn(u64) -> K, mut f: impl FnMut(u64, u64)) {
         let (mut numbers, mut batch) = (part.numbers(), [(0, 0); BATCH]);
         loop {
             let filled = batch.iter_mut().zip(&mut numbers).map(|((_, number), next)| *number = next).count();
@@ -281,8 +284,8 @@ impl NumberTable {
     fn merge<K: Hash>(&mut self, key_of: &impl Fn(u64) -> K) {
         let Some(last) = self.parts.pop() else { return };
         self.bytes -= last.heap_bytes();
-        let at = half_of(self.parts.len());
-        if !self.parts[at].has_room(last.len) {
+        let at = split_source(self.parts.len());
+        if !self.parts[at].has_capacity(last.len) {
             self.resize(at, last.len, key_of);
         }
         let mut part = std::mem::take(&mut self.parts[at]);
@@ -297,17 +300,17 @@ impl NumberTable {
     #[cold]
     fn resize<K: Hash>(&mut self, at: usize, more: usize, key_of: &impl Fn(u64) -> K) {
         let old = &self.parts[at];
-        let mut part = Part::with_room(2 * (old.len + more));
+        let mut part = Partition::with_capacity(2 * (old.len + more));
         self.for_each(old, key_of, |hash, number| part.add(hash, number));
         self.put_part(at, part);
     }
 
-    fn put_part(&mut self, at: usize, part: Part) {
+    fn put_part(&mut self, at: usize, part: Partition) {
         if at == self.parts.len() {
             if at == 0 {
                 self.parts.reserve_exact(1);
             }
-            self.parts.push(Part::default());
+            self.parts.push(Partition::default());
         }
         self.bytes = self.bytes + part.heap_bytes() - self.parts[at].heap_bytes();
         self.parts[at] = part;
@@ -324,7 +327,7 @@ impl NumberTable {
         if self.len == 0 {
             (self.parts, self.bytes) = (Vec::new(), 0);
         } else if self.parts.len() > 1 {
-            if self.len * 2 < self.parts.len() * PART {
+            if self.len * 2 < self.parts.len() * PARTITION_LEN {
                 self.merge(&key_of);
             }
         } else if self.len * 5 < self.parts[0].buckets.len() * SLOTS && self.parts[0].buckets.len() > 16 {
@@ -356,7 +359,7 @@ impl NumberTable {
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        vec_bytes::<Part>(self.parts.capacity()) + self.bytes
+        vec_bytes::<Partition>(self.parts.capacity()) + self.bytes
     }
 }
 
@@ -417,12 +420,12 @@ mod tests {
             all += asked.take();
         }
         assert!(table.heap_bytes() < 14 * NUMBERS as usize, "{} bytes", table.heap_bytes());
-        assert!((PART..5 * PART).contains(&most), "{most} moved by one of {NUMBERS}");
+        assert!((PARTITION_LEN..5 * PARTITION_LEN).contains(&most), "{most} moved by one of {NUMBERS}");
         assert!(all < 3 * NUMBERS as usize, "{all} moved by all");
         for number in 0..NUMBERS {
             table.remove(number, number, counted);
             most = most.max(asked.take());
         }
-        assert!(most < 5 * PART, "{most} moved by one of {NUMBERS}");
+        assert!(most < 5 * PARTITION_LEN, "{most} moved by one of {NUMBERS}");
     }
 }

@@ -9,7 +9,7 @@ use crate::index::Index;
 use crate::index::engine_hashes::shared::SharedHashes;
 use crate::index::tree::owner_set::OwnerSlot;
 use crate::index::tree::{NamespaceId, Position, RunTree, Stretch};
-use crate::index::workers::owner_state::Copies;
+use crate::index::workers::owner_state::CopyRemoval;
 use crate::index::workers::{Owner, Registry};
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -30,22 +30,23 @@ impl<'a> HeldBlocks<'a> {
     /// position is unknown.
     pub(crate) fn position(&self, slot: OwnerSlot, block: EngineBlockHash) -> Option<Option<Position>> {
         let owner = self.registry.owner(slot)?;
-        let own = if owner.blocks.own() > 0 { owner.blocks.own_position(block) } else { None };
-        own.or_else(|| self.shared_position(slot, owner, block).map(Some))
+        let private =
+            if owner.blocks.private_count() > 0 { owner.blocks.private_position(block) } else { None };
+        private.or_else(|| self.shared_position(slot, owner, block).map(Some))
     }
 
     /// Returns true if an owner holds all its blocks by shared hashes.
     pub(crate) fn shares_all_hashes(&self, slot: OwnerSlot) -> bool {
-        self.registry.owner(slot).is_some_and(|owner| owner.blocks.own() == 0)
+        self.registry.owner(slot).is_some_and(|owner| owner.blocks.private_count() == 0)
     }
 
     /// Returns the position of a block that an owner holds by its shared hash.
     fn shared_position(&self, slot: OwnerSlot, owner: &Owner, block: EngineBlockHash) -> Option<Position> {
-        if owner.blocks.shared() == 0 {
+        if owner.blocks.shared_count() == 0 {
             return None;
         }
         let at = self.shared_hashes.find(owner.domain, block)?;
-        (self.tree.holds(at, slot) && !self.shared_hashes.uses_own_hashes(at.run, slot)).then_some(at)
+        (self.tree.holds(at, slot) && !self.shared_hashes.is_private(at.run, slot)).then_some(at)
     }
 
     /// Returns the parts of a run that an owner holds, in order. O(segments of the run).
@@ -60,10 +61,10 @@ impl<'a> HeldBlocks<'a> {
 
     /// Returns the blocks that an owner holds, in no particular order. O(its blocks and runs).
     pub(crate) fn blocks_of(self, slot: OwnerSlot, owner: &'a Owner) -> impl Iterator<Item = HeldBlock> {
-        let own = owner.blocks.iter_own();
-        let runs = owner.runs.iter().filter(|_| owner.blocks.shared() > 0);
+        let private = owner.blocks.iter_private();
+        let runs = owner.runs.iter().filter(|_| owner.blocks.shared_count() > 0);
         let shared = runs.flat_map(move |run| self.shared_in(*run, slot)).map(|(hash, at)| (hash, Some(at)));
-        own.chain(shared).map(|(hash, position)| (hash, position, owner.blocks.copies(hash)))
+        private.chain(shared).map(|(hash, position)| (hash, position, owner.blocks.copies(hash)))
     }
 
     /// Returns the blocks of a run that an owner holds by their shared hashes.
@@ -72,7 +73,7 @@ impl<'a> HeldBlocks<'a> {
         run: u32,
         slot: OwnerSlot,
     ) -> impl Iterator<Item = (EngineBlockHash, Position)> + use<'a> {
-        let parts = self.parts_of(run, slot).filter(move |_| !self.shared_hashes.uses_own_hashes(run, slot));
+        let parts = self.parts_of(run, slot).filter(move |_| !self.shared_hashes.is_private(run, slot));
         let positions = parts.flatten().map(move |offset| Position { run, offset });
         positions.filter_map(move |at| Some((self.shared_hashes.hash_at(at)?, at)))
     }
@@ -89,7 +90,7 @@ impl Index {
         if !held && self.share_hash(slot, block, at) {
             return true;
         }
-        self.use_own_hashes(at.run, slot);
+        self.make_hashes_private(at.run, slot);
         if let Some(owner) = self.registry.owner_mut(slot) {
             owner.blocks.set_position(block, at, held);
         }
@@ -102,29 +103,29 @@ impl Index {
         let Self { registry, shared_hashes, .. } = self;
         let Some(owner) = registry.owner_mut(slot) else { return false };
         // A content hash does not identify a single position.
-        let agrees = owner.blocks.contents_known() == 0
-            && !shared_hashes.uses_own_hashes(at.run, slot)
-            && (shared_hashes.follow(owner.domain, at, &[block]) == 1
-                || shared_hashes.adopt(owner.domain, at, &[block]));
+        let agrees = owner.blocks.content_count() == 0
+            && !shared_hashes.is_private(at.run, slot)
+            && (shared_hashes.match_len(owner.domain, at, &[block]) == 1
+                || shared_hashes.try_insert(owner.domain, at, &[block]));
         if agrees {
-            owner.blocks.remove_own(block);
-            owner.blocks.share(1);
+            owner.blocks.remove_private(block);
+            owner.blocks.add_shared(1);
         }
         agrees
     }
 
     /// Moves an owner's engine hashes of a run from the shared table to its private one. O(blocks of the run).
-    pub(crate) fn use_own_hashes(&mut self, run: u32, slot: OwnerSlot) {
-        if self.shared_hashes.uses_own_hashes(run, slot) {
+    pub(crate) fn make_hashes_private(&mut self, run: u32, slot: OwnerSlot) {
+        if self.shared_hashes.is_private(run, slot) {
             return;
         }
-        let shares = self.registry.owner(slot).is_some_and(|owner| owner.blocks.shared() > 0);
+        let shares = self.registry.owner(slot).is_some_and(|owner| owner.blocks.shared_count() > 0);
         let shared: Vec<_> =
             if shares { self.held_blocks().shared_in(run, slot).collect() } else { Vec::new() };
-        self.spent += shared.len();
-        self.shared_hashes.use_own_hashes(run, slot);
+        self.work_done += shared.len();
+        self.shared_hashes.mark_private(run, slot);
         let Some(owner) = self.registry.owner_mut(slot) else { return };
-        owner.blocks.unshare(shared.len());
+        owner.blocks.remove_shared(shared.len());
         for (hash, at) in shared {
             owner.blocks.add(hash);
             owner.blocks.set_position(hash, at, false);
@@ -133,17 +134,19 @@ impl Index {
 
     /// Removes a copy of a block from an owner. After the last one, the caller must remove the owner from the holders
     /// of the position.
-    pub(crate) fn take_copy(&mut self, slot: OwnerSlot, block: EngineBlockHash) -> Copies {
-        let Some(owner) = self.registry.owner_mut(slot) else { return Copies::Unknown };
+    pub(crate) fn take_copy(&mut self, slot: OwnerSlot, block: EngineBlockHash) -> CopyRemoval {
+        let Some(owner) = self.registry.owner_mut(slot) else { return CopyRemoval::Unknown };
         let taken = owner.blocks.take_copy(block);
-        if taken != Copies::Unknown || owner.blocks.shared() == 0 {
+        if taken != CopyRemoval::Unknown || owner.blocks.shared_count() == 0 {
             return taken;
         }
         let shared = self.registry.owner(slot);
         let shared = shared.and_then(|owner| self.held_blocks().shared_position(slot, owner, block));
-        let Some((at, owner)) = shared.zip(self.registry.owner_mut(slot)) else { return Copies::Unknown };
-        owner.blocks.unshare(1);
-        Copies::Last(Some(at))
+        let Some((at, owner)) = shared.zip(self.registry.owner_mut(slot)) else {
+            return CopyRemoval::Unknown;
+        };
+        owner.blocks.remove_shared(1);
+        CopyRemoval::Last(Some(at))
     }
 
     /// Records a block's position and adds the owner to its holders. Returns true if the owner is new there.
@@ -168,12 +171,12 @@ impl Index {
         while from < hashes.len() {
             let at = Position { run: position.run, offset: position.offset + from as u32 };
             let rest = &hashes[from..];
-            let (end, held) = self.view.tree.uniform(at, rest.len(), slot);
+            let (end, held) = self.view.tree.uniform_until(at, rest.len(), slot);
             let rest = &rest[..(end - at.offset) as usize];
             let shared = if held { 0 } else { self.share_hashes(slot, at, rest) };
             let n = if shared > 0 { shared } else { rest.len() };
             if shared == 0 {
-                self.keep_own_hashes(slot, at, rest, held)?;
+                self.add_private_hashes(slot, at, rest, held)?;
             }
             if !held {
                 self.hold(at, n, slot);
@@ -189,30 +192,30 @@ impl Index {
     fn share_hashes(&mut self, slot: OwnerSlot, at: Position, hashes: &[EngineBlockHash]) -> usize {
         let Self { registry, shared_hashes, .. } = self;
         let Some(owner) = registry.owner_mut(slot) else { return 0 };
-        if owner.blocks.contents_known() > 0 || shared_hashes.uses_own_hashes(at.run, slot) {
+        if owner.blocks.content_count() > 0 || shared_hashes.is_private(at.run, slot) {
             return 0;
         }
-        let mut n = shared_hashes.follow(owner.domain, at, hashes);
-        if n == 0 && shared_hashes.adopt(owner.domain, at, hashes) {
+        let mut n = shared_hashes.match_len(owner.domain, at, hashes);
+        if n == 0 && shared_hashes.try_insert(owner.domain, at, hashes) {
             n = hashes.len();
         }
-        owner.blocks.share(n);
+        owner.blocks.add_shared(n);
         n
     }
 
     /// Adds private hashes of consecutive blocks to an owner. `held` is true if it already holds these blocks by other
     /// engine hashes.
-    fn keep_own_hashes(
+    fn add_private_hashes(
         &mut self,
         slot: OwnerSlot,
         at: Position,
         hashes: &[EngineBlockHash],
         held: bool,
     ) -> Option<()> {
-        self.use_own_hashes(at.run, slot);
+        self.make_hashes_private(at.run, slot);
         let owner = self.registry.owner_mut(slot)?;
         owner.blocks.add_at(hashes, at, held)?;
-        if owner.blocks.contents_known() > 0 {
+        if owner.blocks.content_count() > 0 {
             hashes.iter().for_each(|block| self.place_by_content(slot, *block));
         }
         Some(())
@@ -220,7 +223,7 @@ impl Index {
 
     /// Returns the next stretch of a chain, and creates its blocks if they do not exist. The caller must then add an
     /// owner, or trim the run.
-    pub(crate) fn stretch(
+    pub(crate) fn ensure_stretch(
         &mut self,
         namespace_id: NamespaceId,
         after: Option<Position>,
@@ -238,7 +241,7 @@ impl Index {
     /// Removes blocks without owner from the end of a run.
     pub(crate) fn trim(&mut self, run: u32) {
         if let Some(len) = self.view.edit(|view| view.tree.trim(run)) {
-            self.cut(run, len);
+            self.on_run_truncated(run, len);
         }
     }
 
@@ -265,33 +268,33 @@ impl Index {
 
     /// Removes an owner from the holders of one block.
     pub(crate) fn release(&mut self, at: Position, slot: OwnerSlot) {
-        self.release_row(at, 1, slot);
+        self.release_range(at, 1, slot);
     }
 
     /// Removes an owner from the holders of `n` consecutive blocks.
-    pub(crate) fn release_row(&mut self, at: Position, n: usize, slot: OwnerSlot) {
+    pub(crate) fn release_range(&mut self, at: Position, n: usize, slot: OwnerSlot) {
         if let Some(len) = self.view.edit(|view| view.tree.release(at, n, slot)) {
-            self.cut(at.run, len);
+            self.on_run_truncated(at.run, len);
         }
-        if self.has_left(at, n, slot)
+        if self.has_left_run(at, n, slot)
             && let Some(owner) = self.registry.owner_mut(slot)
         {
             owner.runs.remove(&at.run);
-            self.shared_hashes.leave(at.run, slot);
+            self.shared_hashes.unmark_private(at.run, slot);
         }
     }
 
     /// Returns true if an owner that gave up these blocks holds no others in their run. Checks the neighbouring blocks
     /// first, which is mostly enough.
-    pub(crate) fn has_left(&self, at: Position, n: usize, slot: OwnerSlot) -> bool {
+    pub(crate) fn has_left_run(&self, at: Position, n: usize, slot: OwnerSlot) -> bool {
         let holds = |offset| self.view.tree.holds(Position { offset, ..at }, slot);
         let neighbour = at.offset.checked_sub(1).is_some_and(holds) || holds(at.offset + n as u32);
         !neighbour && self.held_blocks().parts_of(at.run, slot).next().is_none()
     }
 
     /// Drops data of blocks that are no longer in a run, which now has `len` blocks; 0 if it was removed.
-    fn cut(&mut self, run: u32, len: usize) {
-        self.shared_hashes.forget(run, len);
+    fn on_run_truncated(&mut self, run: u32, len: usize) {
+        self.shared_hashes.truncate_run(run, len);
         if self.view.tree.is_chunk_free(run) {
             self.shared_hashes.free_chunk(run);
             self.ages.free_chunk(run);

@@ -15,7 +15,7 @@ const SEGMENT_BITS: u32 = 12;
 /// Engine hashes per segment, holes included.
 const SEGMENT: usize = 1 << SEGMENT_BITS;
 /// Run number of blocks whose position is unknown.
-const NOWHERE: u32 = u32::MAX;
+const NO_RUN: u32 = u32::MAX;
 
 /// The hashes from `first` up to the next extent belong to consecutive blocks of `run`, the first one at `offset`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl PrivateHashes {
 
     /// Adds a block. Returns false if it is held already.
     pub(crate) fn insert(&mut self, block: EngineBlockHash, position: Option<Position>) -> bool {
-        let number = self.next();
+        let number = self.next_number();
         let new = self.table.insert(block, number, |number| hash_at(&self.segments, number));
         if new {
             self.segments[split(number).0].push(block, position);
@@ -112,7 +112,7 @@ impl PrivateHashes {
     }
 
     /// Returns the number that the next new hash will have.
-    fn next(&mut self) -> u64 {
+    fn next_number(&mut self) -> u64 {
         if self.segments.get(self.newest as usize).is_none_or(|segment| segment.column.len() == SEGMENT) {
             self.newest = self.free.pop().unwrap_or(self.segments.len() as u32);
             if self.segments.len() == self.newest as usize {
@@ -137,18 +137,18 @@ impl PrivateHashes {
         if self.table.is_empty() {
             *self = Self::default();
         } else {
-            self.dig(number);
+            self.mark_removed(number);
         }
         Some(position)
     }
 
     /// Marks a hash as removed from its column. The table must no longer refer to it there.
-    fn dig(&mut self, number: u64) {
+    fn mark_removed(&mut self, number: u64) {
         let (number, at) = split(number);
         let segment = &mut self.segments[number];
-        segment.dig(at);
+        segment.mark_removed(at);
         if segment.column.len() > 2 * segment.live + 64 || segment.live == 0 {
-            self.pack(number);
+            self.compact_segment(number);
         }
     }
 
@@ -162,19 +162,19 @@ impl PrivateHashes {
             self.segments[segment].push(block, Some(position));
         } else {
             self.relocate(block, number, Some(position));
-            self.dig(number);
+            self.mark_removed(number);
         }
     }
 
     /// Appends a hash that is already in the table to the newest segment.
     fn relocate(&mut self, block: EngineBlockHash, number: u64, position: Option<Position>) {
-        let next = self.next();
+        let next = self.next_number();
         self.segments[split(next).0].push(block, position);
         self.table.renumber(block, number, next);
     }
 
     /// Moves a segment's hashes to the end of the newest one, and frees the segment.
-    fn pack(&mut self, number: usize) {
+    fn compact_segment(&mut self, number: usize) {
         let segment = std::mem::take(&mut self.segments[number]);
         if self.newest as usize != number {
             self.free.push(number as u32);
@@ -185,11 +185,11 @@ impl PrivateHashes {
     }
 
     /// Removes the holes of up to four segments that have many. Further calls continue with the others.
-    pub(crate) fn tighten(&mut self) {
+    pub(crate) fn compact(&mut self) {
         let has_holes = |segment: &HashColumn| segment.column.len() > segment.live + segment.live / 16 + 64;
         let segments = (0..self.segments.len()).filter(|number| has_holes(&self.segments[*number]));
         for number in segments.take(4).collect::<Vec<_>>() {
-            self.pack(number);
+            self.compact_segment(number);
         }
     }
 
@@ -237,11 +237,11 @@ impl PrivateHashes {
 impl HashColumn {
     fn push(&mut self, block: EngineBlockHash, position: Option<Position>) {
         let at = self.column.len() as u32;
-        let (run, offset) = position.map_or((NOWHERE, 0), |position| (position.run, position.offset));
-        let goes_on = self.extents.last().is_some_and(|last| {
-            last.run == run && (run == NOWHERE || last.offset + (at - last.first) == offset)
+        let (run, offset) = position.map_or((NO_RUN, 0), |position| (position.run, position.offset));
+        let continues = self.extents.last().is_some_and(|last| {
+            last.run == run && (run == NO_RUN || last.offset + (at - last.first) == offset)
         });
-        if !goes_on {
+        if !continues {
             if self.extents.len() == self.extents.capacity() {
                 self.extents.reserve_exact(self.extents.len() / 4 + 4);
             }
@@ -272,7 +272,7 @@ impl HashColumn {
         self.holes.get(at / 64).is_some_and(|word| word >> (at % 64) & 1 == 1)
     }
 
-    fn dig(&mut self, at: usize) {
+    fn mark_removed(&mut self, at: usize) {
         if self.holes.len() <= at / 64 {
             self.holes.resize(at / 64 + 1, 0);
         }
@@ -304,7 +304,7 @@ impl HashColumn {
 impl Extent {
     fn position(&self, at: usize) -> Option<Position> {
         let offset = self.offset + (at as u32 - self.first);
-        (self.run != NOWHERE).then_some(Position { run: self.run, offset })
+        (self.run != NO_RUN).then_some(Position { run: self.run, offset })
     }
 }
 

@@ -56,7 +56,7 @@ proptest! {
                 }
                 6 => prop_assert_eq!(names.remove(block), model.remove(&block)),
                 _ => if at == 0 {
-                    names.tighten();
+                    names.compact();
                 },
             }
             prop_assert_eq!(names.len(), model.len());

@@ -9,7 +9,7 @@ use foldhash::fast::FixedState;
 use std::hash::BuildHasher;
 
 use crate::hash::EngineBlockHash;
-use crate::index::containers::chunked::Chunked;
+use crate::index::containers::chunked::ChunkedVec;
 use crate::index::containers::table::{NUMBER_BITS, NumberTable};
 use crate::index::memory::{allocated, vec_bytes};
 use crate::index::tree::Position;
@@ -40,7 +40,7 @@ struct RunHashes {
 
 #[derive(Debug, Default)]
 pub(crate) struct SharedHashes {
-    runs: Chunked<RunHashes>,
+    runs: ChunkedVec<RunHashes>,
     /// Positions by domain and engine hash.
     table: NumberTable,
     /// Size of the shared hashes by domain. `all` is their sum.
@@ -73,7 +73,7 @@ fn position(number: u64) -> Position {
 }
 
 /// Returns the key of a number in the table.
-fn key_at(runs: &Chunked<RunHashes>, number: u64) -> (HashDomain, EngineBlockHash) {
+fn key_at(runs: &ChunkedVec<RunHashes>, number: u64) -> (HashDomain, EngineBlockHash) {
     let at = position(number);
     let run = &runs[at.run];
     (run.domain, run.hashes[at.offset as usize])
@@ -87,7 +87,7 @@ impl HashDomain {
 
 impl SharedHashes {
     /// Updates the sizes after a change of a run. `domain` and `before` are its domain and size before the change.
-    fn count(&mut self, run: u32, (domain, before): (HashDomain, HashesSize)) {
+    fn update_sizes(&mut self, run: u32, (domain, before): (HashDomain, HashesSize)) {
         let Some(run) = self.runs.get(run) else { return };
         let (now, after) = (run.domain, run.size());
         if now != domain {
@@ -107,7 +107,7 @@ impl SharedHashes {
         self.all.change(from, to);
     }
 
-    fn counted(&self, run: u32) -> (HashDomain, HashesSize) {
+    fn run_size(&self, run: u32) -> (HashDomain, HashesSize) {
         self.runs.get(run).map_or_else(Default::default, |run| (run.domain, run.size()))
     }
 
@@ -137,7 +137,12 @@ impl SharedHashes {
     }
 
     /// Returns how many of `blocks` equal the shared hashes from a position on.
-    pub(crate) fn follow(&self, domain: HashDomain, position: Position, blocks: &[EngineBlockHash]) -> usize {
+    pub(crate) fn match_len(
+        &self,
+        domain: HashDomain,
+        position: Position,
+        blocks: &[EngineBlockHash],
+    ) -> usize {
         let hashes = self.hashes_from(domain, position);
         let n = hashes.len().min(blocks.len());
         if hashes[..n] == blocks[..n] && !blocks[..n].contains(&NONE) {
@@ -147,7 +152,7 @@ impl SharedHashes {
     }
 
     /// Returns how many of `blocks` equal the shared hashes from a position backwards.
-    pub(crate) fn follow_back(&self, position: Position, blocks: &[EngineBlockHash]) -> usize {
+    pub(crate) fn match_len_back(&self, position: Position, blocks: &[EngineBlockHash]) -> usize {
         let hashes = self.runs.get(position.run).map_or(&[][..], |run| &run.hashes);
         let back = hashes.get(..=position.offset as usize).unwrap_or_default().iter().rev();
         back.zip(blocks).take_while(|(hash, block)| hash == block && **hash != NONE).count()
@@ -155,7 +160,7 @@ impl SharedHashes {
 
     /// Makes `blocks` the shared hashes from a position on. Returns false and changes nothing if one of the positions
     /// already has a shared hash, or one of the hashes another position.
-    pub(crate) fn adopt(
+    pub(crate) fn try_insert(
         &mut self,
         domain: HashDomain,
         position: Position,
@@ -167,32 +172,32 @@ impl SharedHashes {
             .hashes
             .get(from..)
             .is_some_and(|rest| rest.iter().take(blocks.len()).any(|hash| *hash != NONE));
-        let foreign = run.domain != domain && !run.hashes.is_empty();
-        if has_hash || foreign || blocks.contains(&NONE) || position.run >= MAX_RUN {
+        let other_domain = run.domain != domain && !run.hashes.is_empty();
+        if has_hash || other_domain || blocks.contains(&NONE) || position.run >= MAX_RUN {
             return false;
         }
-        let before = self.counted(position.run);
+        let before = self.run_size(position.run);
         let run = self.runs.get_or_default(position.run);
         run.domain = domain;
-        run.cover(to);
+        run.grow_to(to);
         run.hashes[from..to].copy_from_slice(blocks);
         self.table.prefetch(blocks.iter().map(|block| (domain, *block)));
         for (i, block) in blocks.iter().enumerate() {
             let at = Position { run: position.run, offset: position.offset + i as u32 };
             if !self.table.insert((domain, *block), number(at), |number| key_at(&self.runs, number)) {
-                self.take_back(position, i);
+                self.undo_insert(position, i);
                 self.runs.get_or_default(position.run).hashes[from..to].fill(NONE);
                 self.runs.get_or_default(position.run).trim();
-                self.count(position.run, before);
+                self.update_sizes(position.run, before);
                 return false;
             }
         }
-        self.count(position.run, before);
+        self.update_sizes(position.run, before);
         true
     }
 
     /// Removes the first `n` hashes from a position on from the table, last one first.
-    fn take_back(&mut self, position: Position, n: usize) {
+    fn undo_insert(&mut self, position: Position, n: usize) {
         for i in (0..n as u32).rev() {
             let at = Position { run: position.run, offset: position.offset + i };
             self.remove_hash(at);
@@ -207,7 +212,7 @@ impl SharedHashes {
     }
 
     /// Drops the shared hashes of blocks that are no longer in a run, which now has `len` blocks.
-    pub(crate) fn forget(&mut self, run: u32, len: usize) {
+    pub(crate) fn truncate_run(&mut self, run: u32, len: usize) {
         let Some(hashes) = self.runs.get(run) else { return };
         if let Some(gone) = hashes.hashes.get(len..) {
             self.table.prefetch(gone.iter().map(|hash| (hashes.domain, *hash)));
@@ -215,7 +220,7 @@ impl SharedHashes {
         for offset in (len..hashes.hashes.len()).rev() {
             self.remove_hash(Position { run, offset: offset as u32 });
         }
-        let before = self.counted(run);
+        let before = self.run_size(run);
         let hashes = &mut self.runs[run];
         if len == 0 {
             *hashes = RunHashes::default();
@@ -226,26 +231,26 @@ impl SharedHashes {
                 hashes.hashes.shrink_to(2 * len);
             }
         }
-        self.count(run, before);
+        self.update_sizes(run, before);
     }
 
     /// Returns true if the owner keeps its own hashes of this run.
-    pub(crate) fn uses_own_hashes(&self, run: u32, owner: OwnerSlot) -> bool {
+    pub(crate) fn is_private(&self, run: u32, owner: OwnerSlot) -> bool {
         self.runs.get(run).is_some_and(|run| run.private_owners.contains(owner))
     }
 
-    pub(crate) fn use_own_hashes(&mut self, run: u32, owner: OwnerSlot) {
-        let before = self.counted(run);
+    pub(crate) fn mark_private(&mut self, run: u32, owner: OwnerSlot) {
+        let before = self.run_size(run);
         self.runs.get_or_default(run).private_owners.insert(owner);
-        self.count(run, before);
+        self.update_sizes(run, before);
     }
 
     /// Forgets that the owner keeps its own hashes of this run. Called when it no longer holds a block there.
-    pub(crate) fn leave(&mut self, run: u32, owner: OwnerSlot) {
-        if self.uses_own_hashes(run, owner) {
-            let before = self.counted(run);
+    pub(crate) fn unmark_private(&mut self, run: u32, owner: OwnerSlot) {
+        if self.is_private(run, owner) {
+            let before = self.run_size(run);
             self.runs.get_or_default(run).private_owners.remove(owner);
-            self.count(run, before);
+            self.update_sizes(run, before);
         }
     }
 
@@ -316,7 +321,7 @@ impl RunHashes {
     }
 
     /// Extends the list of hashes to `to` blocks. Grows by a sixteenth, like the run.
-    fn cover(&mut self, to: usize) {
+    fn grow_to(&mut self, to: usize) {
         if to > self.hashes.capacity() {
             let more = to - self.hashes.len();
             self.hashes.reserve_exact(more.max(self.hashes.len() / 16));

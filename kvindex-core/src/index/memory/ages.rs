@@ -1,14 +1,14 @@
 //! When stored events last touched each run, which determines the order of eviction. Kept apart from the runs, because
 //! queries do not need it, and updates then need no lock.
 
-use crate::index::containers::chunked::Chunked;
+use crate::index::containers::chunked::ChunkedVec;
 
 /// Counts stored events, and keeps the count of the last one for each run. The counter wraps: a run that was not
 /// touched by 4 billion events looks young once.
 #[derive(Debug, Default)]
 pub(crate) struct Ages {
     clock: u32,
-    touched: Chunked<u32>,
+    touched: ChunkedVec<u32>,
 }
 
 impl Ages {

@@ -4,14 +4,14 @@
 use crate::command::{Command, ForgottenBlocks};
 use crate::hash::EngineBlockHash;
 use crate::ids::WorkerId;
-use crate::index::apply::Applying;
-use crate::index::apply::steps::{STEP, Task, Work};
-use crate::index::journal::Cause;
-use crate::index::memory::eviction_plan::Plan;
+use crate::index::apply::BatchApplier;
+use crate::index::apply::steps::{STEP_BUDGET, Task, Work};
+use crate::index::journal::RemovalCause;
+use crate::index::memory::eviction_plan::EvictionPlan;
 use crate::index::memory::fairness::EvictionBudget;
 use crate::index::outcome::Outcome;
 use crate::index::tree::owner_set::OwnerSlot;
-use crate::index::workers::owner_state::Copies;
+use crate::index::workers::owner_state::CopyRemoval;
 use crate::index::{Index, IndexReader};
 
 /// Maximum number of blocks per command: the command fits into a log entry, and is applied in some ten milliseconds.
@@ -36,11 +36,11 @@ impl IndexReader<'_> {
         &self,
         budget: &EvictionBudget,
         at_ms: u64,
-        of: impl Fn(&WorkerId) -> bool,
+        filter: impl Fn(&WorkerId) -> bool,
     ) -> Vec<Command> {
         let registry = self.registry();
         let mut commands = Vec::new();
-        for (slot, hashes) in Plan::new(*self, budget, of).victims() {
+        for (slot, hashes) in EvictionPlan::new(*self, budget, filter).victims() {
             let Some(owner) = registry.owner(slot) else { continue };
             let Some(stream) = registry.stream(owner.stream) else { continue };
             commands.extend(hashes.chunks(BLOCKS_PER_COMMAND).map(|hashes| {
@@ -61,13 +61,13 @@ impl IndexReader<'_> {
 
 impl Index {
     /// Queues the eviction of these blocks, unless the stream has another generation or registration by now.
-    pub(crate) fn forget(&mut self, blocks: &ForgottenBlocks, outcome: &mut Outcome) {
+    pub(crate) fn queue_eviction(&mut self, blocks: &ForgottenBlocks, outcome: &mut Outcome) {
         let Some(number) = self.registry.stream_number_of(&blocks.stream) else {
             outcome.unknown_worker += 1;
             return;
         };
         let Some(stream) = self.registry.stream(number) else { return };
-        if !stream.takes(blocks.registration) {
+        if !stream.accepts(blocks.registration) {
             outcome.other_registration += 1;
             return;
         }
@@ -83,32 +83,32 @@ impl Index {
     }
 }
 
-impl Applying<'_> {
+impl BatchApplier<'_> {
     /// Removes all copies of these blocks from an owner, last ones first, up to the limit of a step. The stream's
     /// coverage is no longer complete, because the engine still holds the blocks.
     pub(crate) fn evict_last(&mut self, slot: OwnerSlot, mut blocks: Vec<EngineBlockHash>) {
         let Some(owner) = self.index.registry.owner(slot) else { return };
         let (tier, group) = (owner.tier.clone(), owner.group);
         let before = self.outcome.evicted;
-        let part = blocks.split_off(blocks.len().saturating_sub(STEP));
-        self.index.spent += part.len();
+        let part = blocks.split_off(blocks.len().saturating_sub(STEP_BUDGET));
+        self.index.work_done += part.len();
         for block in part.iter().rev() {
             let Some(owner) = self.index.registry.owner_mut(slot) else { return };
             owner.blocks.drop_copies(*block);
-            if let Copies::Last(position) = self.index.take_copy(slot, *block) {
+            if let CopyRemoval::Last(position) = self.index.take_copy(slot, *block) {
                 self.outcome.evicted += 1;
-                self.lose(slot, *block, position, Cause::Evicted, (&tier, group));
+                self.on_last_copy_removed(slot, *block, position, RemovalCause::Evicted, (&tier, group));
             }
         }
         if self.outcome.evicted > before {
             // Holes of removed hashes would keep the index above its limit.
             if let Some(owner) = self.index.registry.owner_mut(slot) {
-                owner.blocks.tighten();
+                owner.blocks.compact();
             }
             self.mark_incomplete();
         }
         if !blocks.is_empty() {
-            self.later(Work::Evict { slot, blocks });
+            self.defer(Work::Evict { slot, blocks });
         }
     }
 }

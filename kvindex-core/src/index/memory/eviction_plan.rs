@@ -27,7 +27,7 @@ type Victims = Vec<(Option<Position>, EngineBlockHash)>;
 const NONE: u32 = u32::MAX;
 
 /// Selection of blocks to evict. Tenants are numbered in the order of their names.
-pub(crate) struct Plan<'a> {
+pub(crate) struct EvictionPlan<'a> {
     reader: IndexReader<'a>,
     /// Number of entries that each tenant still has to lose.
     left: Vec<usize>,
@@ -41,13 +41,13 @@ pub(crate) struct Plan<'a> {
     contents: Map<(OwnerSlot, NamespaceId, SequenceHash), EngineBlockHash>,
 }
 
-impl<'a> Plan<'a> {
+impl<'a> EvictionPlan<'a> {
     /// Creates a plan that evicts at least `budget` entries of each tenant, as far as the workers selected by `filter` hold
     /// that many.
     pub(crate) fn new(
         reader: IndexReader<'a>,
         budget: &EvictionBudget,
-        of: impl Fn(&WorkerId) -> bool,
+        filter: impl Fn(&WorkerId) -> bool,
     ) -> Self {
         let registry = reader.registry();
         let spec_of = |owner: &Owner| registry.stream(owner.stream).map(|stream| &stream.spec);
@@ -57,13 +57,13 @@ impl<'a> Plan<'a> {
         let number = |spec: &Arc<WorkerSpec>| tenants.binary_search(&spec.tenant.as_str()).ok();
         let (mut held, mut tenant_of) = (vec![0; tenants.len()], vec![NONE; registry.slot_count()]);
         for (slot, owner) in registry.owners() {
-            let spec = spec_of(owner).filter(|spec| of(&spec.id));
+            let spec = spec_of(owner).filter(|spec| filter(&spec.id));
             let Some(tenant) = spec.and_then(number) else { continue };
             held[tenant] += owner.blocks.len();
             tenant_of[slot.index()] = tenant as u32;
         }
-        let given = tenants.iter().map(|tenant| budget.get(*tenant).copied().unwrap_or(0));
-        let left: Vec<usize> = given.zip(&held).map(|(given, held)| given.min(*held)).collect();
+        let requested = tenants.iter().map(|tenant| budget.get(*tenant).copied().unwrap_or(0));
+        let left: Vec<usize> = requested.zip(&held).map(|(requested, held)| requested.min(*held)).collect();
         for tenant in &mut tenant_of {
             if left.get(*tenant as usize).is_none_or(|left| *left == 0) {
                 *tenant = NONE;
@@ -78,7 +78,7 @@ impl<'a> Plan<'a> {
         if self.left.iter().any(|left| *left > 0) {
             self.take_without_position();
             self.take_runs();
-            self.collect_own();
+            self.collect_private();
             self.collect_shared();
         }
         let by_owner = (0u32..).map(OwnerSlot).zip(self.victims).filter(|(_, victims)| !victims.is_empty());
@@ -90,14 +90,14 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns the slot's tenant if it still has entries to lose.
-    fn giver(&self, slot: OwnerSlot) -> Option<u32> {
+    fn tenant_to_evict(&self, slot: OwnerSlot) -> Option<u32> {
         let tenant = self.tenant_of.get(slot.index()).copied()?;
         self.left.get(tenant as usize).filter(|left| **left > 0).map(|_| tenant)
     }
 
     /// Returns true if an owner's engine hashes cover content only.
-    fn names_content(&self, slot: OwnerSlot) -> bool {
-        self.reader.registry().owner(slot).is_some_and(|owner| owner.blocks.contents_known() > 0)
+    fn uses_content_hashes(&self, slot: OwnerSlot) -> bool {
+        self.reader.registry().owner(slot).is_some_and(|owner| owner.blocks.content_count() > 0)
     }
 
     /// Selects blocks without a position, ordered by engine hash, and records the positions of content hashes.
@@ -105,14 +105,14 @@ impl<'a> Plan<'a> {
         let registry = self.reader.registry();
         let mut owners: Vec<(&StreamId, &Owner, OwnerSlot)> = registry
             .owners()
-            .filter(|(slot, _)| self.giver(*slot).is_some())
+            .filter(|(slot, _)| self.tenant_to_evict(*slot).is_some())
             .filter_map(|(slot, owner)| Some((&registry.stream(owner.stream)?.id, owner, slot)))
             .collect();
         owners.sort_unstable_by_key(|(id, owner, _)| (*id, &owner.tier, owner.group));
         for (_, owner, slot) in owners {
             let mut without_position = Vec::new();
             if owner.blocks.without_position() > 0 {
-                let own = owner.blocks.iter_own().filter(|(_, position)| position.is_none());
+                let own = owner.blocks.iter_private().filter(|(_, position)| position.is_none());
                 without_position.extend(own.map(|(block, _)| block));
             }
             without_position.retain(|block| {
@@ -124,7 +124,7 @@ impl<'a> Plan<'a> {
                 positions.is_empty()
             });
             without_position.sort_unstable();
-            let Some(tenant) = self.giver(slot) else { continue };
+            let Some(tenant) = self.tenant_to_evict(slot) else { continue };
             let left = &mut self.left[tenant as usize];
             without_position.truncate(*left);
             *left -= without_position.len();
@@ -143,9 +143,9 @@ impl<'a> Plan<'a> {
             let run = tree.run(number)?;
             Some((namespaces.get(NamespaceId(run.namespace_id)), *run.blocks.first()?))
         };
-        for alike in order.chunk_by_mut(|a, b| a.0 == b.0) {
-            alike.sort_by_key(|(_, number)| key(*number));
-            for (_, number) in alike {
+        for same_age in order.chunk_by_mut(|a, b| a.0 == b.0) {
+            same_age.sort_by_key(|(_, number)| key(*number));
+            for (_, number) in same_age {
                 if self.left.iter().all(|left| *left == 0) {
                     return;
                 }
@@ -161,17 +161,17 @@ impl<'a> Plan<'a> {
         let segments = run.holders.segments();
         for (i, segment) in segments.iter().enumerate().rev() {
             let start = i.checked_sub(1).and_then(|before| segments.get(before)).map_or(0, |s| s.end);
-            let mut givers: Vec<(u32, OwnerSlot)> = Vec::new();
+            let mut candidates: Vec<(u32, OwnerSlot)> = Vec::new();
             for slot in segment.owners.iter() {
-                let Some(tenant) = self.giver(slot) else { continue };
-                if self.names_content(slot) {
+                let Some(tenant) = self.tenant_to_evict(slot) else { continue };
+                if self.uses_content_hashes(slot) {
                     self.take_content(tenant, slot, run);
                 } else {
-                    givers.push((tenant, slot));
+                    candidates.push((tenant, slot));
                 }
             }
-            givers.sort_unstable();
-            for owners in givers.chunk_by(|a, b| a.0 == b.0) {
+            candidates.sort_unstable();
+            for owners in candidates.chunk_by(|a, b| a.0 == b.0) {
                 self.take_segment(number, start..segment.end, owners);
             }
         }
@@ -185,12 +185,12 @@ impl<'a> Plan<'a> {
         let owners: Vec<&Owner> = owners.collect();
         let left = &mut self.left[*tenant as usize];
         let mut cut = range.end;
-        if owners.iter().any(|owner| owner.blocks.has_more_names()) {
+        if owners.iter().any(|owner| owner.blocks.has_extra_hashes()) {
             while *left > 0 && cut > range.start {
                 cut -= 1;
                 let at = Position { run, offset: cut };
-                let names: usize = owners.iter().map(|owner| 1 + owner.blocks.more_names(at)).sum();
-                *left = left.saturating_sub(names);
+                let entries: usize = owners.iter().map(|owner| 1 + owner.blocks.extra_hashes(at)).sum();
+                *left = left.saturating_sub(entries);
             }
         } else {
             let blocks = left.div_ceil(owners.len()).min((range.end - range.start) as usize);
@@ -227,17 +227,17 @@ impl<'a> Plan<'a> {
     }
 
     /// Adds the private hashes of all blocks selected in runs.
-    fn collect_own(&mut self) {
+    fn collect_private(&mut self) {
         let tenants: Set<u32> = self.cuts.keys().map(|(_, tenant)| *tenant).collect();
         for (slot, owner) in self.reader.registry().owners() {
             let tenant = self.tenant_of[slot.index()];
-            if !tenants.contains(&tenant) || owner.blocks.own() == 0 {
+            if !tenants.contains(&tenant) || owner.blocks.private_count() == 0 {
                 continue;
             }
             // Most blocks are in the same run as the previous one.
             let mut last = None;
             for (block, at) in
-                owner.blocks.iter_own().filter_map(|(block, position)| Some((block, position?)))
+                owner.blocks.iter_private().filter_map(|(block, position)| Some((block, position?)))
             {
                 let cut = match last {
                     Some((run, cut)) if run == at.run => cut,
@@ -259,13 +259,13 @@ impl<'a> Plan<'a> {
             let mut from = *cut;
             for segment in run.holders.segments().iter().filter(|segment| segment.end > *cut) {
                 for slot in segment.owners.iter().filter(|slot| self.tenant_of[slot.index()] == *tenant) {
-                    if held_blocks.shared_hashes.uses_own_hashes(*number, slot) {
+                    if held_blocks.shared_hashes.is_private(*number, slot) {
                         continue;
                     }
                     let positions = (from..segment.end).map(|offset| Position { run: *number, offset });
-                    let named =
+                    let blocks =
                         positions.filter_map(|at| Some((Some(at), held_blocks.shared_hashes.hash_at(at)?)));
-                    self.victims[slot.index()].extend(named);
+                    self.victims[slot.index()].extend(blocks);
                 }
                 from = segment.end;
             }

@@ -15,8 +15,8 @@ impl IndexReader<'_> {
     /// the memory per entry varies: check again after the eviction. `filter` selects the workers whose blocks may be
     /// evicted. Costs about as much as [`usage`](Self::usage).
     #[must_use]
-    pub fn eviction_to_bytes(&self, target: usize, of: impl Fn(&WorkerId) -> bool) -> EvictionBudget {
-        let tenants = self.givers(of);
+    pub fn eviction_to_bytes(&self, target: usize, filter: impl Fn(&WorkerId) -> bool) -> EvictionBudget {
+        let tenants = self.evictable_usage(filter);
         let above = self.bytes().saturating_sub(target);
         let level = level(&tenants, |level| {
             tenants.iter().map(|tenant| above_level(tenant, level)).sum::<usize>() >= above
@@ -27,29 +27,30 @@ impl IndexReader<'_> {
     /// Returns how many entries to evict so that the index holds at most `target` entries. `filter` selects the workers
     /// whose blocks may be evicted. Costs about as much as [`usage`](Self::usage).
     #[must_use]
-    pub fn eviction_to_entries(&self, target: usize, of: impl Fn(&WorkerId) -> bool) -> EvictionBudget {
-        let tenants = self.givers(of);
+    pub fn eviction_to_entries(&self, target: usize, filter: impl Fn(&WorkerId) -> bool) -> EvictionBudget {
+        let tenants = self.evictable_usage(filter);
         let above = self.entry_count().saturating_sub(target);
         let level = level(&tenants, |level| {
-            tenants.iter().map(|tenant| gives(tenant, level)).sum::<usize>() >= above
+            tenants.iter().map(|tenant| entries_to_evict(tenant, level)).sum::<usize>() >= above
         });
         let mut budget = budget(&tenants, level);
         // The level is in bytes, so it may evict many entries too many. The last tenants keep the surplus.
-        let mut more = budget.values().sum::<usize>().saturating_sub(above);
+        let mut surplus = budget.values().sum::<usize>().saturating_sub(above);
         for entries in budget.values_mut().rev() {
-            let kept = more.min(*entries);
+            let kept = surplus.min(*entries);
             *entries -= kept;
-            more -= kept;
+            surplus -= kept;
         }
         budget.retain(|_, entries| *entries > 0);
         budget
     }
 
     /// Returns the tenants, with the part of their entries and bytes that the selected workers hold.
-    fn givers(&self, of: impl Fn(&WorkerId) -> bool) -> Vec<TenantUsage> {
+    fn evictable_usage(&self, filter: impl Fn(&WorkerId) -> bool) -> Vec<TenantUsage> {
         let mut chosen: BTreeMap<&str, usize> = BTreeMap::new();
         for (_, owner) in self.registry().owners() {
-            if let Some(stream) = self.registry().stream(owner.stream).filter(|stream| of(&stream.id.worker))
+            if let Some(stream) =
+                self.registry().stream(owner.stream).filter(|stream| filter(&stream.id.worker))
             {
                 *chosen.entry(&stream.spec.tenant).or_default() += owner.blocks.len();
             }
@@ -68,7 +69,7 @@ fn above_level(tenant: &TenantUsage, level: usize) -> usize {
 }
 
 /// Returns how many entries a tenant must lose to get down to a level of bytes.
-fn gives(tenant: &TenantUsage, level: usize) -> usize {
+fn entries_to_evict(tenant: &TenantUsage, level: usize) -> usize {
     let above = above_level(tenant, level) as u128;
     (tenant.entries as u128 * above).div_ceil(tenant.bytes.max(1) as u128) as usize
 }
@@ -84,7 +85,7 @@ fn level(tenants: &[TenantUsage], enough: impl Fn(usize) -> bool) -> usize {
 }
 
 fn budget(tenants: &[TenantUsage], level: usize) -> EvictionBudget {
-    let all = tenants.iter().map(|tenant| (tenant.tenant.clone(), gives(tenant, level)));
+    let all = tenants.iter().map(|tenant| (tenant.tenant.clone(), entries_to_evict(tenant, level)));
     all.filter(|(_, entries)| *entries > 0).collect()
 }
 

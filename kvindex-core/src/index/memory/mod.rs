@@ -79,7 +79,7 @@ impl<'i> IndexReader<'i> {
     pub fn usage(&self) -> Usage {
         let mut tenants: BTreeMap<&str, TenantUsage> = BTreeMap::new();
         self.add_runs(&mut tenants);
-        self.add_names(&mut tenants);
+        self.add_shared_hashes(&mut tenants);
         for worker in self.registry().workers() {
             tenants.entry(&worker.spec.tenant).or_default().bytes += spec_bytes(&worker.spec);
         }
@@ -91,8 +91,8 @@ impl<'i> IndexReader<'i> {
         }
         let named = |(name, usage): (&str, TenantUsage)| TenantUsage { tenant: name.to_owned(), ..usage };
         let tenants: Vec<TenantUsage> = tenants.into_iter().map(named).collect();
-        let (bytes, given) = (self.bytes(), tenants.iter().map(|tenant| tenant.bytes).sum());
-        Usage { bytes, overhead: bytes.saturating_sub(given), tenants }
+        let (bytes, attributed) = (self.bytes(), tenants.iter().map(|tenant| tenant.bytes).sum());
+        Usage { bytes, overhead: bytes.saturating_sub(attributed), tenants }
     }
 
     /// Adds the memory of each tenant's runs, and their part of the tables that contain all runs.
@@ -108,20 +108,17 @@ impl<'i> IndexReader<'i> {
     }
 
     /// Adds the memory of each tenant's shared hashes, and their part of the table that finds them.
-    fn add_names(&self, tenants: &mut BTreeMap<&'i str, TenantUsage>) {
+    fn add_shared_hashes(&self, tenants: &mut BTreeMap<&'i str, TenantUsage>) {
         let shared_hashes = &self.index().shared_hashes;
-        let mut books: Vec<(&str, &str)> = self
-            .namespaces()
-            .all()
-            .map(|namespace_id| (&*namespace_id.tenant, &*namespace_id.model))
-            .collect();
-        books.sort_unstable();
-        books.dedup();
-        for (tenant, model) in books {
+        let mut domains: Vec<(&str, &str)> =
+            self.namespaces().all().map(|namespace| (&*namespace.tenant, &*namespace.model)).collect();
+        domains.sort_unstable();
+        domains.dedup();
+        for (tenant, model) in domains {
             let (size, all) = shared_hashes.sizes(HashDomain::of(tenant, model));
-            let found_by =
+            let table_share =
                 shared_hashes.table_bytes() as u128 * size.hashes as u128 / all.hashes.max(1) as u128;
-            tenants.entry(tenant).or_default().bytes += size.bytes + found_by as usize;
+            tenants.entry(tenant).or_default().bytes += size.bytes + table_share as usize;
         }
     }
 
@@ -138,7 +135,7 @@ impl<'i> IndexReader<'i> {
             + index.shared_hashes.heap_bytes()
             + allocated(self.journal().heap_bytes())
             + self.ages().heap_bytes()
-            + vec_bytes::<u64>(index.chain.capacity())
+            + vec_bytes::<u64>(index.chain_buffer.capacity())
             + self.registry().heap_bytes()
             + owners.sum::<usize>()
     }
@@ -155,7 +152,7 @@ impl Stream {
         vec_bytes::<u32>(self.slots.capacity())
             + vec_bytes::<crate::index::Incident>(self.incidents.capacity())
             + self.groups.heap_bytes()
-            + self.reports.heap_bytes()
+            + self.report_mode.heap_bytes()
     }
 }
 

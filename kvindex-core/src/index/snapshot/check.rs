@@ -5,33 +5,33 @@ use std::hash::Hash;
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::index::SnapshotError;
 use crate::index::snapshot::records::OwnerRecord;
-use crate::index::snapshot::{Part, RunRecord, SEAL, Snapshot};
+use crate::index::snapshot::{ENVELOPE, HeldRange, RunRecord, Snapshot};
 use crate::index::workers::owner_state::Set;
 use crate::limits::{MAX_OWNERS_PER_STREAM, MAX_RUN_BLOCKS};
 
 /// What is wrong with a snapshot, for an error text.
-type Wrong = &'static str;
+type CheckError = &'static str;
 
 impl Snapshot {
     pub(crate) fn read(bytes: &[u8]) -> Result<Self, SnapshotError> {
-        let body = SEAL.open(bytes)?;
+        let body = ENVELOPE.open(bytes)?;
         let mut snapshot: Self =
             rmp_serde::from_slice(body).map_err(|error| SnapshotError::Damaged(error.to_string()))?;
-        snapshot.check().map_err(|wrong| SnapshotError::Damaged(wrong.to_owned()))?;
+        snapshot.check().map_err(|reason| SnapshotError::Damaged(reason.to_owned()))?;
         Ok(snapshot)
     }
 
-    fn check(&mut self) -> Result<(), Wrong> {
+    fn check(&mut self) -> Result<(), CheckError> {
         if !distinct(self.namespaces.iter()) {
             return Err("duplicate namespace");
         }
         self.check_workers()?;
         let mut held = self.check_runs()?;
-        if held.iter_mut().any(|names| repeats(names)) {
+        if held.iter_mut().any(|hashes| has_duplicates(hashes)) {
             return Err("duplicate engine hash of an owner");
         }
         let content_only: Vec<bool> =
-            self.namespaces.iter().map(|namespace_id| namespace_id.scheme.content_only).collect();
+            self.namespaces.iter().map(|namespace| namespace.scheme.content_only).collect();
         for (owner, held) in self.owners_mut().zip(held) {
             check_owner(owner, &held, &content_only)?;
         }
@@ -43,55 +43,55 @@ impl Snapshot {
         streams.flat_map(|stream| &mut stream.owners)
     }
 
-    fn check_workers(&self) -> Result<(), Wrong> {
+    fn check_workers(&self) -> Result<(), CheckError> {
         let streams = || self.workers.iter().flat_map(|worker| &worker.streams);
-        let once = distinct(self.workers.iter().map(|worker| &worker.spec.id))
+        let unique = distinct(self.workers.iter().map(|worker| &worker.spec.id))
             && self.workers.iter().all(|worker| distinct(worker.streams.iter().map(|stream| stream.dp_rank)))
             && streams().all(|stream| distinct(stream.owners.iter().map(|o| (&o.tier, o.group))));
-        if !once {
+        if !unique {
             return Err("duplicate worker, stream or owner");
         }
-        let few = streams().all(|stream| stream.owners.len() <= MAX_OWNERS_PER_STREAM);
-        if few { Ok(()) } else { Err("a stream has too many owners") }
+        let within_limit = streams().all(|stream| stream.owners.len() <= MAX_OWNERS_PER_STREAM);
+        if within_limit { Ok(()) } else { Err("a stream has too many owners") }
     }
 
     /// Checks every run. Returns the engine hashes that each owner holds, including those without a position.
-    fn check_runs(&self) -> Result<Vec<Vec<EngineBlockHash>>, Wrong> {
+    fn check_runs(&self) -> Result<Vec<Vec<EngineBlockHash>>, CheckError> {
         let owners = self.workers.iter().flat_map(|worker| &worker.streams).flat_map(|stream| &stream.owners);
         let mut held: Vec<Vec<EngineBlockHash>> = owners.map(|owner| owner.hashes.clone()).collect();
         let mut blocks: Vec<(u32, SequenceHash)> = Vec::with_capacity(self.blocks.len());
         for run in self.runs() {
             let run = run.ok_or("columns have wrong lengths")?;
-            let namespace_id =
+            let namespace =
                 self.namespaces.get(run.namespace_id as usize).ok_or("a run has an unknown namespace")?;
-            if namespace_id.scheme.content_only || !(1..=MAX_RUN_BLOCKS).contains(&run.blocks.len()) {
+            if namespace.scheme.content_only || !(1..=MAX_RUN_BLOCKS).contains(&run.blocks.len()) {
                 return Err("a run is empty or too long, or has content hashes");
             }
             blocks.extend(run.blocks.iter().map(|block| (run.namespace_id, *block)));
             check_parts(run, &mut held)?;
         }
-        if repeats(&mut blocks) {
+        if has_duplicates(&mut blocks) {
             return Err("duplicate block");
         }
         Ok(held)
     }
 }
 
-fn check_parts(run: RunRecord<'_>, held: &mut [Vec<EngineBlockHash>]) -> Result<(), Wrong> {
-    let within = |part: Part, len: usize| {
+fn check_parts(run: RunRecord<'_>, held: &mut [Vec<EngineBlockHash>]) -> Result<(), CheckError> {
+    let within = |part: HeldRange, len: usize| {
         part.n > 0 && part.start.checked_add(part.n).is_some_and(|end| end as usize <= len)
     };
-    let ends = run.shared.len() <= run.blocks.len()
+    let in_bounds = run.shared.len() <= run.blocks.len()
         && run.shared().all(|(part, _)| within(part, run.shared.len()))
         && run.own().all(|(part, _)| within(part, run.blocks.len()));
-    if !ends {
+    if !in_bounds {
         return Err("a part exceeds its run");
     }
-    if run.shared().any(|(_, names)| names.contains(&EngineBlockHash(0))) {
+    if run.shared().any(|(_, hashes)| hashes.contains(&EngineBlockHash(0))) {
         return Err("a shared engine hash is missing");
     }
-    for (part, names) in run.shared().chain(run.own()) {
-        held.get_mut(part.owner as usize).ok_or("a part has an unknown owner")?.extend_from_slice(names);
+    for (part, hashes) in run.shared().chain(run.own()) {
+        held.get_mut(part.owner as usize).ok_or("a part has an unknown owner")?.extend_from_slice(hashes);
     }
     Ok(())
 }
@@ -101,7 +101,7 @@ fn check_owner(
     owner: &mut OwnerRecord,
     held: &[EngineBlockHash],
     content_only: &[bool],
-) -> Result<(), Wrong> {
+) -> Result<(), CheckError> {
     let is_held = |block: &EngineBlockHash| held.binary_search(block).is_ok();
     if !owner.copies.iter().all(|(block, copies)| *copies > 1 && is_held(block)) {
         return Err("an owner has a copy count for a block that it does not hold");
@@ -114,8 +114,9 @@ fn check_owner(
         return Err("invalid orphan block");
     }
     let positions = || owner.contents.iter().flat_map(|(_, _, positions)| positions);
-    let once = distinct(positions()) && distinct(owner.contents.iter().map(|content| content.0));
-    if !once || !positions().all(|(namespace_id, _)| content_only.get(*namespace_id as usize) == Some(&true))
+    let unique = distinct(positions()) && distinct(owner.contents.iter().map(|content| content.0));
+    if !unique
+        || !positions().all(|(namespace_id, _)| content_only.get(*namespace_id as usize) == Some(&true))
     {
         return Err("invalid position of a content hash");
     }
@@ -128,7 +129,7 @@ fn distinct<T: Eq + Hash>(mut items: impl Iterator<Item = T>) -> bool {
 }
 
 /// Returns true if an item occurs twice. Sorts the items.
-fn repeats<T: Ord>(items: &mut [T]) -> bool {
+fn has_duplicates<T: Ord>(items: &mut [T]) -> bool {
     items.sort_unstable();
     items.windows(2).any(|pair| pair[0] == pair[1])
 }

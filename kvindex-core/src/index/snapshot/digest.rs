@@ -44,8 +44,7 @@ impl IndexReader<'_> {
         let kept: Vec<_> = registry.workers().filter(|worker| keep(&worker.spec.id)).collect();
         let streams = kept.iter().flat_map(|worker| worker.streams.values());
         let streams: Vec<&Stream> = streams.filter_map(|number| registry.stream(*number)).collect();
-        let namespaces =
-            self.namespaces().by_number().map(|namespace_id| namespace_id.map_or(0, digest_of_record));
+        let namespaces = self.namespaces().by_number().map(|namespace| namespace.map_or(0, digest_of_record));
         let namespaces: Vec<u64> = namespaces.collect();
         let mut words: Vec<u64> =
             kept.iter().flat_map(|worker| [digest_of_record(&*worker.spec), worker.registration.0]).collect();
@@ -83,9 +82,9 @@ impl IndexReader<'_> {
             Some([*namespaces.get(run.namespace_id as usize)?, run.blocks.get(at.offset as usize)?.0])
         };
         let blocks = held_blocks.blocks_of(slot, owner);
-        sum(blocks.map(|(name, position, copies)| {
-            let [namespace_id, block] = position.and_then(block_at).unwrap_or_default();
-            digest_of_words(&[name.0, namespace_id, block, u64::from(copies)])
+        sum(blocks.map(|(engine_hash, position, copies)| {
+            let [namespace, block] = position.and_then(block_at).unwrap_or_default();
+            digest_of_words(&[engine_hash.0, namespace, block, u64::from(copies)])
         }))
     }
 }
@@ -104,9 +103,11 @@ fn words_of_stream(stream: &Stream) -> [u64; 9] {
         stamp.applied.map_or(u64::MAX, |seq| seq.0),
         coverage,
         stamp.payload_digest.unwrap_or(0),
-        u64::from(stream.other_tiers) | u64::from(stream.silent_clear) << 1 | u64::from(stream.missed) << 2,
+        u64::from(stream.other_tiers)
+            | u64::from(stream.silent_clear) << 1
+            | u64::from(stream.missed_events) << 2,
         digest_of_record(&stream.groups),
-        digest_of_record(&stream.reports),
+        digest_of_record(&stream.report_mode),
     ]
 }
 

@@ -11,15 +11,15 @@ const HEADER: usize = 24;
 
 /// A kind of envelope.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Seal {
+pub(crate) struct EnvelopeFormat {
     pub(crate) magic: &'static [u8; 8],
     /// The version that is written, and the only one that is read.
     pub(crate) version: u16,
 }
 
-impl Seal {
+impl EnvelopeFormat {
     /// Serializes a body as msgpack, structs as arrays, and returns it in an envelope.
-    pub(crate) fn close(self, body: &impl Serialize) -> Vec<u8> {
+    pub(crate) fn encode(self, body: &impl Serialize) -> Vec<u8> {
         let mut bytes = Vec::new();
         bytes.extend_from_slice(self.magic);
         bytes.extend_from_slice(&self.version.to_le_bytes());

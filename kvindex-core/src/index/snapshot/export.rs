@@ -3,7 +3,7 @@
 use crate::hash::EngineBlockHash;
 use crate::ids::WorkerId;
 use crate::index::snapshot::records::{OwnerRecord, StreamRecord, WorkerRecord};
-use crate::index::snapshot::{Part, SEAL, Snapshot};
+use crate::index::snapshot::{ENVELOPE, HeldRange, Snapshot};
 use crate::index::tree::{NamespaceId, Position, Run};
 use crate::index::workers::Owner;
 use crate::index::{IndexReader, OwnerSlot};
@@ -12,11 +12,11 @@ use crate::index::{IndexReader, OwnerSlot};
 const NONE: u32 = u32::MAX;
 
 /// Consecutive blocks that an owner holds by private hashes.
-struct Extent {
+struct PrivateExtent {
     run: u32,
-    part: Part,
+    part: HeldRange,
     /// Index of its first hash in `Export::private_hashes`.
-    names: usize,
+    first_hash: usize,
 }
 
 /// A snapshot that is being written.
@@ -31,8 +31,8 @@ struct Export<'a> {
     /// Runs in which the exported owners hold blocks.
     runs: Vec<u32>,
     /// Private hashes, ordered by run.
-    extents: Vec<Extent>,
-    names: Vec<EngineBlockHash>,
+    extents: Vec<PrivateExtent>,
+    private_hashes: Vec<EngineBlockHash>,
     snapshot: Snapshot,
 }
 
@@ -49,7 +49,7 @@ impl IndexReader<'_> {
             last_part: Vec::new(),
             runs: Vec::new(),
             extents: Vec::new(),
-            names: Vec::new(),
+            private_hashes: Vec::new(),
             snapshot: Snapshot {
                 namespaces: Vec::new(),
                 workers: Vec::new(),
@@ -62,7 +62,7 @@ impl IndexReader<'_> {
         export.add_workers(workers);
         export.add_runs();
         export.number_namespaces();
-        SEAL.close(&export.snapshot)
+        ENVELOPE.encode(&export.snapshot)
     }
 }
 
@@ -82,7 +82,7 @@ impl Export<'_> {
             let (spec, registration) = ((*worker.spec).clone(), worker.registration);
             self.snapshot.workers.push(WorkerRecord { spec, streams, registration });
         }
-        self.extents.sort_unstable_by_key(|extent| (extent.run, extent.part.owner, extent.names));
+        self.extents.sort_unstable_by_key(|extent| (extent.run, extent.part.owner, extent.first_hash));
     }
 
     /// Numbers an owner, and collects its private hashes.
@@ -94,20 +94,20 @@ impl Export<'_> {
         self.runs.extend(&owner.runs);
         let mut hashes = Vec::new();
         let first = self.extents.len();
-        for (block, position) in owner.blocks.iter_own() {
+        for (block, position) in owner.blocks.iter_private() {
             let Some(Position { run, offset }) = position else {
                 hashes.push(block);
                 continue;
             };
-            let goes_on = |last: &&mut Extent| last.run == run && last.part.end() == offset;
-            match self.extents[first..].last_mut().filter(goes_on) {
+            let continues = |last: &&mut PrivateExtent| last.run == run && last.part.end() == offset;
+            match self.extents[first..].last_mut().filter(continues) {
                 Some(last) => last.part.n += 1,
                 None => {
-                    let part = Part { owner: number, start: offset, n: 1 };
-                    self.extents.push(Extent { run, part, names: self.names.len() });
+                    let part = HeldRange { owner: number, start: offset, n: 1 };
+                    self.extents.push(PrivateExtent { run, part, first_hash: self.private_hashes.len() });
                 }
             }
-            self.names.push(block);
+            self.private_hashes.push(block);
         }
         hashes.sort_unstable();
         OwnerRecord::of(owner, hashes)
@@ -128,42 +128,44 @@ impl Export<'_> {
         }
     }
 
-    fn add_run(&mut self, number: u32, run: &Run, own: &[Extent]) {
+    fn add_run(&mut self, number: u32, run: &Run, own: &[PrivateExtent]) {
         let shared = self.shared_parts(number, run);
         if shared.is_empty() && own.is_empty() {
             return;
         }
-        let named = shared.iter().map(|part| part.end()).max().unwrap_or(0);
-        let len = own.iter().map(|extent| extent.part.end()).max().unwrap_or(0).max(named);
+        let shared_len = shared.iter().map(|part| part.end()).max().unwrap_or(0);
+        let len = own.iter().map(|extent| extent.part.end()).max().unwrap_or(0).max(shared_len);
         let age = self.reader.ages().age(number);
-        let counts = [run.namespace_id, len, named, shared.len() as u32, own.len() as u32, age];
+        let counts = [run.namespace_id, len, shared_len, shared.len() as u32, own.len() as u32, age];
         let parts = shared.iter().chain(own.iter().map(|extent| &extent.part));
-        let Snapshot { layout, blocks, shared: names, own: own_names, .. } = &mut self.snapshot;
+        let Snapshot { layout, blocks, shared: shared_column, own: private_column, .. } = &mut self.snapshot;
         layout.extend(counts);
         layout.extend(parts.flat_map(|part| [part.owner, part.start, part.n]));
         blocks.extend(run.blocks.iter().take(len as usize));
         let shared_hashes = self.reader.held_blocks().shared_hashes;
-        let name =
+        let hash_at =
             |offset| shared_hashes.hash_at(Position { run: number, offset }).unwrap_or(EngineBlockHash(0));
-        names.extend((0..named).map(name));
+        shared_column.extend((0..shared_len).map(hash_at));
         for extent in own {
-            own_names.extend_from_slice(&self.names[extent.names..extent.names + extent.part.n as usize]);
+            private_column.extend_from_slice(
+                &self.private_hashes[extent.first_hash..extent.first_hash + extent.part.n as usize],
+            );
         }
     }
 
     /// Returns the parts of a run that exported owners hold by shared hashes. Blocks that are hashed by content only
     /// are in the owners' records instead.
-    fn shared_parts(&mut self, number: u32, run: &Run) -> Vec<Part> {
+    fn shared_parts(&mut self, number: u32, run: &Run) -> Vec<HeldRange> {
         let (registry, shared_hashes) = (self.reader.registry(), self.reader.held_blocks().shared_hashes);
-        let mut parts: Vec<Part> = Vec::new();
+        let mut parts: Vec<HeldRange> = Vec::new();
         let mut from = 0;
         for segment in run.holders.segments() {
             let (first, words) = segment.owners.words();
             for (i, word) in (first..).zip(words) {
                 let members = word & self.mask.get(i).copied().unwrap_or(0);
                 for slot in crate::index::bits(i, members) {
-                    let shares = registry.owner(slot).is_some_and(|owner| owner.blocks.shared() > 0);
-                    if !shares || shared_hashes.uses_own_hashes(number, slot) {
+                    let shares = registry.owner(slot).is_some_and(|owner| owner.blocks.shared_count() > 0);
+                    if !shares || shared_hashes.is_private(number, slot) {
                         continue;
                     }
                     let owner = self.number_of[slot.index()];
@@ -172,7 +174,7 @@ impl Export<'_> {
                         Some(part) => part.n += segment.end - from,
                         None => {
                             *last = parts.len();
-                            parts.push(Part { owner, start: from, n: segment.end - from });
+                            parts.push(HeldRange { owner, start: from, n: segment.end - from });
                         }
                     }
                 }
@@ -186,23 +188,23 @@ impl Export<'_> {
     fn number_namespaces(&mut self) {
         let namespaces = self.reader.namespaces();
         let mut number_of = vec![NONE; namespaces.by_number().len()];
-        let Snapshot { namespaces: named, workers, layout, .. } = &mut self.snapshot;
-        let mut rename = |namespace_id: &mut u32| {
+        let Snapshot { namespaces: listed, workers, layout, .. } = &mut self.snapshot;
+        let mut renumber = |namespace_id: &mut u32| {
             let Some(number) = number_of.get_mut(*namespace_id as usize) else { return };
             if *number == NONE {
-                *number = named.len() as u32;
-                named.extend(namespaces.get(NamespaceId(*namespace_id)).cloned());
+                *number = listed.len() as u32;
+                listed.extend(namespaces.get(NamespaceId(*namespace_id)).cloned());
             }
             *namespace_id = *number;
         };
         let streams = workers.iter_mut().flat_map(|worker| &mut worker.streams);
         let owners = streams.flat_map(|stream| &mut stream.owners);
-        owners.for_each(|owner| owner.namespaces().for_each(&mut rename));
+        owners.for_each(|owner| owner.namespaces().for_each(&mut renumber));
         let mut at = 0;
         while let Some([namespace_id, _, _, shared, own, _]) =
             layout.get_mut(at..).and_then(|rest| rest.first_chunk_mut())
         {
-            rename(namespace_id);
+            renumber(namespace_id);
             at += 6 + 3 * (*shared + *own) as usize;
         }
     }

@@ -11,24 +11,24 @@
 
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::ids::{StreamId, WorkerId};
-use crate::index::apply::steps::STEP;
+use crate::index::apply::steps::STEP_BUDGET;
 use crate::index::outcome::Outcome;
 use crate::index::snapshot::records::{OwnerRecord, WorkerRecord};
-use crate::index::snapshot::{Begin, Part, RunRecord, Snapshot};
+use crate::index::snapshot::{ColumnOffsets, HeldRange, RunRecord, Snapshot};
 use crate::index::tree::namespaces::{NamespaceKey, NamespaceRef};
 use crate::index::tree::{NamespaceId, Position, Stretch};
 use crate::index::workers::owner_state::{Map, Set};
 use crate::index::{Coverage, Index, OwnerSlot, SnapshotError};
 
 /// Number of blocks that one step compares with the first blocks of the snapshot's runs.
-const COMPARED: usize = 256 * STEP;
+const COMPARED_PER_STEP: usize = 256 * STEP_BUDGET;
 
 /// A snapshot that is being imported; see [`Index::import_step`].
 #[derive(Debug)]
 pub struct Import {
     snapshot: Snapshot,
     workers: Vec<WorkerId>,
-    stage: Stage,
+    stage: ImportStage,
     /// The snapshot's namespaces, by their number in the snapshot.
     namespaces: Vec<NamespaceRef>,
     /// Slots of the snapshot's owners, by their number in the snapshot.
@@ -37,14 +37,14 @@ pub struct Import {
     with_holes: Vec<bool>,
     /// Coverage that each stream gets when all its blocks are imported.
     coverage: Vec<(u32, Coverage)>,
-    firsts: Firsts,
+    first_blocks: FirstBlocks,
     /// Runs that may end in blocks without owner.
-    loose: Vec<u32>,
+    runs_to_trim: Vec<u32>,
 }
 
 /// Progress of an import.
 #[derive(Debug, Clone, Copy)]
-enum Stage {
+enum ImportStage {
     /// Drops what the index holds of the snapshot's workers.
     Replace,
     /// Registers the workers, with their blocks that have no known position.
@@ -52,12 +52,12 @@ enum Stage {
     /// Searches the index's runs, from this one on, for first blocks of the snapshot's runs.
     Search(u32),
     /// Adds the snapshot's runs, from this one on.
-    Runs(Begin),
+    Runs(ColumnOffsets),
 }
 
 /// First blocks of the snapshot's runs that start no run in the index.
 #[derive(Debug, Default)]
-struct Firsts {
+struct FirstBlocks {
     wanted: Set<(NamespaceId, SequenceHash)>,
     /// Bit set of their hashes, to skip most other blocks quickly.
     bits: Vec<u64>,
@@ -65,7 +65,7 @@ struct Firsts {
     found: Map<(NamespaceId, SequenceHash), Position>,
 }
 
-impl Firsts {
+impl FirstBlocks {
     fn of(wanted: Set<(NamespaceId, SequenceHash)>) -> Self {
         let bits = vec![0; (wanted.len() * 16).next_power_of_two().max(64) / 64];
         let mut firsts = Self { wanted: Set::default(), bits, found: Map::default() };
@@ -105,13 +105,13 @@ impl Import {
         Ok(Self {
             workers,
             snapshot,
-            stage: Stage::Replace,
+            stage: ImportStage::Replace,
             namespaces: Vec::new(),
             slots: Vec::new(),
             with_holes: Vec::new(),
             coverage: Vec::new(),
-            firsts: Firsts::default(),
-            loose: Vec::new(),
+            first_blocks: FirstBlocks::default(),
+            runs_to_trim: Vec::new(),
         })
     }
 }
@@ -151,16 +151,16 @@ impl Index {
     /// Returns an error if the blocks cannot be added; the index then holds nothing of the snapshot's workers.
     pub fn import_step(&mut self, import: &mut Import) -> Result<bool, SnapshotError> {
         self.has_listeners = false;
-        self.spent = 0;
+        self.work_done = 0;
         let mut outcome = Outcome::default();
-        while self.spent < STEP {
+        while self.work_done < STEP_BUDGET {
             if let Some(task) = self.tasks.pop() {
-                self.work_on(task, &mut |_| {}, &mut outcome);
+                self.run_task(task, &mut |_| {}, &mut outcome);
                 continue;
             }
-            let Some(next) = Importing { index: self, import }.advance() else {
+            let Some(next) = Importer { index: self, import }.advance() else {
                 import.workers.iter().for_each(|id| self.unregister(id, &mut |_| {}, &mut outcome));
-                self.finish();
+                self.drain_tasks();
                 self.free_namespaces();
                 return Err(SnapshotError::Damaged("an owner has too many blocks".to_owned()));
             };
@@ -176,28 +176,28 @@ impl Index {
     }
 }
 
-struct Importing<'a> {
+struct Importer<'a> {
     index: &'a mut Index,
     import: &'a mut Import,
 }
 
-impl Importing<'_> {
+impl Importer<'_> {
     /// Does a part of the current stage. Returns the next stage, `Some(None)` when the import is done, and `None` if it
     /// failed.
-    fn advance(&mut self) -> Option<Option<Stage>> {
+    fn advance(&mut self) -> Option<Option<ImportStage>> {
         match self.import.stage {
-            Stage::Replace => {
+            ImportStage::Replace => {
                 let mut outcome = Outcome::default();
                 let workers = &self.import.workers;
                 workers.iter().for_each(|id| self.index.unregister(id, &mut |_| {}, &mut outcome));
-                Some(Some(Stage::Register))
+                Some(Some(ImportStage::Register))
             }
-            Stage::Register => match self.import.snapshot.workers.pop() {
-                Some(worker) => self.register(worker).map(|()| Some(Stage::Register)),
+            ImportStage::Register => match self.import.snapshot.workers.pop() {
+                Some(worker) => self.register(worker).map(|()| Some(ImportStage::Register)),
                 None => Some(Some(self.begin_search())),
             },
-            Stage::Search(from) => Some(Some(self.search(from))),
-            Stage::Runs(at) => self.put_runs(at),
+            ImportStage::Search(from) => Some(Some(self.search(from))),
+            ImportStage::Runs(at) => self.import_runs(at),
         }
     }
 
@@ -215,7 +215,7 @@ impl Importing<'_> {
             let stamp = &mut self.index.registry.stream_mut(number)?.stamp;
             self.import.coverage.push((number, std::mem::replace(&mut stamp.coverage, Coverage::Incomplete)));
             for owner in owners {
-                self.index.spent += 1 + owner.hashes.len();
+                self.index.work_done += 1 + owner.hashes.len();
                 self.add_owner(number, owner)?;
             }
         }
@@ -225,16 +225,16 @@ impl Importing<'_> {
     fn restore_namespaces(&mut self) -> Option<()> {
         for namespace in &self.import.snapshot.namespaces {
             let (tenant, model, lora) = (&*namespace.tenant, &*namespace.model, namespace.lora.as_deref());
-            let family = NamespaceKey { tenant, model, lora };
-            let namespace_id = self.index.restore_space(family, namespace.block_size, namespace.scheme);
-            self.import.namespaces.push(self.index.refer_to(namespace_id)?);
+            let key = NamespaceKey { tenant, model, lora };
+            let namespace_id = self.index.restore_namespace(key, namespace.block_size, namespace.scheme);
+            self.import.namespaces.push(self.index.namespace_ref(namespace_id)?);
         }
         Some(())
     }
 
     fn add_owner(&mut self, stream: u32, mut record: OwnerRecord) -> Option<()> {
         for namespace_id in record.namespaces() {
-            *namespace_id = self.import.namespaces.get(*namespace_id as usize)?.namespace_id().0;
+            *namespace_id = self.import.namespaces.get(*namespace_id as usize)?.id().0;
         }
         let state = self.index.registry.stream(stream)?;
         let with_holes = state.has_holes();
@@ -248,59 +248,59 @@ impl Importing<'_> {
     }
 
     /// Collects the first blocks that must be searched for in the middle of the index's runs.
-    fn begin_search(&mut self) -> Stage {
+    fn begin_search(&mut self) -> ImportStage {
         let (tree, import) = (&self.index.view.tree, &mut *self.import);
         let first = |run: RunRecord<'_>| {
-            Some((import.namespaces.get(run.namespace_id as usize)?.namespace_id(), *run.blocks.first()?))
+            Some((import.namespaces.get(run.namespace_id as usize)?.id(), *run.blocks.first()?))
         };
         let firsts = import.snapshot.runs().flatten().filter_map(first);
         let has_runs = |namespace_id: NamespaceId| tree.sizes().of(namespace_id.0).runs > 0;
         let wanted = firsts.filter(|(namespace_id, first)| {
             has_runs(*namespace_id) && tree.head(*namespace_id, *first).is_none()
         });
-        import.firsts = Firsts::of(wanted.collect());
-        Stage::Search(0)
+        import.first_blocks = FirstBlocks::of(wanted.collect());
+        ImportStage::Search(0)
     }
 
-    fn search(&mut self, from: u32) -> Stage {
-        let (tree, firsts) = (&self.index.view.tree, &mut self.import.firsts);
+    fn search(&mut self, from: u32) -> ImportStage {
+        let (tree, firsts) = (&self.index.view.tree, &mut self.import.first_blocks);
         if firsts.wanted.is_empty() {
-            return Stage::Runs(Begin::default());
+            return ImportStage::Runs(ColumnOffsets::default());
         }
         let mut compared = 0;
         for number in from..tree.end() {
-            if compared >= COMPARED {
-                self.index.spent += STEP;
-                return Stage::Search(number);
+            if compared >= COMPARED_PER_STEP {
+                self.index.work_done += STEP_BUDGET;
+                return ImportStage::Search(number);
             }
             if let Some(run) = tree.run(number) {
                 firsts.search(NamespaceId(run.namespace_id), number, &run.blocks);
                 compared += 8 + run.blocks.len();
             }
         }
-        Stage::Runs(Begin::default())
+        ImportStage::Runs(ColumnOffsets::default())
     }
 
-    fn put_runs(&mut self, mut at: Begin) -> Option<Option<Stage>> {
+    fn import_runs(&mut self, mut at: ColumnOffsets) -> Option<Option<ImportStage>> {
         let snapshot = std::mem::take(&mut self.import.snapshot);
-        let mut whole = Some(());
-        while whole.is_some() && at.layout < snapshot.layout.len() && self.index.spent < STEP {
-            whole = snapshot.run_at(at).and_then(|(run, next)| {
+        let mut result = Some(());
+        while result.is_some() && at.layout < snapshot.layout.len() && self.index.work_done < STEP_BUDGET {
+            result = snapshot.run_at(at).and_then(|(run, next)| {
                 at = next;
-                self.index.spent += 1 + run.shared.len() + run.own.len();
-                self.put_run(run)
+                self.index.work_done += 1 + run.shared.len() + run.own.len();
+                self.import_run(run)
             });
         }
         let is_last = at.layout == snapshot.layout.len();
         self.import.snapshot = snapshot;
-        for run in std::mem::take(&mut self.import.loose) {
-            if self.index.view.tree.is_loose(run) {
+        for run in std::mem::take(&mut self.import.runs_to_trim) {
+            if self.index.view.tree.needs_trim(run) {
                 self.index.trim(run);
             }
         }
-        whole?;
+        result?;
         if !is_last {
-            return Some(Some(Stage::Runs(at)));
+            return Some(Some(ImportStage::Runs(at)));
         }
         for (stream, coverage) in std::mem::take(&mut self.import.coverage) {
             self.index.registry.stream_mut(stream)?.stamp.coverage = coverage;
@@ -309,15 +309,15 @@ impl Importing<'_> {
         Some(None)
     }
 
-    fn put_run(&mut self, run: RunRecord<'_>) -> Option<()> {
-        let namespace_id = self.import.namespaces.get(run.namespace_id as usize)?.namespace_id();
-        let stretches = self.lay(namespace_id, run.blocks)?;
-        for (part, names) in run.shared().chain(run.own()) {
+    fn import_run(&mut self, run: RunRecord<'_>) -> Option<()> {
+        let namespace_id = self.import.namespaces.get(run.namespace_id as usize)?.id();
+        let stretches = self.ensure_chain(namespace_id, run.blocks)?;
+        for (part, hashes) in run.shared().chain(run.own()) {
             let slot = *self.import.slots.get(part.owner as usize)?;
             if *self.import.with_holes.get(part.owner as usize)? {
                 self.index.allow_holes_in(namespace_id);
             }
-            self.put_part(slot, &stretches, part, names)?;
+            self.import_part(slot, &stretches, part, hashes)?;
         }
         for Stretch { position, new, .. } in stretches {
             if new && position.offset == 0 || self.index.ages.age(position.run) > run.age {
@@ -328,20 +328,21 @@ impl Importing<'_> {
     }
 
     /// Finds or creates the blocks of a chain. Returns their positions.
-    fn lay(&mut self, namespace_id: NamespaceId, blocks: &[SequenceHash]) -> Option<Vec<Stretch>> {
+    fn ensure_chain(&mut self, namespace_id: NamespaceId, blocks: &[SequenceHash]) -> Option<Vec<Stretch>> {
         let mut stretches: Vec<Stretch> = Vec::with_capacity(1);
         let (mut at, mut parent) = (0, None);
         while at < blocks.len() {
-            let known = if at == 0 { self.import.firsts.found.get(&(namespace_id, blocks[0])) } else { None };
+            let known =
+                if at == 0 { self.import.first_blocks.found.get(&(namespace_id, blocks[0])) } else { None };
             let stretch = match known {
                 Some(position) => {
-                    let n = self.index.view.tree.common(*position, blocks);
+                    let n = self.index.view.tree.match_len(*position, blocks);
                     Stretch { position: *position, n, new: false }
                 }
-                None => self.index.stretch(namespace_id, parent, &blocks[at..]),
+                None => self.index.ensure_stretch(namespace_id, parent, &blocks[at..]),
             };
             if stretch.new {
-                self.import.loose.push(stretch.position.run);
+                self.import.runs_to_trim.push(stretch.position.run);
             }
             let last = (stretch.n as u32).checked_sub(1)?;
             parent = Some(Position { run: stretch.position.run, offset: stretch.position.offset + last });
@@ -352,12 +353,12 @@ impl Importing<'_> {
     }
 
     /// Makes an owner hold a part of a snapshot's run, whose blocks are in these stretches.
-    fn put_part(
+    fn import_part(
         &mut self,
         slot: OwnerSlot,
         stretches: &[Stretch],
-        part: Part,
-        names: &[EngineBlockHash],
+        part: HeldRange,
+        hashes: &[EngineBlockHash],
     ) -> Option<()> {
         let mut from = 0;
         for stretch in stretches {
@@ -366,8 +367,8 @@ impl Importing<'_> {
             if start < end {
                 let position =
                     Position { run: stretch.position.run, offset: stretch.position.offset + start - from };
-                let names = names.get((start - part.start) as usize..(end - part.start) as usize)?;
-                self.index.place_blocks(slot, position, names)?;
+                let hashes = hashes.get((start - part.start) as usize..(end - part.start) as usize)?;
+                self.index.place_blocks(slot, position, hashes)?;
             }
             from = to;
         }

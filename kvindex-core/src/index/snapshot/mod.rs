@@ -22,12 +22,12 @@ use std::ops::Range;
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::ids::WorkerId;
 use crate::index::Index;
-use crate::index::snapshot::envelope::Seal;
+use crate::index::snapshot::envelope::EnvelopeFormat;
 use crate::index::snapshot::records::WorkerRecord;
 use crate::limits::IndexLimits;
 use crate::worker::Namespace;
 
-const SEAL: Seal = Seal { magic: b"KVXSNAP\0", version: 1 };
+const ENVELOPE: EnvelopeFormat = EnvelopeFormat { magic: b"KVXSNAP\0", version: 1 };
 
 /// Why bytes cannot be read as a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -89,7 +89,7 @@ struct Snapshot {
 
 /// Consecutive blocks of a run that one owner holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Part {
+struct HeldRange {
     owner: u32,
     start: u32,
     n: u32,
@@ -109,7 +109,7 @@ struct RunRecord<'a> {
     own_parts: &'a [u32],
 }
 
-impl Part {
+impl HeldRange {
     fn end(self) -> u32 {
         self.start + self.n
     }
@@ -119,23 +119,27 @@ impl Part {
     }
 }
 
-fn parts(numbers: &[u32]) -> impl Iterator<Item = Part> {
-    numbers.as_chunks::<3>().0.iter().map(|[owner, start, n]| Part { owner: *owner, start: *start, n: *n })
+fn parts(numbers: &[u32]) -> impl Iterator<Item = HeldRange> {
+    numbers.as_chunks::<3>().0.iter().map(|[owner, start, n]| HeldRange {
+        owner: *owner,
+        start: *start,
+        n: *n,
+    })
 }
 
 impl<'a> RunRecord<'a> {
     /// Returns the parts that are held by shared hashes, with these hashes.
-    fn shared(self) -> impl Iterator<Item = (Part, &'a [EngineBlockHash])> {
+    fn shared(self) -> impl Iterator<Item = (HeldRange, &'a [EngineBlockHash])> {
         parts(self.shared_parts).map(move |part| (part, self.shared.get(part.range()).unwrap_or_default()))
     }
 
     /// Returns the parts that are held by private hashes, with these hashes.
-    fn own(self) -> impl Iterator<Item = (Part, &'a [EngineBlockHash])> {
+    fn own(self) -> impl Iterator<Item = (HeldRange, &'a [EngineBlockHash])> {
         let mut rest = self.own;
         parts(self.own_parts).map(move |part| {
-            let (names, after) = rest.split_at_checked(part.n as usize).unwrap_or_default();
+            let (hashes, after) = rest.split_at_checked(part.n as usize).unwrap_or_default();
             rest = after;
-            (part, names)
+            (part, hashes)
         })
     }
 }
@@ -149,7 +153,7 @@ fn take<'a, T>(column: &mut &'a [T], n: usize) -> Option<&'a [T]> {
 
 /// Index in each column at which a run begins.
 #[derive(Debug, Clone, Copy, Default)]
-struct Begin {
+struct ColumnOffsets {
     layout: usize,
     blocks: usize,
     shared: usize,
@@ -158,17 +162,17 @@ struct Begin {
 
 impl Snapshot {
     /// Returns a run, and where the next one begins, or `None` if the columns do not agree.
-    fn run_at(&self, at: Begin) -> Option<(RunRecord<'_>, Begin)> {
+    fn run_at(&self, at: ColumnOffsets) -> Option<(RunRecord<'_>, ColumnOffsets)> {
         let mut layout = self.layout.get(at.layout..)?;
-        let [namespace_id, len, names, shared_parts, own_parts, age] =
+        let [namespace_id, len, shared_len, shared_parts, own_parts, age] =
             *take(&mut layout, 6)?.first_chunk()?;
         let shared_parts = take(&mut layout, (shared_parts as usize).checked_mul(3)?)?;
         let own_parts = take(&mut layout, (own_parts as usize).checked_mul(3)?)?;
         let own = parts(own_parts).try_fold(0usize, |sum, part| sum.checked_add(part.n as usize))?;
-        let next = Begin {
+        let next = ColumnOffsets {
             layout: self.layout.len() - layout.len(),
             blocks: at.blocks.checked_add(len as usize)?,
-            shared: at.shared.checked_add(names as usize)?,
+            shared: at.shared.checked_add(shared_len as usize)?,
             own: at.own.checked_add(own)?,
         };
         let run = RunRecord {
@@ -185,7 +189,7 @@ impl Snapshot {
 
     /// Returns the runs in order. The last item is `None` if the columns do not agree.
     fn runs(&self) -> impl Iterator<Item = Option<RunRecord<'_>>> {
-        let mut next = Some(Begin::default());
+        let mut next = Some(ColumnOffsets::default());
         std::iter::from_fn(move || {
             let at = next.take()?;
             if at.layout == self.layout.len() {

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
 use crate::ids::{BatchSeq, DpRank, Generation, Group, Registration, StreamId, Tier};
-use crate::index::apply::report_mode::Reports;
+use crate::index::apply::report_mode::ReportModeDetector;
 use crate::index::tree::NamespaceId;
 use crate::index::workers::groups::Groups;
 use crate::index::workers::owner_state::{Content, Orphan};
@@ -30,7 +30,7 @@ pub(crate) struct StreamRecord {
     pub(crate) owners: Vec<OwnerRecord>,
     silent_clear: bool,
     groups: Groups,
-    reports: Reports,
+    reports: ReportModeDetector,
     payload_digest: Option<u64>,
     missed: bool,
 }
@@ -70,9 +70,9 @@ impl StreamRecord {
             owners,
             silent_clear: stream.silent_clear,
             groups: stream.groups.clone(),
-            reports: stream.reports.clone(),
+            reports: stream.report_mode.clone(),
             payload_digest: stream.stamp.payload_digest,
-            missed: stream.missed,
+            missed: stream.missed_events,
         }
     }
 }
@@ -85,7 +85,7 @@ impl OwnerRecord {
         let mut orphans: Vec<_> = owner
             .blocks
             .iter_waiting()
-            .map(|(parent, o)| (parent, o.block, o.namespace_id.namespace_id().0, o.local))
+            .map(|(parent, o)| (parent, o.block, o.namespace.id().0, o.local))
             .collect();
         orphans.sort_unstable();
         let positions =
@@ -120,14 +120,14 @@ impl Index {
     pub(crate) fn restore_stream(&mut self, id: &StreamId, record: StreamRecord) -> Option<u32> {
         let stream = self.registry.open_stream(id, Registration(0)).ok()?;
         // The journal has no removals from before the snapshot.
-        let before = self.journal.forgotten_until_ms.unwrap_or(0);
-        self.journal.forgotten_until_ms = Some(before.max(record.applied_at_ms));
+        let before = self.journal.discarded_until_ms.unwrap_or(0);
+        self.journal.discarded_until_ms = Some(before.max(record.applied_at_ms));
         let state = self.registry.stream_mut(stream)?;
         state.other_tiers = record.other_tiers;
         state.silent_clear = record.silent_clear;
-        state.missed = record.missed;
+        state.missed_events = record.missed;
         state.groups = record.groups;
-        state.reports = record.reports;
+        state.report_mode = record.reports;
         state.stamp = StreamStamp {
             generation: record.generation,
             applied: record.applied,
@@ -151,7 +151,7 @@ impl Index {
             let positions: Vec<_> =
                 positions.into_iter().map(|(namespace_id, hash)| (NamespaceId(namespace_id), hash)).collect();
             for (namespace_id, hash) in &positions {
-                let namespace_id = self.refer_to(*namespace_id)?;
+                let namespace_id = self.namespace_ref(*namespace_id)?;
                 self.registry.owner_mut(slot)?.blocks.claim(&namespace_id, *hash);
             }
             *self.registry.owner_mut(slot)?.blocks.content(block) = Content { local, positions };
@@ -166,8 +166,11 @@ impl Index {
             owner.blocks.set_copies(block, copies);
         }
         for (parent, block, namespace_id, local) in record.orphans {
-            let namespace_id = self.refer_to(NamespaceId(namespace_id))?;
-            self.registry.owner_mut(slot)?.blocks.wait_for(parent, Orphan { block, namespace_id, local });
+            let namespace_id = self.namespace_ref(NamespaceId(namespace_id))?;
+            self.registry
+                .owner_mut(slot)?
+                .blocks
+                .wait_for(parent, Orphan { block, namespace: namespace_id, local });
         }
         Some(slot)
     }
@@ -176,7 +179,7 @@ impl Index {
     pub(crate) fn place_by_content(&mut self, slot: OwnerSlot, block: EngineBlockHash) {
         let content = self.registry.owner(slot).and_then(|owner| owner.blocks.content_of(block));
         for (namespace_id, hash) in content.map(|content| content.positions.clone()).unwrap_or_default() {
-            let at = self.stretch(namespace_id, None, &[hash]).position;
+            let at = self.ensure_stretch(namespace_id, None, &[hash]).position;
             self.hold(at, 1, slot);
             self.ages.touch(at.run);
         }

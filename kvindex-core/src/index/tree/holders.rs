@@ -116,7 +116,7 @@ impl Holders {
 
     /// Returns the offset, `end` at most, up to which `owner` holds either all or none of the blocks from `offset` on,
     /// and true if it holds them.
-    pub(crate) fn uniform(&self, offset: u32, end: u32, owner: OwnerSlot) -> (u32, bool) {
+    pub(crate) fn uniform_until(&self, offset: u32, end: u32, owner: OwnerSlot) -> (u32, bool) {
         let all = self.segments();
         let mut segments = all[find(all, offset)..].iter();
         let Some(first) = segments.next() else {
@@ -129,7 +129,7 @@ impl Holders {
     }
 
     /// Returns the number of (block, owner) pairs in the run.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn entry_count(&self) -> usize {
         let mut start = 0;
         let sizes = self.segments().iter().map(|s| {
             let blocks = (s.end - std::mem::replace(&mut start, s.end)) as usize;
@@ -164,7 +164,7 @@ impl Holders {
 
     /// Removes `owner` from the blocks in `range`. Returns the change in memory, in bytes.
     pub(crate) fn remove(&mut self, range: Range<u32>, owner: OwnerSlot) -> isize {
-        if self.recede(&range, owner) {
+        if self.try_move_boundary(&range, owner) {
             return 0;
         }
         let before = self.segments.heap_bytes();
@@ -174,7 +174,7 @@ impl Holders {
 
     /// Fast path for the ordinary removal, an owner's last blocks: only the border between two segments moves. Returns
     /// false if this is another kind of removal.
-    fn recede(&mut self, range: &Range<u32>, owner: OwnerSlot) -> bool {
+    fn try_move_boundary(&mut self, range: &Range<u32>, owner: OwnerSlot) -> bool {
         let segments = self.segments.as_mut_slice();
         let at = find(segments, range.start);
         let start = at.checked_sub(1).and_then(|i| segments.get(i)).map_or(0, |s| s.end);
@@ -183,7 +183,7 @@ impl Holders {
             return false;
         }
         let moves = match after.first() {
-            Some(next) => segment.owners.is_with(&next.owners, owner),
+            Some(next) => segment.owners.is_union_of(&next.owners, owner),
             // No other owner holds the run's end: the last segment ends earlier, as after `trim`.
             None => segment.owners == OwnerSet::one(owner),
         };
@@ -195,36 +195,36 @@ impl Holders {
 
     /// Changes the owner sets in `range`. Returns the change in their memory, in bytes.
     fn edit(&mut self, range: Range<u32>, change: impl Fn(&mut OwnerSet)) -> isize {
-        let mut more = 0;
-        let (first, last) = (self.cut(range.start, &mut more), self.cut(range.end, &mut more));
+        let mut delta = 0;
+        let (first, last) = (self.split_at(range.start, &mut delta), self.split_at(range.end, &mut delta));
         for segment in &mut self.segments.as_mut_slice()[first..last] {
             let before = segment.owners.heap_bytes();
             change(&mut segment.owners);
-            more += difference(before, segment.owners.heap_bytes());
+            delta += difference(before, segment.owners.heap_bytes());
         }
-        more + self.join(first.saturating_sub(1), (last + 1).min(self.segments().len()))
+        delta + self.coalesce(first.saturating_sub(1), (last + 1).min(self.segments().len()))
     }
 
     /// Makes `offset` a segment border. Returns the index of the segment that starts there, and adds the memory of a
     /// new owner set to `delta`.
-    fn cut(&mut self, offset: u32, more: &mut isize) -> usize {
+    fn split_at(&mut self, offset: u32, delta: &mut isize) -> usize {
         let segments = self.segments();
         let at = find(segments, offset);
         let start = at.checked_sub(1).and_then(|i| segments.get(i)).map_or(0, |s| s.end);
         let Some(segment) = segments.get(at).filter(|_| start < offset) else { return at };
         let owners = segment.owners.clone();
-        *more += difference(0, owners.heap_bytes());
+        *delta += difference(0, owners.heap_bytes());
         self.segments.insert(at, Segment { end: offset, owners });
         at + 1
     }
 
     /// Merges neighbours with equal owners among the segments `from..to`. Returns the change in memory of owner sets.
-    fn join(&mut self, from: usize, to: usize) -> isize {
+    fn coalesce(&mut self, from: usize, to: usize) -> isize {
         let segments = self.segments.as_mut_slice();
-        let (mut kept, mut more) = (from, 0);
+        let (mut kept, mut delta) = (from, 0);
         for i in from + 1..to {
             if segments[i].owners == segments[kept].owners {
-                more -= difference(0, segments[i].owners.heap_bytes());
+                delta -= difference(0, segments[i].owners.heap_bytes());
                 segments[kept].end = segments[i].end;
             } else {
                 kept += 1;
@@ -232,7 +232,7 @@ impl Holders {
             }
         }
         self.segments.drop_range(kept + 1..to.max(kept + 1));
-        more
+        delta
     }
 
     /// Removes segments without owners from the end. Returns the new length, and the change in memory, in bytes.
@@ -288,8 +288,8 @@ mod tests {
                     }
                 }
             }
-            let (kept, more) = holders.trim();
-            prop_assert_eq!(bytes + more, holders.heap_bytes() as isize);
+            let (kept, delta) = holders.trim();
+            prop_assert_eq!(bytes + delta, holders.heap_bytes() as isize);
             prop_assert!(matrix[kept as usize..].iter().flatten().all(|held| !held));
         }
     }

@@ -13,7 +13,7 @@ pub(crate) mod sizes;
 use std::ops::Range;
 
 use crate::hash::SequenceHash;
-use crate::index::containers::chunked::{Chunked, Numbers};
+use crate::index::containers::chunked::{ChunkedVec, IdAllocator};
 use crate::index::containers::table::NumberTable;
 use crate::index::memory::vec_bytes;
 use crate::index::tree::holders::Holders;
@@ -23,7 +23,7 @@ use crate::index::visits;
 use crate::limits::MAX_RUN_BLOCKS;
 
 /// Maximum number of segment borders that are checked for the first difference between two chains.
-const BORDERS: usize = 8;
+const MAX_BORDER_PROBES: usize = 8;
 
 /// Number of an interned namespace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,27 +55,27 @@ pub(crate) struct Stretch {
 
 /// Memory for [`RunTree::create`], allocated before readers are locked out.
 #[derive(Debug)]
-pub(crate) enum Prepared {
+pub(crate) enum Preallocated {
     /// A new run.
     Run(Run),
     /// New block list for the parent's run, with the new blocks at its end.
-    Longer(Vec<SequenceHash>),
+    Grown(Vec<SequenceHash>),
     /// Nothing: the block list of the parent's run has enough capacity.
-    Room,
+    InPlace,
 }
 
 /// All runs of an index.
 #[derive(Debug, Default)]
 pub(crate) struct RunTree {
-    runs: Chunked<Run>,
-    numbers: Numbers,
+    runs: ChunkedVec<Run>,
+    ids: IdAllocator,
     /// Run numbers by namespace and first block.
     heads: NumberTable,
     sizes: Sizes,
 }
 
 /// Returns the key of a run in the table of first blocks.
-fn head_of(runs: &Chunked<Run>, run: u64) -> (u32, SequenceHash) {
+fn head_of(runs: &ChunkedVec<Run>, run: u64) -> (u32, SequenceHash) {
     let run = &runs[run as u32];
     (run.namespace_id, run.blocks[0])
 }
@@ -84,7 +84,7 @@ impl Run {
     /// Returns how many of `hashes` equal the blocks from `offset` on. Hashes are cumulative: if the last ones are
     /// equal, all are, and binary search finds the first difference. Chains mostly diverge where holders change, so
     /// segment borders are checked first: the hashes of a long prompt are not in the CPU cache.
-    fn shared(&self, offset: usize, hashes: &[SequenceHash]) -> usize {
+    fn match_len(&self, offset: usize, hashes: &[SequenceHash]) -> usize {
         let blocks = self.blocks.get(offset..).unwrap_or_default();
         let n = blocks.len().min(hashes.len());
         let (blocks, hashes) = (&blocks[..n], &hashes[..n]);
@@ -92,7 +92,7 @@ impl Run {
             return n;
         }
         let (mut low, mut high) = (0, n - 1);
-        for segment in self.holders.segments().iter().take(BORDERS) {
+        for segment in self.holders.segments().iter().take(MAX_BORDER_PROBES) {
             let border = (segment.end as usize).saturating_sub(offset);
             if border > high {
                 break;
@@ -143,7 +143,7 @@ impl RunTree {
         self.runs.len() as u32
     }
 
-    /// Returns true if no run exists in the chunk of this run number. Other data that is kept by run in a [`Chunked`]
+    /// Returns true if no run exists in the chunk of this run number. Other data that is kept by run in a [`ChunkedVec`]
     /// can then be freed for this chunk.
     pub(crate) fn is_chunk_free(&self, run: u32) -> bool {
         self.runs.get(run).is_none()
@@ -164,7 +164,7 @@ impl RunTree {
     /// Returns the run that starts with the first of `hashes`, and how many of `hashes` it contains.
     pub(crate) fn follow(&self, namespace_id: NamespaceId, hashes: &[SequenceHash]) -> Option<(&Run, usize)> {
         let run = self.runs.get(self.head(namespace_id, *hashes.first()?)?)?;
-        Some((run, run.shared(0, hashes)))
+        Some((run, run.match_len(0, hashes)))
     }
 
     /// Returns the position of block `hash`, whose parent is at `after`. `after` is `None` for a first block, and for
@@ -195,20 +195,20 @@ impl RunTree {
         hashes: &[SequenceHash],
     ) -> Stretch {
         if let Some(position) = hashes.first().and_then(|first| self.find(namespace_id, after, *first)) {
-            return Stretch { position, n: self.common(position, hashes), new: false };
+            return Stretch { position, n: self.match_len(position, hashes), new: false };
         }
         let n = hashes.len().min(MAX_RUN_BLOCKS);
         let known = |hash: &SequenceHash| self.head(namespace_id, *hash).is_some();
         let n = hashes[1..n].iter().position(known).map_or(n, |i| i + 1);
         let parent = after.and_then(|at| Some((at, self.run(at.run)?)));
-        let room = |(at, run): &(Position, &Run)| {
+        let can_append = |(at, run): &(Position, &Run)| {
             run.blocks.len() == at.offset as usize + 1 && run.blocks.len() < MAX_RUN_BLOCKS
         };
-        if let Some((at, run)) = parent.filter(room) {
+        if let Some((at, run)) = parent.filter(can_append) {
             let position = Position { run: at.run, offset: at.offset + 1 };
             return Stretch { position, n: n.min(MAX_RUN_BLOCKS - run.blocks.len()), new: true };
         }
-        Stretch { position: Position { run: self.numbers.next(), offset: 0 }, n, new: true }
+        Stretch { position: Position { run: self.ids.peek(), offset: 0 }, n, new: true }
     }
 
     /// Allocates memory for the blocks of a new [`stretch`](Self::stretch), before readers are locked out.
@@ -217,21 +217,21 @@ impl RunTree {
         namespace_id: NamespaceId,
         position: Position,
         blocks: &[SequenceHash],
-    ) -> Prepared {
+    ) -> Preallocated {
         let old = self.runs.get(position.run).map_or(&[][..], |run| &run.blocks);
         if position.offset == 0 {
             let holders = Holders::default();
-            return Prepared::Run(Run { namespace_id: namespace_id.0, blocks: blocks.to_vec(), holders });
+            return Preallocated::Run(Run { namespace_id: namespace_id.0, blocks: blocks.to_vec(), holders });
         }
-        let room = self.runs[position.run].blocks.capacity() - old.len();
-        if blocks.len() <= room {
-            return Prepared::Room;
+        let spare = self.runs[position.run].blocks.capacity() - old.len();
+        if blocks.len() <= spare {
+            return Preallocated::InPlace;
         }
         // Grow by a sixteenth instead of doubling: there are many runs, and most grow little.
         let mut longer = Vec::with_capacity(old.len() + blocks.len().max(old.len() / 16));
         longer.extend_from_slice(old);
         longer.extend_from_slice(blocks);
-        Prepared::Longer(longer)
+        Preallocated::Grown(longer)
     }
 
     /// Creates the blocks of a new [`stretch`](Self::stretch). The caller must then add an owner, or [trim](Self::trim)
@@ -240,41 +240,42 @@ impl RunTree {
         &mut self,
         position: Position,
         blocks: &[SequenceHash],
-        prepared: Prepared,
+        prepared: Preallocated,
     ) -> Vec<SequenceHash> {
-        if let Prepared::Run(run) = prepared {
+        if let Preallocated::Run(run) = prepared {
             self.insert_run(run);
             return Vec::new();
         }
         let run = &mut self.runs[position.run];
         let before = run.block_bytes();
         let freed = match prepared {
-            Prepared::Longer(longer) => std::mem::replace(&mut run.blocks, longer),
+            Preallocated::Grown(longer) => std::mem::replace(&mut run.blocks, longer),
             _ => {
                 run.blocks.extend_from_slice(blocks);
                 Vec::new()
             }
         };
-        let more = difference(before, run.block_bytes());
-        self.sizes.change(run.namespace_id, 0, blocks.len() as isize, more);
+        let delta = difference(before, run.block_bytes());
+        self.sizes.change(run.namespace_id, 0, blocks.len() as isize, delta);
         freed
     }
 
     /// Returns the offset up to which `owner` holds either all or none of the `n` blocks from `position` on, and true if
     /// it holds them.
-    pub(crate) fn uniform(&self, position: Position, n: usize, owner: OwnerSlot) -> (u32, bool) {
+    pub(crate) fn uniform_until(&self, position: Position, n: usize, owner: OwnerSlot) -> (u32, bool) {
         let end = position.offset + n as u32;
-        self.run(position.run).map_or((end, false), |run| run.holders.uniform(position.offset, end, owner))
+        self.run(position.run)
+            .map_or((end, false), |run| run.holders.uniform_until(position.offset, end, owner))
     }
 
     /// Returns how many of `hashes` equal the blocks from `position` on.
-    pub(crate) fn common(&self, position: Position, hashes: &[SequenceHash]) -> usize {
-        self.run(position.run).map_or(0, |run| run.shared(position.offset as usize, hashes))
+    pub(crate) fn match_len(&self, position: Position, hashes: &[SequenceHash]) -> usize {
+        self.run(position.run).map_or(0, |run| run.match_len(position.offset as usize, hashes))
     }
 
     pub(crate) fn insert_run(&mut self, run: Run) -> u32 {
         self.sizes.change(run.namespace_id, 1, run.blocks.len() as isize, run.heap_bytes() as isize);
-        let (id, head) = (self.numbers.take(), (run.namespace_id, run.blocks[0]));
+        let (id, head) = (self.ids.allocate(), (run.namespace_id, run.blocks[0]));
         *self.runs.get_or_default(id) = run;
         self.heads.insert(head, u64::from(id), |run| head_of(&self.runs, run));
         id
@@ -283,9 +284,9 @@ impl RunTree {
     /// Adds `owner` to the holders of a part of an existing run.
     pub(crate) fn hold(&mut self, run: u32, range: Range<u32>, owner: OwnerSlot) {
         let run = &mut self.runs[run];
-        let more = run.holders.insert(range, owner);
-        if more != 0 {
-            self.sizes.change(run.namespace_id, 0, 0, more);
+        let delta = run.holders.insert(range, owner);
+        if delta != 0 {
+            self.sizes.change(run.namespace_id, 0, 0, delta);
         }
     }
 
@@ -299,9 +300,9 @@ impl RunTree {
     pub(crate) fn release(&mut self, position: Position, n: usize, owner: OwnerSlot) -> Option<usize> {
         let run = self.runs.get_mut(position.run)?;
         let end = position.offset as usize + n;
-        let more = run.holders.remove(position.offset..end as u32, owner);
-        if more != 0 {
-            self.sizes.change(run.namespace_id, 0, 0, more);
+        let delta = run.holders.remove(position.offset..end as u32, owner);
+        if delta != 0 {
+            self.sizes.change(run.namespace_id, 0, 0, delta);
         }
         let last = end == run.blocks.len();
         if last || run.holders.segments().iter().all(|s| s.owners.is_empty()) {
@@ -311,7 +312,7 @@ impl RunTree {
     }
 
     /// Returns true if a run ends in blocks without owner.
-    pub(crate) fn is_loose(&self, run: u32) -> bool {
+    pub(crate) fn needs_trim(&self, run: u32) -> bool {
         self.run(run).is_some_and(|run| {
             let last = run.holders.segments().last();
             last.is_none_or(|last| last.owners.is_empty()) || (run.holders.len() as usize) < run.blocks.len()
@@ -323,22 +324,22 @@ impl RunTree {
     pub(crate) fn trim(&mut self, id: u32) -> Option<usize> {
         let run = self.runs.get_mut(id).filter(|run| !run.blocks.is_empty())?;
         let before = run.blocks.len();
-        let (kept, mut more) = run.holders.trim();
+        let (kept, mut delta) = run.holders.trim();
         let kept = kept as usize;
         if kept > 0 {
             run.blocks.truncate(kept);
             if run.blocks.capacity() > 4 * kept {
-                more -= run.block_bytes() as isize;
+                delta -= run.block_bytes() as isize;
                 run.blocks.shrink_to(2 * kept);
-                more += run.block_bytes() as isize;
+                delta += run.block_bytes() as isize;
             }
-            self.sizes.change(run.namespace_id, 0, kept as isize - before as isize, more);
+            self.sizes.change(run.namespace_id, 0, kept as isize - before as isize, delta);
             return (kept < before).then_some(kept);
         }
-        self.sizes.change(run.namespace_id, -1, -(before as isize), more - run.block_bytes() as isize);
+        self.sizes.change(run.namespace_id, -1, -(before as isize), delta - run.block_bytes() as isize);
         let head = (run.namespace_id, run.blocks[0]);
         self.heads.remove(head, u64::from(id), |run| head_of(&self.runs, run));
-        if self.numbers.give_back(id) {
+        if self.ids.release(id) {
             self.runs.take_chunk(id);
         } else {
             self.runs[id] = Run::default();
@@ -352,7 +353,7 @@ impl RunTree {
             + self.sizes.heap_bytes()
             + self.runs.heap_bytes()
             + self.heads_bytes()
-            + self.numbers.heap_bytes()
+            + self.ids.heap_bytes()
     }
 
     /// Returns the memory of the table of first blocks, in bytes.

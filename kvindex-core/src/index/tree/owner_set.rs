@@ -40,7 +40,7 @@ impl OwnerSet {
     }
 
     /// Returns true if this set consists of `other` and `owner`, and `owner` is not in `other`.
-    pub(crate) fn is_with(&self, other: &Self, owner: OwnerSlot) -> bool {
+    pub(crate) fn is_union_of(&self, other: &Self, owner: OwnerSlot) -> bool {
         if let (Self::Word { at, bits }, Self::Word { at: other_at, bits: others }) = (self, other) {
             let added = bit(owner);
             return at == other_at && *at == owner.0 / 64 && others & added == 0 && *bits == others | added;

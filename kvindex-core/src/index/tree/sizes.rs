@@ -3,7 +3,7 @@
 
 use crate::index::memory::vec_bytes;
 use crate::index::tree::NamespaceId;
-use crate::index::tree::namespaces::Released;
+use crate::index::tree::namespaces::ReleaseQueue;
 
 /// Size of one namespace's runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -17,9 +17,9 @@ pub(crate) struct Size {
 /// Sizes by namespace.
 #[derive(Debug, Default)]
 pub(crate) struct Sizes {
-    of: Vec<Size>,
+    by_namespace: Vec<Size>,
     /// Receives each namespace whose last run was removed.
-    released: Released,
+    released: ReleaseQueue,
 }
 
 /// Returns `after` minus `before`.
@@ -40,11 +40,11 @@ impl Sizes {
     #[inline]
     pub(crate) fn change(&mut self, namespace_id: u32, runs: isize, blocks: isize, bytes: isize) {
         let at = namespace_id as usize;
-        if self.of.len() <= at {
-            self.of.resize(at + 1, Size::default());
+        if self.by_namespace.len() <= at {
+            self.by_namespace.resize(at + 1, Size::default());
         }
-        self.of[at].change(runs, blocks, bytes);
-        if runs < 0 && self.of[at].runs == 0 {
+        self.by_namespace[at].change(runs, blocks, bytes);
+        if runs < 0 && self.by_namespace[at].runs == 0 {
             self.released.push(NamespaceId(namespace_id));
             self.shrink();
         }
@@ -52,32 +52,34 @@ impl Sizes {
 
     /// Frees the entries of namespaces without runs at the end of the table.
     fn shrink(&mut self) {
-        while self.of.last() == Some(&Size::default()) {
-            self.of.pop();
+        while self.by_namespace.last() == Some(&Size::default()) {
+            self.by_namespace.pop();
         }
-        if self.of.capacity() > 64 && self.of.len() * 8 < self.of.capacity() {
-            self.of.shrink_to(self.of.len() * 2);
+        if self.by_namespace.capacity() > 64 && self.by_namespace.len() * 8 < self.by_namespace.capacity() {
+            self.by_namespace.shrink_to(self.by_namespace.len() * 2);
         }
     }
 
     pub(crate) fn of(&self, namespace_id: u32) -> Size {
-        self.of.get(namespace_id as usize).copied().unwrap_or_default()
+        self.by_namespace.get(namespace_id as usize).copied().unwrap_or_default()
     }
 
     /// Returns the list that receives each namespace whose last run was removed.
-    pub(crate) fn released(&self) -> &Released {
+    pub(crate) fn released(&self) -> &ReleaseQueue {
         &self.released
     }
 
     /// Returns the size of all runs.
     pub(crate) fn all(&self) -> Size {
         let mut all = Size::default();
-        self.of.iter().for_each(|of| all.change(of.runs as isize, of.blocks as isize, of.bytes as isize));
+        self.by_namespace
+            .iter()
+            .for_each(|size| all.change(size.runs as isize, size.blocks as isize, size.bytes as isize));
         all
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        vec_bytes::<Size>(self.of.capacity())
+        vec_bytes::<Size>(self.by_namespace.capacity())
     }
 
     /// Checks the sizes against those of all runs.
@@ -86,7 +88,7 @@ impl Sizes {
         for (namespace_id, Size { runs, blocks, bytes }) in walked {
             found.change(namespace_id, runs as isize, blocks as isize, bytes as isize);
         }
-        let namespaces = self.of.len().max(found.of.len()) as u32;
+        let namespaces = self.by_namespace.len().max(found.by_namespace.len()) as u32;
         match (0..namespaces).find(|namespace_id| self.of(*namespace_id) != found.of(*namespace_id)) {
             Some(namespace_id) => Err(format!(
                 "namespace {namespace_id} is counted as {:?}, its runs are {:?}",

@@ -18,7 +18,11 @@ fn first_difference_is_found_at_every_offset() {
             let query = |i: u64| if i < common { block(offset + i) } else { SequenceHash(i) };
             let query: Vec<SequenceHash> = (0..len).map(query).collect();
             let expected = common.min(len).min(20 - offset) as usize;
-            assert_eq!(run.shared(offset as usize, &query), expected, "{borders:?} {offset} {common} {len}");
+            assert_eq!(
+                run.match_len(offset as usize, &query),
+                expected,
+                "{borders:?} {offset} {common} {len}"
+            );
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::limits::MAX_OWNERS_PER_STREAM;
 
 /// Properties of one group, learned from a stream's events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Announced {
+pub(crate) struct AnnouncedGroup {
     pub(crate) group: Group,
     pub(crate) kind: Option<GroupKind>,
     /// Tokens per block in device memory: the largest announced value, because partial blocks have fewer. 0 until the
@@ -22,15 +22,15 @@ pub(crate) struct Announced {
     /// Tokens per block on all other tiers, which may store several blocks as one; 0 until the first event.
     other_size: u32,
     /// Tokens that one local hash covers in its events; 0 until the first event with tokens.
-    hashed_by: u32,
+    hash_unit: u32,
     /// Whether its events had local hashes of different sizes.
-    hashed_apart: bool,
+    mixed_hash_units: bool,
 }
 
 /// All groups that a stream announced, ordered by number.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct Groups(Vec<Announced>);
+pub(crate) struct Groups(Vec<AnnouncedGroup>);
 
 /// The blocks of a prefix that a group needs, so that the engine can continue from the end of the prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub(crate) enum Need {
 
 /// Properties of one group that a query needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Shape {
+pub(crate) struct GroupShape {
     pub(crate) group: Group,
     pub(crate) need: Need,
     /// Tokens per block; 0 if unknown.
@@ -66,7 +66,7 @@ impl Groups {
             Ok(at) => at,
             Err(_) if self.0.len() >= MAX_OWNERS_PER_STREAM => return,
             Err(at) => {
-                self.0.insert(at, Announced::new(run.group));
+                self.0.insert(at, AnnouncedGroup::new(run.group));
                 at
             }
         };
@@ -78,19 +78,20 @@ impl Groups {
         *largest = size.max(*largest);
         known.unit = gcd(known.unit, size);
         if !run.local_hashes.is_empty() {
-            known.hashed_apart |= ![0, run.block_size].contains(&known.hashed_by);
-            known.hashed_by = run.block_size;
+            known.mixed_hash_units |= ![0, run.block_size].contains(&known.hash_unit);
+            known.hash_unit = run.block_size;
         }
     }
 
     /// Returns true for an ordinary model: one group, which needs every block, and one block size.
     pub(crate) fn is_simple(&self, configured: &[GroupSpec]) -> bool {
-        configured.is_empty() && self.0.len() <= 1 && self.0.iter().all(Announced::is_simple)
+        configured.is_empty() && self.0.len() <= 1 && self.0.iter().all(AnnouncedGroup::is_simple)
     }
 
     /// Returns the greatest common divisor of all block sizes, in tokens; 0 if none is known.
     pub(crate) fn unit(&self, configured: &[GroupSpec]) -> u32 {
-        let common = |unit, group: &Announced| if unit == group.unit { unit } else { gcd(unit, group.unit) };
+        let common =
+            |unit, group: &AnnouncedGroup| if unit == group.unit { unit } else { gcd(unit, group.unit) };
         let announced = self.0.iter().fold(0, common);
         configured.iter().fold(announced, |unit, group| gcd(unit, group.block_size))
     }
@@ -99,35 +100,35 @@ impl Groups {
     /// unknown.
     pub(crate) fn block_size(&self, group: Group) -> u32 {
         let at = self.0.binary_search_by_key(&group, |known| known.group);
-        at.ok().and_then(|at| self.0.get(at)).map_or(0, Announced::block_size)
+        at.ok().and_then(|at| self.0.get(at)).map_or(0, AnnouncedGroup::block_size)
     }
 
     /// Returns true if every sequence hash covers this many tokens.
-    pub(crate) fn is_hashed_by(&self, tokens: u32) -> bool {
-        self.0.iter().all(|known| !known.hashed_apart && [0, tokens].contains(&known.hashed_by))
+    pub(crate) fn has_hash_unit(&self, tokens: u32) -> bool {
+        self.0.iter().all(|known| !known.mixed_hash_units && [0, tokens].contains(&known.hash_unit))
     }
 
     /// Returns every announced or configured group. Configured properties take precedence.
-    pub(crate) fn shapes(&self, configured: &[GroupSpec]) -> Vec<Shape> {
+    pub(crate) fn shapes(&self, configured: &[GroupSpec]) -> Vec<GroupShape> {
         let several = self.0.len() > 1 || !configured.is_empty();
-        let is_announced = |known: &&Announced| configured.iter().all(|spec| spec.group != known.group);
+        let is_announced = |known: &&AnnouncedGroup| configured.iter().all(|spec| spec.group != known.group);
         let announced = self.0.iter().filter(is_announced).map(|known| known.shape(several));
-        let mut shapes: Vec<Shape> = configured.iter().map(Shape::of).chain(announced).collect();
+        let mut shapes: Vec<GroupShape> = configured.iter().map(GroupShape::of).chain(announced).collect();
         shapes.sort_by_key(|shape| shape.group);
         shapes
     }
 
     /// Returns true if `predicate` returns true for one of the groups.
-    pub(crate) fn any(&self, configured: &[GroupSpec], is_it: impl Fn(&Shape) -> bool) -> bool {
+    pub(crate) fn any(&self, configured: &[GroupSpec], predicate: impl Fn(&GroupShape) -> bool) -> bool {
         if !configured.is_empty() {
-            return self.shapes(configured).iter().any(is_it);
+            return self.shapes(configured).iter().any(predicate);
         }
         let several = self.0.len() > 1;
-        self.0.iter().any(|known| is_it(&known.shape(several)))
+        self.0.iter().any(|known| predicate(&known.shape(several)))
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        crate::index::memory::vec_bytes::<Announced>(self.0.capacity())
+        crate::index::memory::vec_bytes::<AnnouncedGroup>(self.0.capacity())
     }
 
     pub(crate) fn clear(&mut self) {
@@ -135,7 +136,7 @@ impl Groups {
     }
 }
 
-impl Announced {
+impl AnnouncedGroup {
     fn new(group: Group) -> Self {
         Self {
             group,
@@ -144,8 +145,8 @@ impl Announced {
             unit: 0,
             sliding_window: None,
             other_size: 0,
-            hashed_by: 0,
-            hashed_apart: false,
+            hash_unit: 0,
+            mixed_hash_units: false,
         }
     }
 
@@ -154,7 +155,7 @@ impl Announced {
         one_size && !matches!(self.kind, Some(GroupKind::SlidingWindow | GroupKind::Mamba))
     }
 
-    fn shape(&self, several: bool) -> Shape {
+    fn shape(&self, several: bool) -> GroupShape {
         let known = match self.kind {
             Some(GroupKind::SlidingWindow) => self.sliding_window.is_some(),
             Some(GroupKind::Other) => false,
@@ -162,7 +163,7 @@ impl Announced {
             None => !several,
         };
         let need = need(self.kind, self.sliding_window);
-        Shape { group: self.group, need, block_size: self.block_size(), known, learned: true }
+        GroupShape { group: self.group, need, block_size: self.block_size(), known, learned: true }
     }
 
     fn block_size(&self) -> u32 {
@@ -170,7 +171,7 @@ impl Announced {
     }
 }
 
-impl Shape {
+impl GroupShape {
     fn of(spec: &GroupSpec) -> Self {
         let need = need(Some(spec.kind), spec.sliding_window);
         let known = spec.kind != GroupKind::Other;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::engine::EngineProfile;
 use crate::ids::{BatchSeq, DpRank, Generation, Group, Registration, StreamId, Tier, WorkerId};
-use crate::index::apply::report_mode::Reports;
+use crate::index::apply::report_mode::ReportModeDetector;
 use crate::index::engine_hashes::shared::HashDomain;
 use crate::index::journal::Incident;
 use crate::index::memory::{allocated, spec_bytes, tree_bytes, vec_bytes};
@@ -67,9 +67,9 @@ pub(crate) struct Stream {
     /// Whether the device was cleared while other tiers had blocks. These may be gone as well.
     pub(crate) silent_clear: bool,
     /// Whether batches or events were lost or unreadable. Their blocks may be on any tier.
-    pub(crate) missed: bool,
+    pub(crate) missed_events: bool,
     pub(crate) groups: Groups,
-    pub(crate) reports: Reports,
+    pub(crate) report_mode: ReportModeDetector,
 }
 
 #[derive(Debug)]
@@ -107,7 +107,7 @@ pub(crate) struct Owner {
     /// The tenant and model with which it shares engine hashes.
     pub(crate) domain: HashDomain,
     /// Position of the block that was removed last. A hint, which may be outdated.
-    pub(crate) left_last: Option<Position>,
+    pub(crate) last_removed: Option<Position>,
     /// The runs in which it holds blocks.
     pub(crate) runs: BTreeSet<u32>,
     pub(crate) blocks: OwnerBlocks,
@@ -137,11 +137,11 @@ impl Registry {
         let Some(known) = self.workers.get(&spec.id) else {
             let (id, domain) = (spec.id.clone(), HashDomain::of(&spec.tenant, &spec.model));
             let new = WorkerEntry { spec, registration: number, streams: BTreeMap::new() };
-            let entry = place_in(&mut self.entries, &mut self.free_entries, new);
-            let alike = self.models.entry(domain.0).or_default();
+            let entry = slab_insert(&mut self.entries, &mut self.free_entries, new);
+            let same_model = self.models.entry(domain.0).or_default();
             let is_before =
                 |other: &u32| self.entries[*other as usize].as_ref().is_some_and(|other| other.spec.id < id);
-            alike.insert(alike.partition_point(is_before), entry);
+            same_model.insert(same_model.partition_point(is_before), entry);
             self.workers.insert(id, entry);
             return;
         };
@@ -166,8 +166,8 @@ impl Registry {
 
     /// Returns the workers of a tenant and model in order of their ids. O(those workers).
     pub(crate) fn workers_of(&self, tenant: &str, model: &str) -> impl Iterator<Item = &WorkerEntry> {
-        let alike = self.models.get(&HashDomain::of(tenant, model).0).map_or(&[][..], Vec::as_slice);
-        let workers = alike.iter().filter_map(|entry| self.entry(*entry));
+        let same_model = self.models.get(&HashDomain::of(tenant, model).0).map_or(&[][..], Vec::as_slice);
+        let workers = same_model.iter().filter_map(|entry| self.entry(*entry));
         // Two models may have the same domain.
         workers.filter(move |worker| worker.spec.model == model && worker.spec.tenant == tenant)
     }
@@ -187,9 +187,9 @@ impl Registry {
         let Some(worker) = self.entries[entry as usize].take() else { return false };
         self.free_entries.push(entry);
         let domain = HashDomain::of(&worker.spec.tenant, &worker.spec.model).0;
-        if let Some(alike) = self.models.get_mut(&domain) {
-            alike.retain(|other| *other != entry);
-            if alike.is_empty() {
+        if let Some(same_model) = self.models.get_mut(&domain) {
+            same_model.retain(|other| *other != entry);
+            if same_model.is_empty() {
                 self.models.remove(&domain);
             }
         }
@@ -203,7 +203,7 @@ impl Registry {
     }
 
     /// Frees all memory if no worker is left. Call it only when no closed owner has a slot any more.
-    pub(crate) fn tidy(&mut self) {
+    pub(crate) fn reset_if_empty(&mut self) {
         if self.workers.is_empty() && !self.entries.is_empty() {
             // Serial numbers continue, because the journal still refers to the old streams.
             *self = Self { next_serial: self.next_serial, ..Self::default() };
@@ -221,7 +221,7 @@ impl Registry {
             + vec_bytes::<Option<WorkerEntry>>(self.entries.capacity())
             + vec_bytes::<u32>(self.free_entries.capacity())
             + allocated(self.models.allocation_size())
-            + self.models.values().map(|alike| vec_bytes::<u32>(alike.capacity())).sum::<usize>()
+            + self.models.values().map(|same_model| vec_bytes::<u32>(same_model.capacity())).sum::<usize>()
             + allocated(self.numbers.allocation_size())
             + vec_bytes::<Option<Stream>>(self.streams.capacity())
             + vec_bytes::<Option<Owner>>(self.owners.capacity())
@@ -245,11 +245,11 @@ impl Registry {
     pub(crate) fn open_stream(&mut self, id: &StreamId, made_for: Registration) -> Result<u32, Rejected> {
         if let Some(number) = self.numbers.get(id) {
             let stream = self.stream(*number).ok_or(Rejected::UnknownWorker)?;
-            return if stream.takes(made_for) { Ok(*number) } else { Err(Rejected::OtherRegistration) };
+            return if stream.accepts(made_for) { Ok(*number) } else { Err(Rejected::OtherRegistration) };
         }
         let entry = *self.workers.get(&id.worker).ok_or(Rejected::UnknownWorker)?;
         let worker = self.entries[entry as usize].as_mut().ok_or(Rejected::UnknownWorker)?;
-        if !is_for(made_for, worker.registration) {
+        if !registration_matches(made_for, worker.registration) {
             return Err(Rejected::OtherRegistration);
         }
         let serial = self.next_serial;
@@ -266,11 +266,11 @@ impl Registry {
             incidents: VecDeque::new(),
             other_tiers: false,
             silent_clear: false,
-            missed: false,
+            missed_events: false,
             groups: Groups::default(),
-            reports: Reports::default(),
+            report_mode: ReportModeDetector::default(),
         };
-        let number = place_in(&mut self.streams, &mut self.free_streams, new);
+        let number = slab_insert(&mut self.streams, &mut self.free_streams, new);
         worker.streams.insert(id.dp_rank, number);
         self.numbers.insert(id.clone(), number);
         Ok(number)
@@ -291,10 +291,10 @@ impl Registry {
     }
 
     pub(crate) fn find_owner(&self, stream: u32, tier: &Tier, group: Group) -> Option<OwnerSlot> {
-        let is_it = |slot: &&OwnerSlot| {
+        let is_match = |slot: &&OwnerSlot| {
             self.owner(**slot).is_some_and(|owner| owner.group == group && owner.tier == *tier)
         };
-        self.stream(stream)?.slots.iter().find(is_it).copied()
+        self.stream(stream)?.slots.iter().find(is_match).copied()
     }
 
     /// Creates an owner and returns its slot, or `None` if the stream has too many owners.
@@ -313,11 +313,11 @@ impl Registry {
             has_neighbours: false,
             by_tokens: false,
             domain,
-            left_last: None,
+            last_removed: None,
             runs: BTreeSet::new(),
             blocks,
         };
-        let slot = OwnerSlot(place_in(&mut self.owners, &mut self.free_owners, owner));
+        let slot = OwnerSlot(slab_insert(&mut self.owners, &mut self.free_owners, owner));
         // Ordered by tier and group, not by history: if an engine hash has two positions, that of the first owner
         // counts.
         let before =
@@ -365,12 +365,12 @@ impl Registry {
 }
 
 /// Returns true if a command made for one registration applies to the present one. 0 applies to any.
-fn is_for(made_for: Registration, present: Registration) -> bool {
-    made_for == present || made_for == Registration(0)
+fn registration_matches(made_for: Registration, current: Registration) -> bool {
+    made_for == current || made_for == Registration(0)
 }
 
 /// Adds an item to a slab, in a free slot if there is one. Returns the slot.
-fn place_in<T>(slab: &mut Vec<Option<T>>, free: &mut Vec<u32>, item: T) -> u32 {
+fn slab_insert<T>(slab: &mut Vec<Option<T>>, free: &mut Vec<u32>, item: T) -> u32 {
     if let Some(at) = free.pop() {
         slab[at as usize] = Some(item);
         return at;
@@ -381,8 +381,8 @@ fn place_in<T>(slab: &mut Vec<Option<T>>, free: &mut Vec<u32>, item: T) -> u32 {
 
 impl Stream {
     /// Returns true if a command made for this registration applies to the stream.
-    pub(crate) fn takes(&self, made_for: Registration) -> bool {
-        is_for(made_for, self.registration)
+    pub(crate) fn accepts(&self, made_for: Registration) -> bool {
+        registration_matches(made_for, self.registration)
     }
 
     /// Returns true if the stream may serve a prefix whose first block it does not hold.
@@ -392,17 +392,17 @@ impl Stream {
     }
 
     /// Starts a new generation, and discards what was learned from the previous one.
-    pub(crate) fn renew(&mut self, generation: Generation) {
+    pub(crate) fn start_generation(&mut self, generation: Generation) {
         self.stamp = StreamStamp { generation, ..StreamStamp::default() };
         self.other_tiers = false;
         self.silent_clear = false;
-        self.missed = false;
+        self.missed_events = false;
         self.groups.clear();
-        self.reports = Reports::default();
+        self.report_mode = ReportModeDetector::default();
     }
 
     /// Records an incident. Discards the oldest one if there are `max` already.
-    pub(crate) fn note(&mut self, incident: Incident, max: usize) {
+    pub(crate) fn record_incident(&mut self, incident: Incident, max: usize) {
         if self.incidents.len() >= max {
             self.incidents.pop_front();
         }

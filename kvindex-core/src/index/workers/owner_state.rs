@@ -3,7 +3,7 @@
 //! Engines store and remove each physical copy separately, so copies are counted. Two engine hashes may stand for one
 //! block (for example if an adapter name now refers to another path); the owner holds the block until both are removed.
 //!
-//! Blocks that the owner holds by their shared hash ([`engine_hashes::shared`](crate::index::engine_hashes::shared))
+//! Blocks that the owner holds by their shared hash ([`engine_hashes::shared_count`](crate::index::engine_hashes::shared_count))
 //! are not listed here but in the runs; only their number and further copies are kept.
 //! [`engine_hashes`](crate::index::engine_hashes) combines both.
 
@@ -26,7 +26,7 @@ pub(crate) type Set<K> = HashSet<K, RandomState>;
 #[derive(Debug, Clone)]
 pub(crate) struct Orphan {
     pub(crate) block: EngineBlockHash,
-    pub(crate) namespace_id: NamespaceRef,
+    pub(crate) namespace: NamespaceRef,
     pub(crate) local: LocalBlockHash,
 }
 
@@ -39,17 +39,17 @@ pub(crate) struct Content {
 
 /// Maximum number of blocks whose content an owner keeps although it no longer holds them. They may be stored again
 /// without tokens, or be the parents of other blocks.
-const MAX_GONE: usize = 16_384;
+const MAX_STALE_CONTENTS: usize = 16_384;
 /// The same limit for an owner with blocks in more than [`FEW_NAMESPACES`] namespaces, because contents keep their
 /// namespaces in use.
-const MAX_GONE_OF_MANY: usize = 1024;
+const MAX_STALE_CONTENTS_MANY_NAMESPACES: usize = 1024;
 const FEW_NAMESPACES: usize = 64;
 
 /// Result of removing one copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Copies {
+pub(crate) enum CopyRemoval {
     /// Other copies are left.
-    Other,
+    OthersRemain,
     /// The last copy was removed. The value is the block's position, if known.
     Last(Option<Position>),
     /// There was no copy to remove.
@@ -60,13 +60,13 @@ pub(crate) enum Copies {
 #[derive(Debug, Default)]
 pub(crate) struct OwnerBlocks {
     /// Blocks held by the owner's private hashes, with their positions.
-    held: PrivateHashes,
+    private: PrivateHashes,
     /// Number of blocks held by their shared hashes.
-    shared: usize,
+    shared_count: usize,
     /// Number of copies beyond the first, by block.
-    more_copies: ChunkedMap<EngineBlockHash, u32>,
+    extra_copies: ChunkedMap<EngineBlockHash, u32>,
     /// Number of engine hashes beyond the first, by position.
-    more_names: ChunkedMap<Position, u32>,
+    extra_hashes: ChunkedMap<Position, u32>,
     /// Blocks that wait for their parent, by parent. `parent_of` has the parent of each.
     waiting: ChunkedMap<EngineBlockHash, BTreeMap<EngineBlockHash, Orphan>>,
     parent_of: ChunkedMap<EngineBlockHash, EngineBlockHash>,
@@ -80,7 +80,7 @@ pub(crate) struct OwnerBlocks {
 
 impl OwnerBlocks {
     pub(crate) fn len(&self) -> usize {
-        self.held.len() + self.shared
+        self.private.len() + self.shared_count
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -88,48 +88,51 @@ impl OwnerBlocks {
     }
 
     /// Returns the number of blocks held by private hashes.
-    pub(crate) fn own(&self) -> usize {
-        self.held.len()
+    pub(crate) fn private_count(&self) -> usize {
+        self.private.len()
     }
 
     /// Returns the number of blocks held by their shared hashes.
-    pub(crate) fn shared(&self) -> usize {
-        self.shared
+    pub(crate) fn shared_count(&self) -> usize {
+        self.shared_count
     }
 
     /// Returns true if all blocks are held by their shared hashes, in one copy each.
-    pub(crate) fn shares_all_once(&self) -> bool {
-        self.shared > 0 && self.held.len() == 0 && self.more_copies.is_empty() && self.contents.is_empty()
+    pub(crate) fn all_shared_single_copy(&self) -> bool {
+        self.shared_count > 0
+            && self.private.len() == 0
+            && self.extra_copies.is_empty()
+            && self.contents.is_empty()
     }
 
     /// Increases the number of blocks held by their shared hashes.
-    pub(crate) fn share(&mut self, more: usize) {
-        self.shared += more;
+    pub(crate) fn add_shared(&mut self, count: usize) {
+        self.shared_count += count;
     }
 
-    pub(crate) fn unshare(&mut self, fewer: usize) {
-        self.shared -= fewer;
+    pub(crate) fn remove_shared(&mut self, count: usize) {
+        self.shared_count -= count;
     }
 
     /// Returns the position of a block held by a private hash: `None` if there is no such block, `Some(None)` if its
     /// position is unknown.
-    pub(crate) fn own_position(&self, block: EngineBlockHash) -> Option<Option<Position>> {
-        self.held.position(block)
+    pub(crate) fn private_position(&self, block: EngineBlockHash) -> Option<Option<Position>> {
+        self.private.position(block)
     }
 
     /// Returns true if one of these blocks is held by a private hash.
-    pub(crate) fn owns_any(&self, blocks: &[EngineBlockHash]) -> bool {
-        self.held.len() > 0 && blocks.iter().any(|block| self.held.holds(*block))
+    pub(crate) fn holds_any_private(&self, blocks: &[EngineBlockHash]) -> bool {
+        self.private.len() > 0 && blocks.iter().any(|block| self.private.holds(*block))
     }
 
     /// Returns the number of held blocks whose position is unknown.
     pub(crate) fn without_position(&self) -> usize {
-        self.held.without_position()
+        self.private.without_position()
     }
 
     /// Returns true if the block is held and its position is unknown.
     pub(crate) fn has_no_position(&self, block: EngineBlockHash) -> bool {
-        self.held.without_position() > 0 && self.held.position(block) == Some(None)
+        self.private.without_position() > 0 && self.private.position(block) == Some(None)
     }
 
     pub(crate) fn orphans(&self) -> usize {
@@ -145,89 +148,90 @@ impl OwnerBlocks {
         position: Position,
         already_there: bool,
     ) -> Option<()> {
-        if !self.held.insert_all(blocks, position) {
+        if !self.private.insert_all(blocks, position) {
             return None;
         }
         for i in (0..blocks.len() as u32).filter(|_| already_there) {
-            *self.more_names.get_or_default(Position { run: position.run, offset: position.offset + i }) += 1;
+            *self.extra_hashes.get_or_default(Position { run: position.run, offset: position.offset + i }) +=
+                1;
         }
         Some(())
     }
 
     /// Loads the table entries of these blocks into the CPU cache.
     pub(crate) fn prefetch(&self, blocks: &[EngineBlockHash]) {
-        self.held.prefetch(blocks);
+        self.private.prefetch(blocks);
     }
 
     /// Adds a block that is not held, without a known position.
     pub(crate) fn add(&mut self, block: EngineBlockHash) {
-        self.held.insert(block, None);
+        self.private.insert(block, None);
     }
 
     /// Adds a copy of a held block.
     pub(crate) fn add_copy(&mut self, block: EngineBlockHash) {
-        *self.more_copies.get_or_default(block) += 1;
+        *self.extra_copies.get_or_default(block) += 1;
     }
 
     /// Removes all copies of a held block except one.
     pub(crate) fn drop_copies(&mut self, block: EngineBlockHash) {
-        self.more_copies.remove(block);
+        self.extra_copies.remove(block);
     }
 
     /// Returns the number of engine hashes beyond the first at a position that the owner holds.
-    pub(crate) fn more_names(&self, position: Position) -> usize {
-        self.more_names.get(position).map_or(0, |n| *n as usize)
+    pub(crate) fn extra_hashes(&self, position: Position) -> usize {
+        self.extra_hashes.get(position).map_or(0, |n| *n as usize)
     }
 
     /// Returns true if a position has more than one engine hash.
-    pub(crate) fn has_more_names(&self) -> bool {
-        !self.more_names.is_empty()
+    pub(crate) fn has_extra_hashes(&self) -> bool {
+        !self.extra_hashes.is_empty()
     }
 
     /// Frees the memory of removed hashes if it is a significant part.
-    pub(crate) fn tighten(&mut self) {
-        self.held.tighten();
+    pub(crate) fn compact(&mut self) {
+        self.private.compact();
     }
 
     /// Removes the private hash of a block that is held by its shared hash from now on.
-    pub(crate) fn remove_own(&mut self, block: EngineBlockHash) {
+    pub(crate) fn remove_private(&mut self, block: EngineBlockHash) {
         self.forget_orphan(block);
-        if self.held.len() > 0 {
-            self.held.remove(block);
+        if self.private.len() > 0 {
+            self.private.remove(block);
         }
     }
 
     /// Sets the number of copies of a held block. Used to restore snapshots.
     pub(crate) fn set_copies(&mut self, block: EngineBlockHash, copies: u32) {
         if copies > 1 {
-            self.more_copies.insert(block, copies - 1);
+            self.extra_copies.insert(block, copies - 1);
         }
     }
 
     /// Removes a copy. Returns `Unknown` if the block has no further copy and is not held by a private hash; it may
     /// still be held by its shared hash.
-    pub(crate) fn take_copy(&mut self, block: EngineBlockHash) -> Copies {
-        if let Some(more) = self.more_copies.get_mut(block) {
+    pub(crate) fn take_copy(&mut self, block: EngineBlockHash) -> CopyRemoval {
+        if let Some(more) = self.extra_copies.get_mut(block) {
             *more -= 1;
             if *more == 0 {
-                self.more_copies.remove(block);
+                self.extra_copies.remove(block);
             }
-            return Copies::Other;
+            return CopyRemoval::OthersRemain;
         }
-        let Some(position) = (self.held.len() > 0).then(|| self.held.remove(block)).flatten() else {
-            return Copies::Unknown;
+        let Some(position) = (self.private.len() > 0).then(|| self.private.remove(block)).flatten() else {
+            return CopyRemoval::Unknown;
         };
         self.forget_orphan(block);
-        Copies::Last(position)
+        CopyRemoval::Last(position)
     }
 
     /// Records the position of a held block. `already_there` is true if the owner holds this position by another engine
     /// hash.
     pub(crate) fn set_position(&mut self, block: EngineBlockHash, position: Position, already_there: bool) {
         self.forget_orphan(block);
-        self.held.set_position(block, position);
+        self.private.set_position(block, position);
         if already_there {
-            *self.more_names.get_or_default(position) += 1;
+            *self.extra_hashes.get_or_default(position) += 1;
         }
     }
 
@@ -237,17 +241,17 @@ impl OwnerBlocks {
             || self.parent_of.free_some()
             || self.contents.free_some()
             || self.claimed.free_some()
-            || self.more_copies.free_some()
-            || self.more_names.free_some()
+            || self.extra_copies.free_some()
+            || self.extra_hashes.free_some()
     }
 
     /// Removes one engine hash from a position. Returns true if it was the last one, and the caller must release the
     /// position.
-    pub(crate) fn leave(&mut self, position: Position) -> bool {
-        let Some(more) = self.more_names.get_mut(position) else { return true };
+    pub(crate) fn remove_hash_at(&mut self, position: Position) -> bool {
+        let Some(more) = self.extra_hashes.get_mut(position) else { return true };
         *more -= 1;
         if *more == 0 {
-            self.more_names.remove(position);
+            self.extra_hashes.remove(position);
         }
         false
     }
@@ -260,10 +264,10 @@ impl OwnerBlocks {
     }
 
     /// Removes and returns up to `max` blocks that wait for `parent`.
-    pub(crate) fn take_waiting(&mut self, parent: EngineBlockHash, most: usize) -> Vec<Orphan> {
+    pub(crate) fn take_waiting(&mut self, parent: EngineBlockHash, max: usize) -> Vec<Orphan> {
         let Some(list) = self.waiting.get_mut(parent) else { return Vec::new() };
         let orphans: Vec<Orphan> =
-            std::iter::from_fn(|| list.pop_first()).map(|(_, orphan)| orphan).take(most).collect();
+            std::iter::from_fn(|| list.pop_first()).map(|(_, orphan)| orphan).take(max).collect();
         if list.is_empty() {
             self.waiting.remove(parent);
         }
@@ -288,19 +292,23 @@ impl OwnerBlocks {
     }
 
     /// Assigns a position to one content. Returns false if another one has it.
-    pub(crate) fn claim(&mut self, namespace_id: &NamespaceRef, hash: SequenceHash) -> bool {
-        self.claimed_in.entry(namespace_id.namespace_id()).or_insert_with(|| namespace_id.clone());
-        self.claimed.insert((namespace_id.namespace_id(), hash), ())
+    pub(crate) fn claim(&mut self, namespace: &NamespaceRef, hash: SequenceHash) -> bool {
+        self.claimed_in.entry(namespace.id()).or_insert_with(|| namespace.clone());
+        self.claimed.insert((namespace.id(), hash), ())
     }
 
     /// Forgets contents of blocks that are no longer held, once there are more of them than held blocks plus a limit.
     /// So the cost of the walk is spread over many removals.
-    pub(crate) fn forget_gone_contents(&mut self) {
-        let most = if self.claimed_in.len() > FEW_NAMESPACES { MAX_GONE_OF_MANY } else { MAX_GONE };
-        if self.contents.len() <= 2 * self.held.len() + most {
+    pub(crate) fn prune_stale_contents(&mut self) {
+        let max = if self.claimed_in.len() > FEW_NAMESPACES {
+            MAX_STALE_CONTENTS_MANY_NAMESPACES
+        } else {
+            MAX_STALE_CONTENTS
+        };
+        if self.contents.len() <= 2 * self.private.len() + max {
             return;
         }
-        let gone = self.contents.iter().map(|(block, _)| block).filter(|block| !self.held.holds(*block));
+        let gone = self.contents.iter().map(|(block, _)| block).filter(|block| !self.private.holds(*block));
         // The next removals forget the others.
         for block in gone.take(4096).collect::<Vec<_>>() {
             let content = self.contents.remove(block).unwrap_or_default();
@@ -317,23 +325,23 @@ impl OwnerBlocks {
         self.contents.get(block)
     }
 
-    pub(crate) fn contents_known(&self) -> usize {
+    pub(crate) fn content_count(&self) -> usize {
         self.contents.len()
     }
 
     /// Returns all blocks held by private hashes, in no particular order.
-    pub(crate) fn iter_own(&self) -> impl Iterator<Item = (EngineBlockHash, Option<Position>)> {
-        self.held.iter()
+    pub(crate) fn iter_private(&self) -> impl Iterator<Item = (EngineBlockHash, Option<Position>)> {
+        self.private.iter()
     }
 
     /// Returns the number of copies of a held block.
     pub(crate) fn copies(&self, block: EngineBlockHash) -> u32 {
-        1 + self.more_copies.get(block).copied().unwrap_or(0)
+        1 + self.extra_copies.get(block).copied().unwrap_or(0)
     }
 
     /// Returns all held blocks with more than one copy, with the number of copies, in no particular order.
     pub(crate) fn iter_copies(&self) -> impl Iterator<Item = (EngineBlockHash, u32)> {
-        self.more_copies.iter().map(|(block, more)| (block, 1 + more))
+        self.extra_copies.iter().map(|(block, more)| (block, 1 + more))
     }
 
     pub(crate) fn iter_waiting(&self) -> impl Iterator<Item = (EngineBlockHash, &Orphan)> {
@@ -354,9 +362,9 @@ impl OwnerBlocks {
         let beyond = all.saturating_sub(4 * lists);
         let positions = lists * vec_bytes::<(NamespaceId, SequenceHash)>(4)
             + beyond * size_of::<(NamespaceId, SequenceHash)>();
-        self.held.heap_bytes()
-            + self.more_copies.heap_bytes()
-            + self.more_names.heap_bytes()
+        self.private.heap_bytes()
+            + self.extra_copies.heap_bytes()
+            + self.extra_hashes.heap_bytes()
             + self.waiting.heap_bytes()
             + self.parent_of.heap_bytes()
             + self.contents.heap_bytes()
@@ -369,24 +377,24 @@ impl OwnerBlocks {
     /// Checks that the other tables refer only to held blocks. `shares` returns true for a block held by its shared
     /// hash.
     pub(crate) fn check(&self, shares: impl Fn(EngineBlockHash) -> bool) -> Result<(), String> {
-        let held = |block: EngineBlockHash| self.held.holds(block) || shares(block);
-        let stray_copy = self.more_copies.iter().find(|(b, n)| **n == 0 || !held(*b));
+        let held = |block: EngineBlockHash| self.private.holds(block) || shares(block);
+        let stray_copy = self.extra_copies.iter().find(|(b, n)| **n == 0 || !held(*b));
         if let Some((block, n)) = stray_copy {
             return Err(format!("{n} additional copies of {block}, which is not held"));
         }
-        self.held.check()?;
-        let mut names: Map<Position, u32> = Map::default();
-        for position in self.held.iter().filter_map(|(_, position)| position) {
-            *names.entry(position).or_default() += 1;
+        self.private.check()?;
+        let mut hash_counts: Map<Position, u32> = Map::default();
+        for position in self.private.iter().filter_map(|(_, position)| position) {
+            *hash_counts.entry(position).or_default() += 1;
         }
-        for (position, n) in &names {
-            if n - 1 != self.more_names.get(*position).copied().unwrap_or(0) {
+        for (position, n) in &hash_counts {
+            if n - 1 != self.extra_hashes.get(*position).copied().unwrap_or(0) {
                 return Err(format!("wrong count of the {n} hashes at {position:?}"));
             }
         }
         for (block, parent) in self.parent_of.iter() {
             let waits = self.waiting.get(*parent).is_some_and(|l| l.contains_key(&block));
-            if !waits || self.held.position(block) != Some(None) {
+            if !waits || self.private.position(block) != Some(None) {
                 return Err(format!("inconsistent state of orphan {block} of {parent}"));
             }
         }

@@ -3,8 +3,8 @@
 
 use crate::ids::{BatchSeq, Group, Tier};
 use crate::index::Index;
-use crate::index::apply::Applying;
-use crate::index::apply::steps::{STEP, Task, Work};
+use crate::index::apply::BatchApplier;
+use crate::index::apply::steps::{STEP_BUDGET, Task, Work};
 use crate::index::tree::NamespaceId;
 use crate::index::tree::namespaces::NamespaceKey;
 use crate::index::tree::owner_set::OwnerSlot;
@@ -43,28 +43,28 @@ impl Index {
     /// Returns the namespace's number, and creates the namespace if it is new. Returns `None` if there are too many.
     pub(crate) fn intern(
         &mut self,
-        family: NamespaceKey<'_>,
+        key: NamespaceKey<'_>,
         block_size: u32,
         scheme: HashScheme,
     ) -> Option<NamespaceId> {
-        let known = self.view.namespaces.find(family, block_size, scheme);
+        let known = self.view.namespaces.find(key, block_size, scheme);
         known.or_else(|| {
             // Namespaces that this command has emptied must not count towards the limit.
             self.free_namespaces();
-            self.view.edit(|view| view.namespaces.intern(family, block_size, scheme))
+            self.view.edit(|view| view.namespaces.intern(key, block_size, scheme))
         })
     }
 
     /// Returns the number of a namespace that was accepted before, see
     /// [`Namespaces::restore`](crate::index::tree::namespaces::Namespaces::restore).
-    pub(crate) fn restore_space(
+    pub(crate) fn restore_namespace(
         &mut self,
-        family: NamespaceKey<'_>,
+        key: NamespaceKey<'_>,
         block_size: u32,
         scheme: HashScheme,
     ) -> NamespaceId {
-        let known = self.view.namespaces.find(family, block_size, scheme);
-        known.unwrap_or_else(|| self.view.edit(|view| view.namespaces.restore(family, block_size, scheme)))
+        let known = self.view.namespaces.find(key, block_size, scheme);
+        known.unwrap_or_else(|| self.view.edit(|view| view.namespaces.restore(key, block_size, scheme)))
     }
 
     /// Records that queries must continue after a missing block in this namespace.
@@ -86,12 +86,12 @@ impl Index {
     }
 }
 
-impl Applying<'_> {
-    /// Allows holes in the namespaces of up to [`STEP`] of an owner's runs, from run `from` on. Queues the rest.
+impl BatchApplier<'_> {
+    /// Allows holes in the namespaces of up to [`STEP_BUDGET`] of an owner's runs, from run `from` on. Queues the rest.
     pub(crate) fn allow_holes_from(&mut self, slot: OwnerSlot, from: u32) {
         let Some(owner) = self.index.registry.owner(slot) else { return };
-        let runs: Vec<u32> = owner.runs.range(from..).take(STEP).copied().collect();
-        self.index.spent += 1 + runs.len();
+        let runs: Vec<u32> = owner.runs.range(from..).take(STEP_BUDGET).copied().collect();
+        self.index.work_done += 1 + runs.len();
         for run in &runs {
             if let Some(namespace_id) =
                 self.index.view.tree.run(*run).map(|run| NamespaceId(run.namespace_id))
@@ -99,8 +99,8 @@ impl Applying<'_> {
                 self.index.allow_holes_in(namespace_id);
             }
         }
-        if let Some(last) = runs.last().filter(|_| runs.len() == STEP) {
-            self.later(Work::AllowHoles { slot, from: last + 1 });
+        if let Some(last) = runs.last().filter(|_| runs.len() == STEP_BUDGET) {
+            self.defer(Work::AllowHoles { slot, from: last + 1 });
         }
     }
 }

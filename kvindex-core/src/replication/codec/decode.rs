@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use super::dictionary::{Place, Shape, Stream, get_tier};
-use super::head::Head;
-use super::words::{Words, get_column};
+use super::dictionary::{DictionaryStream, RunShape, TierGroup, get_tier};
+use super::head::HeadReader;
+use super::words::{WordReader, get_column};
 use super::{CodecError, VERSION};
 use crate::command::{Batch, Batches, Change, Changes, Command, GapPolicy, StoredRun, StreamEvents};
 use crate::hash::EngineBlockHash;
@@ -16,24 +16,24 @@ use crate::replication::ShardCommand;
 /// # Errors
 /// Returns an error if the bytes are not an entry that this program can read.
 pub fn decode(entry: &[u8]) -> Result<Vec<ShardCommand>, CodecError> {
-    let mut rest = Head(entry);
+    let mut rest = HeadReader(entry);
     match rest.byte("its version")? {
         VERSION => {}
         0 => return Err(CodecError::NotAnEntry(0)),
         newer => return Err(CodecError::Newer(newer)),
     }
-    let head = Head(rest.bytes("its head")?);
-    let words = Words::new(rest.0)?;
+    let head = HeadReader(rest.bytes("its head")?);
+    let words = WordReader::new(rest.0)?;
     let (streams, places, shapes) = (Vec::new(), Vec::new(), Vec::new());
     Decoder { head, words, streams, places, shapes, at_ms: 0 }.commands()
 }
 
 struct Decoder<'a> {
-    head: Head<'a>,
-    words: Words<'a>,
-    streams: Vec<Stream>,
-    places: Vec<Place>,
-    shapes: Vec<Shape>,
+    head: HeadReader<'a>,
+    words: WordReader<'a>,
+    streams: Vec<DictionaryStream>,
+    places: Vec<TierGroup>,
+    shapes: Vec<RunShape>,
     at_ms: u64,
 }
 
@@ -43,9 +43,9 @@ impl Decoder<'_> {
         while !self.head.0.is_empty() {
             commands.push(self.command()?);
         }
-        match self.words.left() {
+        match self.words.remaining_bytes() {
             0 => Ok(commands),
-            left => Err(CodecError::LeftOver(left)),
+            left => Err(CodecError::TrailingBytes(left)),
         }
     }
 
@@ -54,12 +54,12 @@ impl Decoder<'_> {
         Ok(ShardCommand::Index(match tag {
             even if even & 1 == 0 => Command::Events(self.events(even)?),
             1 => {
-                let worker = read_described(self.head.bytes("a worker's description")?)?;
+                let worker = read_msgpack(self.head.bytes("a worker's description")?)?;
                 Command::Register(Box::new(worker), Registration(self.head.number("a registration")?))
             }
             3 => Command::Unregister { worker: WorkerId::new(self.head.text("a worker")?)? },
             5 => {
-                let number = self.stream_said()?;
+                let number = self.read_stream()?;
                 let generation = self.generation(number)?;
                 let ((stream, registration), at_ms) = (self.id_of(number), self.time()?);
                 Command::NewGeneration { stream, generation, at_ms, registration }
@@ -68,16 +68,16 @@ impl Decoder<'_> {
             9 => {
                 return Ok(ShardCommand::Host(Bytes::copy_from_slice(self.head.bytes("a host's command")?)));
             }
-            11 => Command::Forget(read_described(self.head.bytes("blocks to forget")?)?),
+            11 => Command::Forget(read_msgpack(self.head.bytes("blocks to forget")?)?),
             value => return Err(CodecError::TooLarge { what: "a command's tag", value, most: 11 }),
         }))
     }
 
     fn gap(&mut self) -> Result<Command, CodecError> {
-        let number = self.stream_said()?;
+        let number = self.read_stream()?;
         let generation = self.generation(number)?;
-        let first = self.head.step(self.streams[number].next_seq, "the first lost batch")?;
-        let last = self.head.step(first, "the last lost batch")?;
+        let first = self.head.delta(self.streams[number].next_seq, "the first lost batch")?;
+        let last = self.head.delta(first, "the last lost batch")?;
         self.streams[number].next_seq = last.wrapping_add(1);
         let policy = match self.head.at_most(1, "a gap's policy")? {
             0 => GapPolicy::Purge,
@@ -88,7 +88,7 @@ impl Decoder<'_> {
         Ok(Command::Gap { stream, generation, first, last, policy, at_ms, registration })
     }
 
-    fn stream_said(&mut self) -> Result<usize, CodecError> {
+    fn read_stream(&mut self) -> Result<usize, CodecError> {
         let number = self.head.number("a stream")?;
         self.stream(number)
     }
@@ -100,21 +100,22 @@ impl Decoder<'_> {
             let worker = self.worker()?;
             let dp_rank = DpRank(self.head.at_most(u32::MAX.into(), "a dp rank")? as u32);
             let last = self.streams.last().map_or(0, |stream| stream.registration.0);
-            let registration = self.head.step(last, "a registration")?;
-            self.streams.push(Stream::new(StreamId { worker, dp_rank }, Registration(registration)));
+            let registration = self.head.delta(last, "a registration")?;
+            self.streams
+                .push(DictionaryStream::new(StreamId { worker, dp_rank }, Registration(registration)));
         }
         Ok(number as usize)
     }
 
     /// Reads the worker's name of a new stream. It may share a prefix with that of the previous stream.
     fn worker(&mut self) -> Result<WorkerId, CodecError> {
-        let before = self.streams.last().map(Stream::name);
+        let before = self.streams.last().map(DictionaryStream::name);
         let shared = match before {
             Some(before) => self.head.at_most(before.len() as u64, "a name's shared prefix")? as usize,
             None => 0,
         };
-        let beginning = before.and_then(|before| before.get(..shared)).unwrap_or_default();
-        let name = [beginning, self.head.bytes("a worker")?].concat();
+        let prefix = before.and_then(|before| before.get(..shared)).unwrap_or_default();
+        let name = [prefix, self.head.bytes("a worker")?].concat();
         let name = String::from_utf8(name).map_err(|_| CodecError::NotText("a worker"))?;
         Ok(WorkerId::new(name)?)
     }
@@ -125,13 +126,13 @@ impl Decoder<'_> {
     }
 
     fn generation(&mut self, stream: usize) -> Result<Generation, CodecError> {
-        let generation = self.head.step(self.streams[stream].generation, "a generation")?;
+        let generation = self.head.delta(self.streams[stream].generation, "a generation")?;
         self.streams[stream].generation = generation;
         Ok(Generation(generation))
     }
 
     fn time(&mut self) -> Result<u64, CodecError> {
-        self.at_ms = self.head.step(self.at_ms, "a time")?;
+        self.at_ms = self.head.delta(self.at_ms, "a time")?;
         Ok(self.at_ms)
     }
 
@@ -154,15 +155,15 @@ impl Decoder<'_> {
     }
 
     fn batch(&mut self, stream: usize) -> Result<Batch, CodecError> {
-        let said = self.head.number("a batch")?;
+        let tag = self.head.number("a batch")?;
         let mut seq = self.streams[stream].next_seq;
-        if said & 1 == 1 {
-            seq = self.head.step(seq, "a sequence number")?;
+        if tag & 1 == 1 {
+            seq = self.head.delta(seq, "a sequence number")?;
         }
         self.streams[stream].next_seq = seq.wrapping_add(1);
         // A change takes at least one byte of the head or, in a series of removals, one word.
-        let most = (self.head.0.len() + self.words.left() / 8) as u64;
-        let count = said >> 1;
+        let most = (self.head.0.len() + self.words.remaining_bytes() / 8) as u64;
+        let count = tag >> 1;
         if count > most {
             return Err(CodecError::TooLarge { what: "changes", value: count, most });
         }
@@ -173,43 +174,43 @@ impl Decoder<'_> {
         Ok(Batch { seq: BatchSeq(seq), changes })
     }
 
-    /// Reads the next change, or several removals that are encoded together. `all` is the batch's number of changes.
-    fn change(&mut self, stream: usize, all: usize, changes: &mut Changes) -> Result<(), CodecError> {
-        let said = self.head.number("a change")?;
-        changes.push(match said >> 1 & 3 {
-            _ if said & 1 == 0 => Change::Stored(self.stored(stream, said)?),
-            0 => return self.removed(said, all, changes),
-            1 if said >> 3 == 0 => Change::Cleared { tier: None },
-            1 if said >> 3 == 1 => Change::Cleared { tier: Some(get_tier(&mut self.head, 0)?.0) },
-            2 if said >> 3 == 0 => Change::Unreadable,
-            _ => return Err(CodecError::TooLarge { what: "a change", value: said, most: 5 }),
+    /// Reads the next change, or several removals that are encoded together. `total` is the batch's number of changes.
+    fn change(&mut self, stream: usize, total: usize, changes: &mut Changes) -> Result<(), CodecError> {
+        let tag = self.head.number("a change")?;
+        changes.push(match tag >> 1 & 3 {
+            _ if tag & 1 == 0 => Change::Stored(self.stored(stream, tag)?),
+            0 => return self.removed(tag, total, changes),
+            1 if tag >> 3 == 0 => Change::Cleared { tier: None },
+            1 if tag >> 3 == 1 => Change::Cleared { tier: Some(get_tier(&mut self.head, 0)?.0) },
+            2 if tag >> 3 == 0 => Change::Unreadable,
+            _ => return Err(CodecError::TooLarge { what: "a change", value: tag, most: 5 }),
         });
         Ok(())
     }
 
-    fn stored(&mut self, stream: usize, said: u64) -> Result<StoredRun, CodecError> {
-        let number = said >> 5;
+    fn stored(&mut self, stream: usize, tag: u64) -> Result<StoredRun, CodecError> {
+        let number = tag >> 5;
         if is_new(number, self.shapes.len(), "a shape")? {
-            self.shapes.push(Shape::get(&mut self.head)?);
+            self.shapes.push(RunShape::get(&mut self.head)?);
         }
         let shape = self.shapes[number as usize].clone();
-        let parent = match said >> 1 & 3 {
+        let parent = match tag >> 1 & 3 {
             0 => None,
-            1 => Some(self.streams[stream].last_stored.ok_or(CodecError::NothingBefore)?),
+            1 => Some(self.streams[stream].last_stored.ok_or(CodecError::NoPreviousRun)?),
             2 => Some(self.words.word()?),
             _ => self.words.copy::<EngineBlockHash>(&mut self.head, 1)?.first().copied(),
         };
-        let (engine_hashes, local_hashes) = match said >> 3 & 3 {
+        let (engine_hashes, local_hashes) = match tag >> 3 & 3 {
             2 => (get_column(&mut self.head, &mut self.words)?, get_column(&mut self.head, &mut self.words)?),
             form => {
                 let blocks = self.length(form)?;
-                let locals = shape.locals_of(blocks).ok_or(CodecError::Truncated("local hashes"))?;
+                let locals = shape.local_hash_count(blocks).ok_or(CodecError::Truncated("local hashes"))?;
                 (self.words.column(blocks)?, self.words.column(locals)?)
             }
         };
         let last = engine_hashes.last().copied();
         self.streams[stream].last_stored = last.or(self.streams[stream].last_stored);
-        let Shape { place, lora, block_size, stride, scheme, kind, sliding_window } = shape;
+        let RunShape { place, lora, block_size, stride, scheme, kind, sliding_window } = shape;
         let (tier, group) = (place.tier, place.group);
         Ok(StoredRun {
             lora,
@@ -226,16 +227,16 @@ impl Decoder<'_> {
         })
     }
 
-    fn removed(&mut self, said: u64, all: usize, changes: &mut Changes) -> Result<(), CodecError> {
-        let number = said >> 5;
+    fn removed(&mut self, tag: u64, total: usize, changes: &mut Changes) -> Result<(), CodecError> {
+        let number = tag >> 5;
         if is_new(number, self.places.len(), "a place")? {
-            self.places.push(Place::get(&mut self.head)?);
+            self.places.push(TierGroup::get(&mut self.head)?);
         }
-        let Place { tier, group } = self.places[number as usize].clone();
-        let hashes = match said >> 3 & 3 {
+        let TierGroup { tier, group } = self.places[number as usize].clone();
+        let hashes = match tag >> 3 & 3 {
             2 => get_column(&mut self.head, &mut self.words)?,
             3 => {
-                let most = (all - changes.len()) as u64;
+                let most = (total - changes.len()) as u64;
                 for _ in 0..self.head.at_most(most, "removals in a row")? {
                     let hashes = self.words.column(1)?;
                     changes.push(Change::Removed { tier: tier.clone(), group, hashes });
@@ -256,7 +257,7 @@ impl Decoder<'_> {
         match form {
             0 => Ok(1),
             1 => {
-                let most = self.words.left() as u64 / 8;
+                let most = self.words.remaining_bytes() as u64 / 8;
                 Ok(self.head.at_most(most, "blocks")? as usize)
             }
             value => Err(CodecError::TooLarge { what: "a form of columns", value, most: 2 }),
@@ -270,8 +271,8 @@ fn is_new(number: u64, known: usize, what: &'static str) -> Result<bool, CodecEr
     if number > most { Err(CodecError::TooLarge { what, value: number, most }) } else { Ok(number == most) }
 }
 
-fn read_described<T: serde::de::DeserializeOwned>(mut bytes: &[u8]) -> Result<T, CodecError> {
-    let described =
-        rmp_serde::from_read(&mut bytes).map_err(|error| CodecError::Described(error.to_string()))?;
-    if bytes.is_empty() { Ok(described) } else { Err(CodecError::LeftOver(bytes.len())) }
+fn read_msgpack<T: serde::de::DeserializeOwned>(mut bytes: &[u8]) -> Result<T, CodecError> {
+    let described = rmp_serde::from_read(&mut bytes)
+        .map_err(|error| CodecError::InvalidDescription(error.to_string()))?;
+    if bytes.is_empty() { Ok(described) } else { Err(CodecError::TrailingBytes(bytes.len())) }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::CodecError;
-use super::head::{Head, put_bytes, put_number};
+use super::head::{HeadReader, put_bytes, put_number};
 use crate::command::StoredRun;
 use crate::engine::GroupKind;
 use crate::hash::EngineBlockHash;
@@ -13,7 +13,7 @@ use crate::worker::{HashScheme, ItemForm};
 
 /// A stream, and the values expected next. Encoder and decoder update them identically.
 #[derive(Debug, Clone)]
-pub(super) struct Stream {
+pub(super) struct DictionaryStream {
     pub(super) id: StreamId,
     pub(super) registration: Registration,
     pub(super) generation: u64,
@@ -22,7 +22,7 @@ pub(super) struct Stream {
     pub(super) last_stored: Option<EngineBlockHash>,
 }
 
-impl Stream {
+impl DictionaryStream {
     pub(super) fn new(id: StreamId, registration: Registration) -> Self {
         Self { id, registration, generation: 0, next_seq: 0, last_stored: None }
     }
@@ -35,15 +35,15 @@ impl Stream {
 
 /// Tier and group of cached blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct TierGroup {
     pub(super) tier: Tier,
     pub(super) group: Group,
 }
 
 /// All fields of a [`StoredRun`] except its parent and hashes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Shape {
-    pub(super) place: Place,
+pub(super) struct RunShape {
+    pub(super) place: TierGroup,
     pub(super) lora: Option<Arc<str>>,
     pub(super) block_size: u32,
     pub(super) stride: u32,
@@ -52,10 +52,10 @@ pub(super) struct Shape {
     pub(super) sliding_window: Option<u32>,
 }
 
-impl Shape {
+impl RunShape {
     pub(super) fn of(run: &StoredRun) -> Self {
         Self {
-            place: Place { tier: run.tier.clone(), group: run.group },
+            place: TierGroup { tier: run.tier.clone(), group: run.group },
             lora: run.lora.clone(),
             block_size: run.block_size,
             stride: run.stride,
@@ -65,7 +65,7 @@ impl Shape {
         }
     }
 
-    pub(super) fn is_of(&self, run: &StoredRun) -> bool {
+    pub(super) fn matches(&self, run: &StoredRun) -> bool {
         self.place.group == run.group
             && self.place.tier == run.tier
             && self.lora == run.lora
@@ -75,7 +75,7 @@ impl Shape {
     }
 
     /// Returns the number of local hashes of `blocks` blocks, or `None` on overflow.
-    pub(super) fn locals_of(&self, blocks: usize) -> Option<usize> {
+    pub(super) fn local_hash_count(&self, blocks: usize) -> Option<usize> {
         blocks.checked_mul(self.stride as usize)
     }
 
@@ -119,8 +119,8 @@ impl Shape {
         }
     }
 
-    pub(super) fn get(head: &mut Head<'_>) -> Result<Self, CodecError> {
-        let place = Place::get(head)?;
+    pub(super) fn get(head: &mut HeadReader<'_>) -> Result<Self, CodecError> {
+        let place = TierGroup::get(head)?;
         let flags = head.at_most((1 << 11) - 1, "a run's flags")?;
         let flag = |bit: u64| flags >> bit & 1 == 1;
         let items = match flags >> 6 & 3 {
@@ -151,19 +151,19 @@ impl Shape {
 /// Number for [`Tier::Other`]. The tier's name follows.
 const OTHER_TIER: u64 = 4;
 
-impl Place {
+impl TierGroup {
     pub(super) fn put(&self, head: &mut Vec<u8>) {
         put_tier(head, &self.tier, self.group.0.into());
     }
 
-    pub(super) fn get(head: &mut Head<'_>) -> Result<Self, CodecError> {
+    pub(super) fn get(head: &mut HeadReader<'_>) -> Result<Self, CodecError> {
         let (tier, group) = get_tier(head, u16::MAX.into())?;
         Ok(Self { tier, group: Group(group as u16) })
     }
 }
 
 /// Writes a tier and a small number, usually in one byte.
-pub(super) fn put_tier(head: &mut Vec<u8>, tier: &Tier, beside: u64) {
+pub(super) fn put_tier(head: &mut Vec<u8>, tier: &Tier, group: u64) {
     let number = match tier {
         Tier::Device => 0,
         Tier::Host => 1,
@@ -171,15 +171,15 @@ pub(super) fn put_tier(head: &mut Vec<u8>, tier: &Tier, beside: u64) {
         Tier::External => 3,
         Tier::Other(_) => OTHER_TIER,
     };
-    put_number(head, beside << 3 | number);
+    put_number(head, group << 3 | number);
     if let Tier::Other(name) = tier {
         put_bytes(head, name.as_bytes());
     }
 }
 
-pub(super) fn get_tier(head: &mut Head<'_>, most: u64) -> Result<(Tier, u64), CodecError> {
-    let said = head.at_most(most << 3 | 7, "a tier and group")?;
-    let tier = match said & 7 {
+pub(super) fn get_tier(head: &mut HeadReader<'_>, most: u64) -> Result<(Tier, u64), CodecError> {
+    let tag = head.at_most(most << 3 | 7, "a tier and group")?;
+    let tier = match tag & 7 {
         0 => Tier::Device,
         1 => Tier::Host,
         2 => Tier::Disk,
@@ -191,7 +191,7 @@ pub(super) fn get_tier(head: &mut Head<'_>, most: u64) -> Result<(Tier, u64), Co
         }
         value => return Err(CodecError::TooLarge { what: "a tier", value, most: OTHER_TIER }),
     };
-    Ok((tier, said >> 3))
+    Ok((tier, tag >> 3))
 }
 
 /// Returns an error if the name is too long. Decoding copies it for every change that uses it, so the limit bounds
@@ -205,6 +205,6 @@ pub(super) fn check_tier_name(name: &str) -> Result<(), CodecError> {
     }
 }
 
-fn get_u32(head: &mut Head<'_>, what: &'static str) -> Result<u32, CodecError> {
+fn get_u32(head: &mut HeadReader<'_>, what: &'static str) -> Result<u32, CodecError> {
     Ok(head.at_most(u32::MAX.into(), what)? as u32)
 }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use hashbrown::HashMap;
 
-use super::dictionary::{Place, Shape, Stream, check_tier_name, put_tier};
-use super::head::{put_bytes, put_number, put_step};
+use super::dictionary::{DictionaryStream, RunShape, TierGroup, check_tier_name, put_tier};
+use super::head::{put_bytes, put_delta, put_number};
 use super::words::{WordWriter, put_column};
 use super::{CodecError, VERSION};
 use crate::command::{Batch, Change, Command, GapPolicy, StoredRun, StreamEvents};
@@ -13,7 +13,7 @@ use crate::ids::{Registration, StreamId, Tier};
 use crate::replication::ShardCommand;
 
 /// Number of latest places or shapes that are searched for a match: more than a model has groups on all its tiers.
-const SEARCHED: usize = 256;
+const SEARCH_WINDOW: usize = 256;
 
 /// Encodes commands as one log entry.
 ///
@@ -32,11 +32,11 @@ pub fn encode(commands: &[ShardCommand]) -> Result<Bytes, CodecError> {
 pub struct EntryEncoder {
     head: Vec<u8>,
     words: WordWriter,
-    streams: Vec<Stream>,
+    streams: Vec<DictionaryStream>,
     /// Number of each stream in this entry, for its latest registration.
     stream_numbers: HashMap<StreamId, usize>,
-    places: Vec<Place>,
-    shapes: Vec<Shape>,
+    places: Vec<TierGroup>,
+    shapes: Vec<RunShape>,
     at_ms: u64,
 }
 
@@ -105,7 +105,7 @@ impl EntryEncoder {
                 self.events(events);
             }
             Command::Register(spec, registration) => {
-                self.described(1, spec)?;
+                self.put_msgpack(1, spec)?;
                 put_number(&mut self.head, registration.0);
             }
             Command::Unregister { worker } => {
@@ -123,21 +123,22 @@ impl EntryEncoder {
                 let stream = self.stream((stream, *registration), |number| number);
                 self.generation(stream, generation.0);
                 let next = std::mem::replace(&mut self.streams[stream].next_seq, last.0.wrapping_add(1));
-                put_step(&mut self.head, first.0, next);
-                put_step(&mut self.head, last.0, first.0);
+                put_delta(&mut self.head, first.0, next);
+                put_delta(&mut self.head, last.0, first.0);
                 self.head.push(match policy {
                     GapPolicy::Purge => 0,
                     GapPolicy::KeepAsSuspect => 1,
                 });
                 self.time(*at_ms);
             }
-            Command::Forget(blocks) => self.described(11, blocks)?,
+            Command::Forget(blocks) => self.put_msgpack(11, blocks)?,
         }
         Ok(())
     }
 
-    fn described(&mut self, tag: u64, what: &impl serde::Serialize) -> Result<(), CodecError> {
-        let bytes = rmp_serde::to_vec(what).map_err(|error| CodecError::Described(error.to_string()))?;
+    fn put_msgpack(&mut self, tag: u64, what: &impl serde::Serialize) -> Result<(), CodecError> {
+        let bytes =
+            rmp_serde::to_vec(what).map_err(|error| CodecError::InvalidDescription(error.to_string()))?;
         put_number(&mut self.head, tag);
         put_bytes(&mut self.head, &bytes);
         Ok(())
@@ -158,40 +159,40 @@ impl EntryEncoder {
         }
         let number = self.streams.len();
         let last = self.streams.last().map_or(0, |stream| stream.registration.0);
-        self.streams.push(Stream::new(id.clone(), registration));
+        self.streams.push(DictionaryStream::new(id.clone(), registration));
         self.stream_numbers.insert(id.clone(), number);
         put_number(&mut self.head, tag(number as u64));
         let name = id.worker.as_str().as_bytes();
-        let mut own = name;
+        let mut suffix = name;
         if let Some(before) = number.checked_sub(1).map(|before| self.streams[before].name()) {
             let shared = name.iter().zip(before).take_while(|(ours, theirs)| ours == theirs).count();
             put_number(&mut self.head, shared as u64);
-            own = &name[shared..];
+            suffix = &name[shared..];
         }
-        put_bytes(&mut self.head, own);
+        put_bytes(&mut self.head, suffix);
         put_number(&mut self.head, id.dp_rank.0.into());
-        put_step(&mut self.head, registration.0, last);
+        put_delta(&mut self.head, registration.0, last);
         number
     }
 
     fn generation(&mut self, stream: usize, generation: u64) {
         let last = std::mem::replace(&mut self.streams[stream].generation, generation);
-        put_step(&mut self.head, generation, last);
+        put_delta(&mut self.head, generation, last);
     }
 
     fn time(&mut self, at_ms: u64) {
-        put_step(&mut self.head, at_ms, self.at_ms);
+        put_delta(&mut self.head, at_ms, self.at_ms);
         self.at_ms = at_ms;
     }
 
     fn events(&mut self, events: &StreamEvents) {
         let number = self.number_of(&events.stream, events.registration);
         let known = number.map_or(0, |number| self.streams[number].generation);
-        let anew = events.generation.0 != known;
+        let new_generation = events.generation.0 != known;
         let (digest, many) = (events.payload_digest.is_some(), events.batches.len() != 1);
-        let flags = u64::from(digest) << 1 | u64::from(anew) << 2 | u64::from(many) << 3;
+        let flags = u64::from(digest) << 1 | u64::from(new_generation) << 2 | u64::from(many) << 3;
         let stream = self.stream((&events.stream, events.registration), |number| number << 4 | flags);
-        if anew {
+        if new_generation {
             self.generation(stream, events.generation.0);
         }
         self.time(events.at_ms);
@@ -211,7 +212,7 @@ impl EntryEncoder {
         let jump = batch.seq.0 != next;
         put_number(&mut self.head, (batch.changes.len() as u64) << 1 | u64::from(jump));
         if jump {
-            put_step(&mut self.head, batch.seq.0, next);
+            put_delta(&mut self.head, batch.seq.0, next);
         }
         let mut rest = batch.changes.as_slice();
         while let [change, later @ ..] = rest {
@@ -219,10 +220,11 @@ impl EntryEncoder {
             match change {
                 Change::Stored(run) => self.stored(stream, run),
                 Change::Removed { tier, group, hashes } => {
-                    let row = later.iter().take_while(|next| self.is_in_a_row(change, next)).count();
-                    let (row, after) = later.split_at(row);
+                    let merged =
+                        later.iter().take_while(|next| self.can_merge_removals(change, next)).count();
+                    let (merged, after) = later.split_at(merged);
                     rest = after;
-                    self.removed(&Place { tier: tier.clone(), group: *group }, hashes, row);
+                    self.removed(&TierGroup { tier: tier.clone(), group: *group }, hashes, merged);
                 }
                 Change::Cleared { tier: None } => put_number(&mut self.head, 1 | 1 << 1),
                 Change::Cleared { tier: Some(tier) } => {
@@ -235,9 +237,9 @@ impl EntryEncoder {
     }
 
     fn stored(&mut self, stream: usize, run: &StoredRun) {
-        let known = latest(&self.shapes, |shape| shape.is_of(run));
+        let known = latest(&self.shapes, |shape| shape.matches(run));
         let number = known.unwrap_or_else(|| {
-            self.shapes.push(Shape::of(run));
+            self.shapes.push(RunShape::of(run));
             self.shapes.len() - 1
         });
         let shape = &self.shapes[number];
@@ -249,7 +251,7 @@ impl EntryEncoder {
             Some(_) if back.is_none() => 2,
             Some(_) => 3,
         };
-        let literal = shape.locals_of(run.engine_hashes.len()) == Some(run.local_hashes.len())
+        let literal = shape.local_hash_count(run.engine_hashes.len()) == Some(run.local_hashes.len())
             && self.words.find(&run.engine_hashes).is_none()
             && self.words.find(&run.local_hashes).is_none();
         let columns = if !literal { 2 } else { u64::from(run.engine_hashes.len() != 1) };
@@ -284,22 +286,22 @@ impl EntryEncoder {
     }
 
     /// Returns whether both changes remove a single block from the same place. Such removals are encoded together.
-    fn is_in_a_row(&self, first: &Change, next: &Change) -> bool {
-        let alone = |hashes: &[EngineBlockHash]| hashes.len() == 1 && self.words.find(hashes).is_none();
+    fn can_merge_removals(&self, first: &Change, next: &Change) -> bool {
+        let single = |hashes: &[EngineBlockHash]| hashes.len() == 1 && self.words.find(hashes).is_none();
         match (first, next) {
             (
                 Change::Removed { tier, group, hashes },
                 Change::Removed { tier: next_tier, group: next_group, hashes: next_hashes },
-            ) => (tier, group) == (next_tier, next_group) && alone(hashes) && alone(next_hashes),
+            ) => (tier, group) == (next_tier, next_group) && single(hashes) && single(next_hashes),
             _ => false,
         }
     }
 
-    /// Writes a removal and, in `row`, the removals of one block each that follow it.
-    fn removed(&mut self, place: &Place, hashes: &[EngineBlockHash], row: &[Change]) {
+    /// Writes a removal and, in `merged`, the removals of one block each that follow it.
+    fn removed(&mut self, place: &TierGroup, hashes: &[EngineBlockHash], merged: &[Change]) {
         let known = latest(&self.places, |known| known == place);
         let number = known.unwrap_or(self.places.len());
-        let form = match (row, hashes) {
+        let form = match (merged, hashes) {
             (_, hashes) if self.words.find(hashes).is_some() => 2,
             ([], [_]) => 0,
             ([], _) => 1,
@@ -313,11 +315,11 @@ impl EntryEncoder {
         match form {
             1 => put_number(&mut self.head, hashes.len() as u64),
             2 => return put_column(&mut self.head, &mut self.words, hashes),
-            3 => put_number(&mut self.head, row.len() as u64 + 1),
+            3 => put_number(&mut self.head, merged.len() as u64 + 1),
             _ => {}
         }
         self.words.put_literal(hashes);
-        for change in row {
+        for change in merged {
             if let Change::Removed { hashes, .. } = change {
                 self.words.put_literal(hashes);
             }
@@ -328,7 +330,7 @@ impl EntryEncoder {
 /// Returns the index of a matching description among the latest ones. An older one is written again: events may each
 /// name another adapter, and searching all descriptions would take quadratic time.
 fn latest<T>(described: &[T], matches: impl Fn(&T) -> bool) -> Option<usize> {
-    let first = described.len().saturating_sub(SEARCHED);
+    let first = described.len().saturating_sub(SEARCH_WINDOW);
     described[first..].iter().rposition(matches).map(|at| first + at)
 }
 

@@ -37,7 +37,7 @@ pub enum CodecError {
     Name(#[from] NameError),
     /// A run continues the stream's previous run, but this entry contains none.
     #[error("entry continues a run that it does not contain")]
-    NothingBefore,
+    NoPreviousRun,
     /// More hashes are repeated than allowed. The limit bounds the memory that a few bytes can request.
     #[error("entry repeats {copied} hashes but contains only {literal}")]
     TooManyCopies {
@@ -48,8 +48,8 @@ pub enum CodecError {
     },
     /// Bytes remain after the last command.
     #[error("entry contains {0} bytes that belong to no command")]
-    LeftOver(usize),
+    TrailingBytes(usize),
     /// A worker's description, or a list of blocks to forget, cannot be encoded or decoded.
     #[error("invalid description in the entry: {0}")]
-    Described(String),
+    InvalidDescription(String),
 }

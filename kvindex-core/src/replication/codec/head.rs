@@ -12,9 +12,9 @@ pub(super) fn put_number(out: &mut Vec<u8>, mut value: u64) {
 }
 
 /// Appends the wrapped difference between `value` and `expected`, zigzag-encoded.
-pub(super) fn put_step(out: &mut Vec<u8>, value: u64, expected: u64) {
-    let step = value.wrapping_sub(expected) as i64;
-    put_number(out, ((step << 1) ^ (step >> 63)) as u64);
+pub(super) fn put_delta(out: &mut Vec<u8>, value: u64, expected: u64) {
+    let delta = value.wrapping_sub(expected) as i64;
+    put_number(out, ((delta << 1) ^ (delta >> 63)) as u64);
 }
 
 /// Appends the length of `bytes` as a number, then `bytes`.
@@ -25,9 +25,9 @@ pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 
 /// The part of a head that is not decoded yet.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Head<'a>(pub(super) &'a [u8]);
+pub(super) struct HeadReader<'a>(pub(super) &'a [u8]);
 
-impl<'a> Head<'a> {
+impl<'a> HeadReader<'a> {
     pub(super) fn byte(&mut self, what: &'static str) -> Result<u8, CodecError> {
         let (first, rest) = self.0.split_first().ok_or(CodecError::Truncated(what))?;
         self.0 = rest;
@@ -65,10 +65,10 @@ impl<'a> Head<'a> {
         if value > most { Err(CodecError::TooLarge { what, value, most }) } else { Ok(value as usize) }
     }
 
-    pub(super) fn step(&mut self, expected: u64, what: &'static str) -> Result<u64, CodecError> {
+    pub(super) fn delta(&mut self, expected: u64, what: &'static str) -> Result<u64, CodecError> {
         let number = self.number(what)?;
-        let step = (number >> 1) ^ (number & 1).wrapping_neg();
-        Ok(expected.wrapping_add(step))
+        let delta = (number >> 1) ^ (number & 1).wrapping_neg();
+        Ok(expected.wrapping_add(delta))
     }
 
     pub(super) fn bytes(&mut self, what: &'static str) -> Result<&'a [u8], CodecError> {
@@ -94,12 +94,12 @@ mod tests {
         for value in (0..64).flat_map(|bit| [(1u64 << bit) - 1, 1 << bit, !(1 << bit)]) {
             let mut bytes = Vec::new();
             put_number(&mut bytes, value);
-            put_step(&mut bytes, value, 7);
-            put_step(&mut bytes, 7, value);
-            let mut head = Head(&bytes);
+            put_delta(&mut bytes, value, 7);
+            put_delta(&mut bytes, 7, value);
+            let mut head = HeadReader(&bytes);
             assert_eq!(head.number("n"), Ok(value));
-            assert_eq!(head.step(7, "n"), Ok(value));
-            assert_eq!(head.step(value, "n"), Ok(7));
+            assert_eq!(head.delta(7, "n"), Ok(value));
+            assert_eq!(head.delta(value, "n"), Ok(7));
             assert!(head.0.is_empty());
         }
     }
@@ -108,7 +108,7 @@ mod tests {
     fn small_differences_take_one_byte() {
         for (value, expected) in [(5, 5), (6, 5), (5, 6), (0, u64::MAX), (u64::MAX, 0), (68, 5)] {
             let mut bytes = Vec::new();
-            put_step(&mut bytes, value, expected);
+            put_delta(&mut bytes, value, expected);
             assert_eq!(bytes.len(), 1, "{value} where {expected} was expected");
         }
     }
@@ -116,10 +116,10 @@ mod tests {
     #[test]
     fn numbers_beyond_64_bits_are_refused() {
         let most = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
-        assert_eq!(Head(&most).number("n"), Ok(u64::MAX));
+        assert_eq!(HeadReader(&most).number("n"), Ok(u64::MAX));
         let beyond = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2];
-        assert_eq!(Head(&beyond).number("n"), Err(CodecError::Overlong("n")));
-        assert_eq!(Head(&[0x80; 11]).number("n"), Err(CodecError::Overlong("n")));
-        assert_eq!(Head(&[0x80; 3]).number("n"), Err(CodecError::Truncated("n")));
+        assert_eq!(HeadReader(&beyond).number("n"), Err(CodecError::Overlong("n")));
+        assert_eq!(HeadReader(&[0x80; 11]).number("n"), Err(CodecError::Overlong("n")));
+        assert_eq!(HeadReader(&[0x80; 3]).number("n"), Err(CodecError::Truncated("n")));
     }
 }

@@ -4,8 +4,8 @@
 use smallvec::SmallVec;
 
 use super::CodecError;
-use super::head::{Head, put_number};
-use crate::columns::{Column, Word};
+use super::head::{HeadReader, put_number};
+use crate::columns::{Column, HashWord};
 
 /// Maximum number of repeated words per literal word. Bounds the memory that a few bytes can request.
 const MAX_COPIES_PER_WORD: usize = 16;
@@ -47,23 +47,23 @@ impl WordWriter {
     }
 
     /// Appends the words of a column.
-    pub(super) fn put_literal<T: Word>(&mut self, column: &[T]) {
+    pub(super) fn put_literal<T: HashWord>(&mut self, column: &[T]) {
         let first = self.words.len();
         self.words.extend(column.iter().map(|word| word.to_word()));
         for (at, word) in self.words.iter().enumerate().skip(first) {
-            let Ok(place) = u16::try_from(at + 1) else { return };
-            self.slots[Self::slot(*word)] = place;
+            let Ok(position) = u16::try_from(at + 1) else { return };
+            self.slots[Self::slot(*word)] = position;
         }
     }
 
     /// Returns the distance back to earlier words equal to `column`. Returns `None` if there are none, or if the limit
     /// for repeated words is reached.
-    pub(super) fn find<T: Word>(&self, column: &[T]) -> Option<usize> {
+    pub(super) fn find<T: HashWord>(&self, column: &[T]) -> Option<usize> {
         let first = column.first()?.to_word();
         let at = usize::from(self.slots[Self::slot(first)]).checked_sub(1)?;
-        let there = self.words.get(at..at.checked_add(column.len())?)?;
+        let earlier = self.words.get(at..at.checked_add(column.len())?)?;
         let copied = self.copied + column.len();
-        let same = there.iter().zip(column).all(|(there, word)| *there == word.to_word());
+        let same = earlier.iter().zip(column).all(|(earlier, word)| *earlier == word.to_word());
         (same && allowed(copied, self.words.len())).then(|| self.words.len() - at)
     }
 
@@ -76,22 +76,22 @@ impl WordWriter {
     pub(super) fn append_to(&self, out: &mut Vec<u8>) {
         let from = out.len();
         out.resize(from + 8 * self.words.len(), 0);
-        let (places, _) = out[from..].as_chunks_mut::<8>();
-        for (place, word) in places.iter_mut().zip(&self.words) {
-            *place = word.to_le_bytes();
+        let (chunks, _) = out[from..].as_chunks_mut::<8>();
+        for (chunk, word) in chunks.iter_mut().zip(&self.words) {
+            *chunk = word.to_le_bytes();
         }
     }
 }
 
 /// Reads the words of an entry.
 #[derive(Debug)]
-pub(super) struct Words<'a> {
+pub(super) struct WordReader<'a> {
     words: &'a [[u8; 8]],
     next: usize,
     copied: usize,
 }
 
-impl<'a> Words<'a> {
+impl<'a> WordReader<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Result<Self, CodecError> {
         let (words, rest) = bytes.as_chunks::<8>();
         if !rest.is_empty() {
@@ -101,7 +101,7 @@ impl<'a> Words<'a> {
     }
 
     /// Returns the size of the unused words, in bytes.
-    pub(super) fn left(&self) -> usize {
+    pub(super) fn remaining_bytes(&self) -> usize {
         (self.words.len() - self.next) * 8
     }
 
@@ -113,21 +113,21 @@ impl<'a> Words<'a> {
         Ok(taken)
     }
 
-    pub(super) fn word<T: Word>(&mut self) -> Result<T, CodecError> {
+    pub(super) fn word<T: HashWord>(&mut self) -> Result<T, CodecError> {
         match self.take(1)? {
             [word] => Ok(T::from_word(u64::from_le_bytes(*word))),
             _ => Err(CodecError::Truncated("a hash")),
         }
     }
 
-    pub(super) fn column<T: Word>(&mut self, count: usize) -> Result<Column<T>, CodecError> {
+    pub(super) fn column<T: HashWord>(&mut self, count: usize) -> Result<Column<T>, CodecError> {
         Ok(column(self.take(count)?))
     }
 
     /// Returns `count` earlier words. Reads their distance from `head`.
-    pub(super) fn copy<T: Word>(
+    pub(super) fn copy<T: HashWord>(
         &mut self,
-        head: &mut Head<'_>,
+        head: &mut HeadReader<'_>,
         count: usize,
     ) -> Result<Column<T>, CodecError> {
         let back = head.at_most(self.next as u64, "the distance to the same hashes")? as usize;
@@ -139,19 +139,19 @@ impl<'a> Words<'a> {
         let most = back as u64;
         let too_large =
             CodecError::TooLarge { what: "a number of repeated hashes", value: count as u64, most };
-        let there = self.words.get(first..self.next).and_then(|there| there.get(..count));
-        Ok(column(there.ok_or(too_large)?))
+        let earlier = self.words.get(first..self.next).and_then(|earlier| earlier.get(..count));
+        Ok(column(earlier.ok_or(too_large)?))
     }
 }
 
 /// Converts words to a column with one copy. Up to 2 words need no allocation.
-fn column<T: Word>(words: &[[u8; 8]]) -> Column<T> {
+fn column<T: HashWord>(words: &[[u8; 8]]) -> Column<T> {
     let read = words.iter().map(|word| T::from_word(u64::from_le_bytes(*word)));
     if words.len() <= 2 { read.collect() } else { SmallVec::from_vec(read.collect()) }
 }
 
 /// Writes a column: repeated if its words occur earlier in the entry, otherwise literal.
-pub(super) fn put_column<T: Word>(head: &mut Vec<u8>, words: &mut WordWriter, column: &[T]) {
+pub(super) fn put_column<T: HashWord>(head: &mut Vec<u8>, words: &mut WordWriter, column: &[T]) {
     let length = (column.len() as u64) << 1;
     if let Some(back) = words.find(column) {
         put_number(head, length | 1);
@@ -164,9 +164,9 @@ pub(super) fn put_column<T: Word>(head: &mut Vec<u8>, words: &mut WordWriter, co
 }
 
 /// Reads a column written by [`put_column`].
-pub(super) fn get_column<T: Word>(
-    head: &mut Head<'_>,
-    words: &mut Words<'_>,
+pub(super) fn get_column<T: HashWord>(
+    head: &mut HeadReader<'_>,
+    words: &mut WordReader<'_>,
 ) -> Result<Column<T>, CodecError> {
     let length = head.number("a column's length")?;
     let count = usize::try_from(length >> 1).map_err(|_| CodecError::Truncated("a hash column"))?;

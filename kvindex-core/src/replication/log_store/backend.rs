@@ -116,7 +116,7 @@ impl Mark {
 
 /// A change to the log of one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum LogChange {
     /// Stores an entry at an index, and replaces an existing one.
     Append {
         /// Shard of the log.
@@ -146,7 +146,7 @@ pub enum Change {
     },
 }
 
-impl Change {
+impl LogChange {
     /// Returns the approximate cost of the change, in bytes.
     pub(super) fn weight(&self) -> usize {
         /// Size of the key and bookkeeping of a removal.
@@ -193,7 +193,7 @@ pub trait LogBackend: Debug + Send + Sync + 'static {
     /// a power failure, together with all earlier changes. After a crash, possibly only the first of the changes are
     /// stored, and a removal may be incomplete: it starts at its last index. Calls do not overlap, and there are none
     /// after an error.
-    fn commit(&self, changes: Vec<Change>, durable: bool) -> BoxFuture<'_, Result<(), LogError>>;
+    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>>;
 
     /// Returns the stored records from index `first` to `last` (inclusive), in order. Returns up to `max_bytes`, but at
     /// least one record.
@@ -213,14 +213,14 @@ pub trait LogBackend: Debug + Send + Sync + 'static {
 
     /// Returns whether acknowledged entries may be missing: the log was not closed, its entries were not flushed before
     /// they were acknowledged, and the machine has rebooted since. Such a node must rejoin under a new id.
-    fn tail_may_be_gone(&self) -> bool;
+    fn tail_may_be_lost(&self) -> bool;
 
-    /// Accepts the log as it is and clears [`Self::tail_may_be_gone`]. Used if no other node has more entries.
+    /// Accepts the log as it is and clears [`Self::tail_may_be_lost`]. Used if no other node has more entries.
     ///
     /// # Errors
     /// Returns an error if the decision cannot be stored.
     fn accept_tail(&self) -> Result<(), LogError>;
 
     /// Returns the location of the log, for messages.
-    fn place(&self) -> String;
+    fn location(&self) -> String;
 }

@@ -6,38 +6,38 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::backend::{Change, Durability, LogBackend};
+use super::backend::{Durability, LogBackend, LogChange};
 use super::error::LogError;
 use crate::replication::counters::LogCounters;
 
 /// Maximum number of queued requests; further senders wait. openraft has few in flight for each shard.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 /// Approximate maximum size of a commit, in bytes. In a burst, the first request does not wait for the last one.
 const BATCH_BYTES: usize = 8 << 20;
 /// Maximum time that a lazy change waits to be written with another commit.
-const LAZY: Duration = Duration::from_millis(100);
+const MAX_LAZY_DELAY: Duration = Duration::from_millis(100);
 
 /// Durability that a request waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Urgency {
+pub enum WriteMode {
     /// None. The change is written with the next commit, or after 100 ms if there is none.
     Lazy,
     /// The durability configured for the log ([`Durability`]).
-    Ordinary,
+    Normal,
     /// A flush, independent of the configured durability. Used for votes and membership.
     Flushed,
 }
 
-pub(super) type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
+pub(super) type WriteCallback = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
-pub(super) struct Request {
-    pub(super) changes: Vec<Change>,
-    pub(super) urgency: Urgency,
-    pub(super) done: Done,
+pub(super) struct WriteRequest {
+    pub(super) changes: Vec<LogChange>,
+    pub(super) mode: WriteMode,
+    pub(super) done: WriteCallback,
 }
 
 enum Message {
-    Write(Request),
+    Write(WriteRequest),
     Close(oneshot::Sender<Result<(), LogError>>),
 }
 
@@ -61,10 +61,10 @@ impl fmt::Debug for LogStore {
 }
 
 /// A reserved slot in the queue. It allows sending a request without waiting, for example while a lock is held.
-pub(super) struct Place<'a>(mpsc::Permit<'a, Message>);
+pub(super) struct QueuePermit<'a>(mpsc::Permit<'a, Message>);
 
-impl Place<'_> {
-    pub(super) fn send(self, request: Request) {
+impl QueuePermit<'_> {
+    pub(super) fn send(self, request: WriteRequest) {
         self.0.send(Message::Write(request));
     }
 }
@@ -76,7 +76,7 @@ impl LogStore {
     /// Panics if called outside a tokio runtime.
     #[must_use]
     pub fn start(backend: Arc<dyn LogBackend>, durability: Durability) -> Self {
-        let (messages, queue) = mpsc::channel(QUEUE);
+        let (messages, queue) = mpsc::channel(QUEUE_CAPACITY);
         let (failure, counters) = (Arc::new(OnceLock::new()), Arc::new(LogCounters::default()));
         let committer = Committer {
             backend: backend.clone(),
@@ -92,15 +92,15 @@ impl LogStore {
         Self { backend, messages, failure, counters }
     }
 
-    /// Writes changes, and waits until they are as durable as `urgency` requires. Intended for tests of the store; only
+    /// Writes changes, and waits until they are as durable as `mode` requires. Intended for tests of the store; only
     /// a shard's Raft group should write its entries.
     ///
     /// # Errors
     /// Returns the first error of any write or flush. All later calls return the same error.
-    pub async fn write(&self, changes: Vec<Change>, urgency: Urgency) -> Result<(), LogError> {
+    pub async fn write(&self, changes: Vec<LogChange>, mode: WriteMode) -> Result<(), LogError> {
         let (sender, receiver) = oneshot::channel();
         let done = Box::new(move |result| drop(sender.send(result)));
-        self.place().await?.send(Request { changes, urgency, done });
+        self.reserve().await?.send(WriteRequest { changes, mode, done });
         receiver.await.unwrap_or_else(|_| Err(self.stopped()))
     }
 
@@ -117,10 +117,10 @@ impl LogStore {
         receiver.await.unwrap_or_else(|_| Err(self.stopped()))
     }
 
-    /// See [`LogBackend::tail_may_be_gone`].
+    /// See [`LogBackend::tail_may_be_lost`].
     #[must_use]
-    pub fn tail_may_be_gone(&self) -> bool {
-        self.backend.tail_may_be_gone()
+    pub fn tail_may_be_lost(&self) -> bool {
+        self.backend.tail_may_be_lost()
     }
 
     /// See [`LogBackend::accept_tail`].
@@ -153,9 +153,9 @@ impl LogStore {
         &*self.backend
     }
 
-    pub(super) async fn place(&self) -> Result<Place<'_>, LogError> {
+    pub(super) async fn reserve(&self) -> Result<QueuePermit<'_>, LogError> {
         self.check()?;
-        self.messages.reserve().await.map(Place).map_err(|_| self.stopped())
+        self.messages.reserve().await.map(QueuePermit).map_err(|_| self.stopped())
     }
 
     /// Returns an error if a write has failed, because the stored state is then unknown.
@@ -175,7 +175,7 @@ struct Committer {
     counters: Arc<LogCounters>,
     queue: mpsc::Receiver<Message>,
     /// Lazy changes, in order. A later mark replaces an earlier one.
-    lazy: Vec<Change>,
+    lazy: Vec<LogChange>,
     lazy_until: Option<Instant>,
     /// When to flush changes that are written but not flushed.
     flush_at: Option<Instant>,
@@ -183,15 +183,15 @@ struct Committer {
 
 /// Requests of one commit.
 #[derive(Default)]
-struct Batch {
-    changes: Vec<Change>,
-    done: Vec<Done>,
+struct CommitBatch {
+    changes: Vec<LogChange>,
+    done: Vec<WriteCallback>,
     flushed: bool,
     bytes: usize,
     close: Option<oneshot::Sender<Result<(), LogError>>>,
 }
 
-impl Batch {
+impl CommitBatch {
     fn is_full(&self) -> bool {
         self.bytes >= BATCH_BYTES || self.close.is_some()
     }
@@ -200,9 +200,9 @@ impl Batch {
 impl Committer {
     async fn run(mut self) {
         loop {
-            let mut batch = Batch::default();
+            let mut batch = CommitBatch::default();
             match self.next().await {
-                Some(Some(message)) => self.take(message, &mut batch),
+                Some(Some(message)) => self.add_to_batch(message, &mut batch),
                 // A timer expired: `commit` flushes, or writes the lazy changes.
                 Some(None) => {}
                 // All handles are dropped.
@@ -214,7 +214,7 @@ impl Committer {
             while !batch.is_full()
                 && let Ok(message) = self.queue.try_recv()
             {
-                self.take(message, &mut batch);
+                self.add_to_batch(message, &mut batch);
             }
             let close = batch.close.take();
             self.commit(batch).await;
@@ -244,31 +244,31 @@ impl Committer {
         }
     }
 
-    fn take(&mut self, message: Message, batch: &mut Batch) {
+    fn add_to_batch(&mut self, message: Message, batch: &mut CommitBatch) {
         match message {
             Message::Close(sender) => batch.close = Some(sender),
             Message::Write(request) if self.failure.get().is_some() => self.refuse_one(request),
-            Message::Write(Request { changes, urgency: Urgency::Lazy, done }) => {
+            Message::Write(WriteRequest { changes, mode: WriteMode::Lazy, done }) => {
                 changes.into_iter().for_each(|change| self.put_lazy(change));
-                self.lazy_until.get_or_insert_with(|| Instant::now() + LAZY);
+                self.lazy_until.get_or_insert_with(|| Instant::now() + MAX_LAZY_DELAY);
                 done(Ok(()));
             }
-            Message::Write(Request { changes, urgency, done }) => {
-                batch.bytes += changes.iter().map(Change::weight).sum::<usize>();
+            Message::Write(WriteRequest { changes, mode, done }) => {
+                batch.bytes += changes.iter().map(LogChange::weight).sum::<usize>();
                 batch.changes.extend(changes);
-                batch.flushed |= urgency == Urgency::Flushed;
+                batch.flushed |= mode == WriteMode::Flushed;
                 batch.done.push(done);
             }
         }
     }
 
-    fn refuse_one(&self, request: Request) {
+    fn refuse_one(&self, request: WriteRequest) {
         (request.done)(Err(self.failure.get().cloned().unwrap_or(LogError::Closed)));
     }
 
-    fn put_lazy(&mut self, change: Change) {
-        let same = |old: &Change| match (old, &change) {
-            (Change::Mark { shard, mark, .. }, Change::Mark { shard: of, mark: new, .. }) => {
+    fn put_lazy(&mut self, change: LogChange) {
+        let same = |old: &LogChange| match (old, &change) {
+            (LogChange::Mark { shard, mark, .. }, LogChange::Mark { shard: of, mark: new, .. }) => {
                 (shard, mark) == (of, new)
             }
             _ => false,
@@ -280,7 +280,7 @@ impl Committer {
     }
 
     /// Commits a batch and all lazy changes, notifies the senders, and flushes if a flush is due.
-    async fn commit(&mut self, batch: Batch) {
+    async fn commit(&mut self, batch: CommitBatch) {
         if let Some(failure) = self.failure.get() {
             batch.done.into_iter().for_each(|done| done(Err(failure.clone())));
             // There are no more writes or flushes. A timer that stays expired would fire again immediately.
@@ -303,7 +303,7 @@ impl Committer {
             result = self.backend.commit(changes, durable).await;
             self.counters.committed(batch.bytes, now.elapsed());
         }
-        self.note(&result);
+        self.record_failure(&result);
         batch.done.into_iter().for_each(|done| done(result.clone()));
         if durable {
             self.flush_at = None;
@@ -312,7 +312,7 @@ impl Committer {
         }
         if result.is_ok() && flush_due && !durable {
             let flushed = self.backend.commit(Vec::new(), true).await;
-            self.note(&flushed);
+            self.record_failure(&flushed);
             self.flush_at = None;
         }
     }
@@ -326,11 +326,11 @@ impl Committer {
         if result.is_ok() {
             result = self.backend.close().await;
         }
-        self.note(&result);
+        self.record_failure(&result);
         result
     }
 
-    fn note(&self, result: &Result<(), LogError>) {
+    fn record_failure(&self, result: &Result<(), LogError>) {
         if let Err(error) = result {
             tracing::error!(%error, "cannot write the log; this node must stop");
             let _ = self.failure.set(error.clone());

@@ -12,11 +12,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::super::ids::{NodeId, ShardId};
-use super::super::raft::{Entry, LogId, Vote};
-use super::{Change, Durability, LogBackend, LogError, LogStore, Mark, MemoryBackend, StoredShard, Urgency};
+use super::super::raft::{LogEntry, LogId, Vote};
+use super::{
+    Durability, LogBackend, LogChange, LogError, LogStore, Mark, MemoryBackend, StoredShard, WriteMode,
+};
 
-fn blank(index: u64) -> Entry {
-    Entry { log_id: LogId::new_term_index(1, index), payload: EntryPayload::Blank }
+fn blank(index: u64) -> LogEntry {
+    LogEntry { log_id: LogId::new_term_index(1, index), payload: EntryPayload::Blank }
 }
 
 /// After the first failure there are no more writes, and every call returns that failure.
@@ -25,9 +27,9 @@ async fn first_failure_stops_the_store() {
     let backend = FailsOnce::default();
     let store = LogStore::start(Arc::new(backend), Durability::Fsync);
     let mut log = store.shard_log(ShardId(0)).await.unwrap();
-    let failed = store.write(vec![commit_mark()], Urgency::Ordinary).await.unwrap_err();
+    let failed = store.write(vec![commit_mark()], WriteMode::Normal).await.unwrap_err();
     assert!(matches!(failed, LogError::Engine { .. }));
-    assert_eq!(store.write(vec![commit_mark()], Urgency::Ordinary).await, Err(failed.clone()));
+    assert_eq!(store.write(vec![commit_mark()], WriteMode::Normal).await, Err(failed.clone()));
     assert!(log.append(vec![blank(0)], IOFlushed::noop()).await.is_err());
     assert!(log.try_get_log_entries(..).await.is_err());
     assert!(log.save_vote(&Vote::new(1, NodeId(1))).await.is_err());
@@ -43,7 +45,7 @@ fn failed_log_does_not_busy_loop() {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
             let store = LogStore::start(Arc::new(FailsOnce::default()), Durability::ASYNC);
-            store.write(vec![commit_mark()], Urgency::Ordinary).await.unwrap_err();
+            store.write(vec![commit_mark()], WriteMode::Normal).await.unwrap_err();
             // A paused clock advances only while all tasks are idle.
             tokio::time::sleep(Duration::from_secs(10)).await;
         });
@@ -52,8 +54,8 @@ fn failed_log_does_not_busy_loop() {
     assert!(finished.recv_timeout(Duration::from_secs(30)).is_ok());
 }
 
-fn commit_mark() -> Change {
-    Change::Mark { shard: ShardId(0), mark: Mark::Committed, record: Bytes::new() }
+fn commit_mark() -> LogChange {
+    LogChange::Mark { shard: ShardId(0), mark: Mark::Committed, record: Bytes::new() }
 }
 
 /// A backend that fails its first write and would accept the next one.
@@ -64,11 +66,11 @@ struct FailsOnce {
 }
 
 impl LogBackend for FailsOnce {
-    fn commit(&self, changes: Vec<Change>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
+    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
         if self.failed.swap(true, Ordering::Relaxed) {
             return self.memory.commit(changes, durable);
         }
-        let error = LogError::Engine { doing: "writing", place: self.place(), why: "no space".into() };
+        let error = LogError::Engine { doing: "writing", place: self.location(), why: "no space".into() };
         futures_util::future::ready(Err(error)).boxed()
     }
 
@@ -90,7 +92,7 @@ impl LogBackend for FailsOnce {
         self.memory.close()
     }
 
-    fn tail_may_be_gone(&self) -> bool {
+    fn tail_may_be_lost(&self) -> bool {
         false
     }
 
@@ -98,7 +100,7 @@ impl LogBackend for FailsOnce {
         Ok(())
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         "a failing disk".into()
     }
 }
@@ -112,7 +114,7 @@ struct Slow {
 }
 
 impl LogBackend for Slow {
-    fn commit(&self, changes: Vec<Change>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
+    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
         async move {
             self.commits.lock().push((changes.len(), durable));
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -139,7 +141,7 @@ impl LogBackend for Slow {
         self.memory.close()
     }
 
-    fn tail_may_be_gone(&self) -> bool {
+    fn tail_may_be_lost(&self) -> bool {
         false
     }
 
@@ -147,13 +149,13 @@ impl LogBackend for Slow {
         Ok(())
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         "a slow disk".into()
     }
 }
 
-fn append(shard: u16) -> Vec<Change> {
-    vec![Change::Append { shard: ShardId(shard), index: 0, record: Bytes::new() }]
+fn append(shard: u16) -> Vec<LogChange> {
+    vec![LogChange::Append { shard: ShardId(shard), index: 0, record: Bytes::new() }]
 }
 
 /// Writes that several shards queue during a commit share the next one.
@@ -163,7 +165,7 @@ async fn shards_share_a_flush() {
     let store = LogStore::start(Arc::new(disk.clone()), Durability::Fsync);
     let shards = (0..9).map(|shard| {
         let store = store.clone();
-        async move { store.write(append(shard), Urgency::Ordinary).await.unwrap() }
+        async move { store.write(append(shard), WriteMode::Normal).await.unwrap() }
     });
     futures_util::future::join_all(shards).await;
     let sizes: usize = disk.commits.lock().iter().map(|(size, _)| size).sum();
@@ -177,11 +179,11 @@ async fn shards_share_a_flush() {
 async fn only_votes_wait_for_the_flush() {
     let disk = Slow::default();
     let store = LogStore::start(Arc::new(disk.clone()), Durability::ASYNC);
-    store.write(append(0), Urgency::Ordinary).await.unwrap();
+    store.write(append(0), WriteMode::Normal).await.unwrap();
     assert_eq!(*disk.commits.lock(), [(1, false)]);
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(*disk.commits.lock(), [(1, false), (0, true)]);
-    store.write(append(1), Urgency::Flushed).await.unwrap();
+    store.write(append(1), WriteMode::Flushed).await.unwrap();
     assert_eq!(disk.commits.lock().last(), Some(&(1, true)));
 }
 
@@ -191,12 +193,12 @@ async fn lazy_marks_are_written_with_the_next_commit() {
     let disk = Slow::default();
     let store = LogStore::start(Arc::new(disk.clone()), Durability::Fsync);
     for _ in 0..5 {
-        store.write(vec![commit_mark()], Urgency::Lazy).await.unwrap();
+        store.write(vec![commit_mark()], WriteMode::Lazy).await.unwrap();
     }
     assert!(disk.commits.lock().is_empty());
-    store.write(append(0), Urgency::Ordinary).await.unwrap();
+    store.write(append(0), WriteMode::Normal).await.unwrap();
     assert_eq!(*disk.commits.lock(), [(2, true)]);
-    store.write(vec![commit_mark()], Urgency::Lazy).await.unwrap();
+    store.write(vec![commit_mark()], WriteMode::Lazy).await.unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(*disk.commits.lock(), [(2, true), (1, true)]);
 }
@@ -206,9 +208,9 @@ async fn lazy_marks_are_written_with_the_next_commit() {
 async fn closing_writes_queued_requests() {
     let disk = Slow::default();
     let store = LogStore::start(Arc::new(disk.clone()), Durability::ASYNC);
-    let early = store.write(append(0), Urgency::Ordinary);
+    let early = store.write(append(0), WriteMode::Normal);
     let (early, closed) = tokio::join!(early, store.close());
     assert_eq!((early, closed), (Ok(()), Ok(())));
     assert_eq!(disk.commits.lock().last(), Some(&(0, true)));
-    assert_eq!(store.write(append(1), Urgency::Ordinary).await, Err(LogError::Closed));
+    assert_eq!(store.write(append(1), WriteMode::Normal).await, Err(LogError::Closed));
 }

@@ -24,18 +24,18 @@ const END: &str = "end";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     /// The engine has not created its files yet, so no entry was acknowledged.
-    Founding,
+    Creating,
     Open,
     Closed,
 }
 
 impl Phase {
     const ALL: [(Self, &'static str); 3] =
-        [(Self::Founding, "founding"), (Self::Open, "open"), (Self::Closed, "closed")];
+        [(Self::Creating, "founding"), (Self::Open, "open"), (Self::Closed, "closed")];
 
     fn name(self) -> &'static str {
         match self {
-            Self::Founding => "founding",
+            Self::Creating => "founding",
             Self::Open => "open",
             Self::Closed => "closed",
         }
@@ -51,7 +51,7 @@ struct Marker {
     boot: String,
     phase: Phase,
     /// Stays `true` until [`DataDir::accept_tail`] clears it.
-    tail_may_be_gone: bool,
+    tail_may_be_lost: bool,
 }
 
 impl Marker {
@@ -63,7 +63,7 @@ impl Marker {
             ("fsync", yes(self.fsync)),
             ("boot", &self.boot),
             ("phase", self.phase.name()),
-            ("tail-may-be-gone", yes(self.tail_may_be_gone)),
+            ("tail-may-be-gone", yes(self.tail_may_be_lost)),
         ];
         for (name, value) in lines {
             let _ = writeln!(text, "{name} {value}");
@@ -95,7 +95,7 @@ impl Marker {
                     .map(|(phase, _)| *phase)
                     .ok_or_else(|| format!("{MARKER} has the unknown phase \"{name}\""))?
             },
-            tail_may_be_gone: value("tail-may-be-gone")? == "yes",
+            tail_may_be_lost: value("tail-may-be-gone")? == "yes",
         };
         if lines.next() != Some(END) {
             return Err(format!("{MARKER} is truncated"));
@@ -115,12 +115,12 @@ pub(super) struct DataDir {
 
 impl DataDir {
     /// Locks the directory, and creates it if it does not exist.
-    pub(super) fn take(path: &Path, backend: BackendKind, durability: Durability) -> Result<Self, LogError> {
-        Self::take_in_boot(path, backend, durability, &boot_id())
+    pub(super) fn open(path: &Path, backend: BackendKind, durability: Durability) -> Result<Self, LogError> {
+        Self::open_with_boot_id(path, backend, durability, &boot_id())
     }
 
-    /// Like [`Self::take`], with the given boot id. An empty id never matches another one.
-    pub(super) fn take_in_boot(
+    /// Like [`Self::open`], with the given boot id. An empty id never matches another one.
+    pub(super) fn open_with_boot_id(
         path: &Path,
         backend: BackendKind,
         durability: Durability,
@@ -132,9 +132,9 @@ impl DataDir {
         let old = read_marker(path)?;
         let engine = path.join(backend.name());
         if let Some(old) = &old {
-            old_fits(path, old, backend, &engine)?;
+            check_existing(path, old, backend, &engine)?;
         }
-        let fresh = old.as_ref().is_none_or(|old| old.phase == Phase::Founding);
+        let fresh = old.as_ref().is_none_or(|old| old.phase == Phase::Creating);
         if fresh && engine.exists() {
             // Left by an interrupted creation.
             fs::remove_dir_all(&engine).map_err(io)?;
@@ -143,10 +143,10 @@ impl DataDir {
             backend: backend.name().into(),
             fsync: durability == Durability::Fsync,
             boot: boot.into(),
-            phase: if fresh { Phase::Founding } else { Phase::Open },
-            tail_may_be_gone: old.is_some_and(|old| {
+            phase: if fresh { Phase::Creating } else { Phase::Open },
+            tail_may_be_lost: old.is_some_and(|old| {
                 let same_boot = !boot.is_empty() && old.boot == boot;
-                old.tail_may_be_gone || old.phase == Phase::Open && !old.fsync && !same_boot
+                old.tail_may_be_lost || old.phase == Phase::Open && !old.fsync && !same_boot
             }),
         };
         let dir = Self { path: path.to_owned(), marker, _lock: lock };
@@ -162,12 +162,12 @@ impl DataDir {
 
     /// Returns whether the engine still has to create its files.
     pub(super) fn is_fresh(&self) -> bool {
-        self.marker.phase == Phase::Founding
+        self.marker.phase == Phase::Creating
     }
 
     /// Records that the engine has created its files.
-    pub(super) fn founded(&mut self) -> Result<(), LogError> {
-        if self.marker.phase == Phase::Founding {
+    pub(super) fn mark_created(&mut self) -> Result<(), LogError> {
+        if self.marker.phase == Phase::Creating {
             self.marker.phase = Phase::Open;
             self.write_marker()?;
         }
@@ -180,14 +180,14 @@ impl DataDir {
         self.write_marker()
     }
 
-    /// See [`super::LogBackend::tail_may_be_gone`].
-    pub(super) fn tail_may_be_gone(&self) -> bool {
-        self.marker.tail_may_be_gone
+    /// See [`super::LogBackend::tail_may_be_lost`].
+    pub(super) fn tail_may_be_lost(&self) -> bool {
+        self.marker.tail_may_be_lost
     }
 
     /// See [`super::LogBackend::accept_tail`].
     pub(super) fn accept_tail(&mut self) -> Result<(), LogError> {
-        self.marker.tail_may_be_gone = false;
+        self.marker.tail_may_be_lost = false;
         self.write_marker()
     }
 
@@ -216,12 +216,12 @@ fn lock(path: &Path) -> Result<File, LogError> {
 
 /// Returns the marker, or `None` if the directory contains at most the files of an interrupted creation.
 fn read_marker(path: &Path) -> Result<Option<Marker>, LogError> {
-    const AWAY: &str =
+    const REMEDY: &str =
         "Move this directory aside so that the node rejoins with a new id, or configure another directory";
     match fs::read_to_string(path.join(MARKER)) {
         Ok(text) => Marker::parse(&text)
             .map(Some)
-            .map_err(|why| refused(path, format!("not a usable log: {why}. {AWAY}"))),
+            .map_err(|why| refused(path, format!("not a usable log: {why}. {REMEDY}"))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let entries =
                 fs::read_dir(path).map_err(|error| refused(path, format!("cannot be read: {error}")))?;
@@ -233,15 +233,15 @@ fn read_marker(path: &Path) -> Result<Option<Marker>, LogError> {
                 None => Ok(None),
                 Some(name) => Err(refused(
                     path,
-                    format!("not a log: it contains {}, but no file {MARKER}. {AWAY}", name.display()),
+                    format!("not a log: it contains {}, but no file {MARKER}. {REMEDY}", name.display()),
                 )),
             }
         }
-        Err(error) => Err(refused(path, format!("{MARKER} cannot be read: {error}. {AWAY}"))),
+        Err(error) => Err(refused(path, format!("{MARKER} cannot be read: {error}. {REMEDY}"))),
     }
 }
 
-fn old_fits(path: &Path, old: &Marker, backend: BackendKind, engine: &Path) -> Result<(), LogError> {
+fn check_existing(path: &Path, old: &Marker, backend: BackendKind, engine: &Path) -> Result<(), LogError> {
     if old.backend != backend.name() {
         let why = format!(
             "this log was written by {}, and {backend} cannot read it: set the log store to {}, or move this directory \
@@ -250,7 +250,7 @@ fn old_fits(path: &Path, old: &Marker, backend: BackendKind, engine: &Path) -> R
         );
         return Err(refused(path, why));
     }
-    if old.phase != Phase::Founding && !engine.is_dir() {
+    if old.phase != Phase::Creating && !engine.is_dir() {
         let why = format!(
             "the folder {backend} is missing, so the log is incomplete. Move this directory aside so that the node \
              rejoins with a new id"

@@ -11,8 +11,8 @@ use super::error::LogError;
 use super::{FjallBackend, SledBackend};
 
 fn take(path: &Path, durability: Durability, boot: &str) -> Result<DataDir, LogError> {
-    let mut dir = DataDir::take_in_boot(path, BackendKind::Fjall, durability, boot)?;
-    dir.founded()?;
+    let mut dir = DataDir::open_with_boot_id(path, BackendKind::Fjall, durability, boot)?;
+    dir.mark_created()?;
     Ok(dir)
 }
 
@@ -20,15 +20,15 @@ fn take(path: &Path, durability: Durability, boot: &str) -> Result<DataDir, LogE
 fn may_lose_tail(durability: Durability, boot: &str, close: bool) -> bool {
     let folder = TempDir::new().unwrap();
     let mut dir = take(folder.path(), durability, "first").unwrap();
-    assert!(!dir.tail_may_be_gone());
+    assert!(!dir.tail_may_be_lost());
     if close {
         dir.close().unwrap();
     }
     drop(dir);
-    let missing = take(folder.path(), durability, boot).unwrap().tail_may_be_gone();
+    let missing = take(folder.path(), durability, boot).unwrap().tail_may_be_lost();
     // The result persists: a third opening in the same boot as the second one must return it too.
     assert_eq!(
-        take(folder.path(), durability, boot).unwrap().tail_may_be_gone(),
+        take(folder.path(), durability, boot).unwrap().tail_may_be_lost(),
         missing || boot.is_empty() && !close && durability != Durability::Fsync
     );
     missing
@@ -49,7 +49,7 @@ fn tail_may_be_missing_after_power_loss_without_fsync() {
 fn changed_durability_still_reports_a_missing_tail() {
     let folder = TempDir::new().unwrap();
     drop(take(folder.path(), Durability::ASYNC, "first").unwrap());
-    assert!(take(folder.path(), Durability::Fsync, "second").unwrap().tail_may_be_gone());
+    assert!(take(folder.path(), Durability::Fsync, "second").unwrap().tail_may_be_lost());
 }
 
 fn fjall(path: &Path) -> String {
@@ -117,7 +117,7 @@ fn second_process_cannot_open_the_log() {
 #[test]
 fn interrupted_creation_is_repeated() {
     let folder = TempDir::new().unwrap();
-    let dir = DataDir::take(folder.path(), BackendKind::Fjall, Durability::Fsync).unwrap();
+    let dir = DataDir::open(folder.path(), BackendKind::Fjall, Durability::Fsync).unwrap();
     fs::write(dir.engine_folder().join("lock"), "").unwrap();
     drop(dir);
     drop(FjallBackend::open(folder.path(), Durability::Fsync).unwrap());

@@ -120,7 +120,7 @@ impl LogError {
 
 /// Returns whether an error of a storage engine is caused by damaged files, and not by a disk that is full, missing or
 /// inaccessible.
-pub(super) fn comes_from_damage(error: &io::Error) -> bool {
+pub(super) fn indicates_damage(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData | io::ErrorKind::NotFound

@@ -12,13 +12,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::super::ids::ShardId;
-use super::backend::{BackendKind, Change, Durability, LogBackend, Mark, StoredShard};
+use super::backend::{BackendKind, Durability, LogBackend, LogChange, Mark, StoredShard};
 use super::blocking::blocking;
+use super::commit_counter::CommitCounter;
 use super::data_dir::DataDir;
-use super::error::{LogError, comes_from_damage};
+use super::error::{LogError, indicates_damage};
 use super::fjall_journal::{self, JournalError};
 use super::keys;
-use super::seal::Commits;
 
 /// Size of a shard's memtable, in bytes, at which it is written to disk. Each shard has its own.
 const MEMTABLE_BYTES: u64 = 16 << 20;
@@ -30,14 +30,14 @@ const CACHE_BYTES: u64 = 8 << 20;
 
 /// Stores the logs of a node's shards in a fjall database.
 pub struct FjallBackend {
-    inner: Arc<Inner>,
+    inner: Arc<FjallInner>,
 }
 
-struct Inner {
-    place: String,
+struct FjallInner {
+    location: String,
     db: Database,
     marks: Keyspace,
-    commits: Mutex<Commits>,
+    commits: Mutex<CommitCounter>,
     logs: Mutex<BTreeMap<ShardId, Keyspace>>,
     /// Declared last, so that the directory stays locked until the database is dropped.
     dir: Mutex<DataDir>,
@@ -45,7 +45,7 @@ struct Inner {
 
 impl fmt::Debug for FjallBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "FjallBackend({})", self.inner.place)
+        write!(f, "FjallBackend({})", self.inner.location)
     }
 }
 
@@ -55,7 +55,7 @@ impl FjallBackend {
     /// # Errors
     /// Returns an error if the directory does not contain a fjall log, is in use by another process, or is damaged.
     pub fn open(folder: &Path, durability: Durability) -> Result<Self, LogError> {
-        let mut dir = DataDir::take(folder, BackendKind::Fjall, durability)?;
+        let mut dir = DataDir::open(folder, BackendKind::Fjall, durability)?;
         let refused = |why: String| LogError::Directory { path: folder.to_owned(), why };
         let broken = |why: String| LogError::Broken { path: folder.to_owned(), why };
         fjall_journal::check(&dir.engine_folder()).map_err(|error| match error {
@@ -77,16 +77,16 @@ impl FjallBackend {
             .map_err(engine_failed)?;
         let marks = db.keyspace("marks", options).map_err(engine_failed)?;
         let commits = if dir.is_fresh() {
-            Commits::found(folder)
+            CommitCounter::create(folder)
         } else {
-            let stored = marks.get(Commits::KEY).map_err(engine_failed)?;
-            Commits::resume(folder, stored.as_deref())
+            let stored = marks.get(CommitCounter::KEY).map_err(engine_failed)?;
+            CommitCounter::resume(folder, stored.as_deref())
         };
         let commits = Mutex::new(commits.map_err(broken)?);
         db.persist(PersistMode::SyncData).map_err(engine_failed)?;
-        dir.founded()?;
-        let inner = Inner {
-            place: folder.display().to_string(),
+        dir.mark_created()?;
+        let inner = FjallInner {
+            location: folder.display().to_string(),
             dir: Mutex::new(dir),
             db,
             marks,
@@ -100,7 +100,7 @@ impl FjallBackend {
 fn is_damage(error: &fjall::Error) -> bool {
     match error {
         fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => {
-            comes_from_damage(error)
+            indicates_damage(error)
         }
         fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
         _ => true,
@@ -116,9 +116,9 @@ fn options() -> KeyspaceCreateOptions {
         .filter_policy(FilterPolicy::all(FilterPolicyEntry::None))
 }
 
-impl Inner {
+impl FjallInner {
     fn failed(&self, doing: &'static str, error: &dyn fmt::Display) -> LogError {
-        LogError::Engine { doing, place: self.place.clone(), why: error.to_string() }
+        LogError::Engine { doing, place: self.location.clone(), why: error.to_string() }
     }
 
     /// Returns the keyspace of a shard's entries, and creates it if it does not exist.
@@ -133,23 +133,23 @@ impl Inner {
         Ok(log)
     }
 
-    fn commit(&self, changes: Vec<Change>, durable: bool) -> Result<(), LogError> {
+    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> Result<(), LogError> {
         let failed = |error: fjall::Error| self.failed("writing the log", &error);
         let mut commits = self.commits.lock();
         let mode = if durable { PersistMode::SyncData } else { PersistMode::Buffer };
         let mut batch = self.db.batch().durability(Some(mode));
         let number = commits.next().map_err(|error| self.failed("writing the log", &error))?;
-        batch.insert(&self.marks, Commits::KEY, number);
+        batch.insert(&self.marks, CommitCounter::KEY, number);
         for change in changes {
             match change {
-                Change::Append { shard, index, record } => {
+                LogChange::Append { shard, index, record } => {
                     batch.insert(&self.log(shard)?, index.to_be_bytes(), record.as_ref());
                 }
-                Change::Remove { shard, first, last } => {
+                LogChange::Remove { shard, first, last } => {
                     let log = self.log(shard)?;
                     (first..=last).for_each(|index| batch.remove(&log, index.to_be_bytes()));
                 }
-                Change::Mark { shard, mark, record } => {
+                LogChange::Mark { shard, mark, record } => {
                     batch.insert(&self.marks, keys::mark(shard, mark), record.as_ref());
                 }
             }
@@ -213,9 +213,9 @@ impl Inner {
 }
 
 impl LogBackend for FjallBackend {
-    fn commit(&self, changes: Vec<Change>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
+    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
         let inner = self.inner.clone();
-        blocking(self.place(), "writing the log", move || inner.commit(changes, durable)).boxed()
+        blocking(self.location(), "writing the log", move || inner.commit(changes, durable)).boxed()
     }
 
     fn read(
@@ -226,28 +226,29 @@ impl LogBackend for FjallBackend {
         max_bytes: usize,
     ) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
         let inner = self.inner.clone();
-        blocking(self.place(), "reading the log", move || inner.read(shard, first, last, max_bytes)).boxed()
+        blocking(self.location(), "reading the log", move || inner.read(shard, first, last, max_bytes))
+            .boxed()
     }
 
     fn shard(&self, shard: ShardId) -> BoxFuture<'_, Result<StoredShard, LogError>> {
         let inner = self.inner.clone();
-        blocking(self.place(), "reading the log", move || inner.shard(shard)).boxed()
+        blocking(self.location(), "reading the log", move || inner.shard(shard)).boxed()
     }
 
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {
         let inner = self.inner.clone();
-        blocking(self.place(), "closing the log", move || inner.close()).boxed()
+        blocking(self.location(), "closing the log", move || inner.close()).boxed()
     }
 
-    fn tail_may_be_gone(&self) -> bool {
-        self.inner.dir.lock().tail_may_be_gone()
+    fn tail_may_be_lost(&self) -> bool {
+        self.inner.dir.lock().tail_may_be_lost()
     }
 
     fn accept_tail(&self) -> Result<(), LogError> {
         self.inner.dir.lock().accept_tail()
     }
 
-    fn place(&self) -> String {
-        self.inner.place.clone()
+    fn location(&self) -> String {
+        self.inner.location.clone()
     }
 }

@@ -55,16 +55,16 @@ pub(super) fn check(folder: &Path) -> Result<(), JournalError> {
     journals.sort();
     let last = journals.last().map(|(number, _)| *number);
     for (number, file) in journals {
-        let sound = sound_bytes(&file)?;
-        let rest = read_rest(&file, sound)?;
+        let intact = intact_bytes(&file)?;
+        let rest = read_rest(&file, intact)?;
         let torn = rest.iter().any(|byte| *byte != 0);
-        if torn && (Some(number) != last || holds_a_batch(&rest)) {
-            return Err(JournalError::Damaged { file, offset: sound });
+        if torn && (Some(number) != last || contains_batch(&rest)) {
+            return Err(JournalError::Damaged { file, offset: intact });
         }
         if torn {
-            tracing::warn!(file = %file.display(), offset = sound, "removing the journal's incomplete last write");
+            tracing::warn!(file = %file.display(), offset = intact, "removing the journal's incomplete last write");
             let file = OpenOptions::new().write(true).open(&file)?;
-            file.set_len(sound)?;
+            file.set_len(intact)?;
             file.sync_all()?;
         }
     }
@@ -72,13 +72,13 @@ pub(super) fn check(folder: &Path) -> Result<(), JournalError> {
 }
 
 /// Returns the total size in bytes of the intact batches at the beginning of a journal.
-fn sound_bytes(path: &Path) -> io::Result<u64> {
+fn intact_bytes(path: &Path) -> io::Result<u64> {
     let mut reader = BufReader::with_capacity(1 << 18, File::open(path)?);
-    let mut sound = 0;
+    let mut intact = 0;
     while let Some(bytes) = batch(&mut reader)? {
-        sound += bytes;
+        intact += bytes;
     }
-    Ok(sound)
+    Ok(intact)
 }
 
 fn read_rest(path: &Path, from: u64) -> io::Result<Vec<u8>> {
@@ -90,7 +90,7 @@ fn read_rest(path: &Path, from: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Returns whether `bytes` contain an intact batch after the end of a damaged one.
-fn holds_a_batch(bytes: &[u8]) -> bool {
+fn contains_batch(bytes: &[u8]) -> bool {
     let ends = bytes.windows(TRAILER.len()).enumerate().filter(|(_, window)| window == TRAILER);
     ends.filter_map(|(at, _)| bytes.get(at + TRAILER.len()..))
         .any(|mut rest| matches!(batch(&mut rest), Ok(Some(_))))
@@ -98,20 +98,20 @@ fn holds_a_batch(bytes: &[u8]) -> bool {
 
 /// Returns the size of the next batch in bytes, or `None` if it is not intact.
 fn batch(reader: &mut impl Read) -> io::Result<Option<u64>> {
-    let next = Batch { reader, hasher: Xxh3::new(), bytes: 0 };
+    let next = JournalBatchReader { reader, hasher: Xxh3::new(), bytes: 0 };
     match next.read() {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(None),
         result => result,
     }
 }
 
-struct Batch<'a, R> {
+struct JournalBatchReader<'a, R> {
     reader: &'a mut R,
     hasher: Xxh3,
     bytes: u64,
 }
 
-impl<R: Read> Batch<'_, R> {
+impl<R: Read> JournalBatchReader<'_, R> {
     fn read(mut self) -> io::Result<Option<u64>> {
         let [tag] = self.take()?;
         if tag != START {
@@ -130,8 +130,8 @@ impl<R: Read> Batch<'_, R> {
         let sum = self.hasher.digest();
         let tag = self.take()?;
         let found = u64::from_le_bytes(self.take()?);
-        let sound = tag == [END] && found == sum && self.take()? == *TRAILER;
-        Ok(sound.then_some(self.bytes))
+        let intact = tag == [END] && found == sum && self.take()? == *TRAILER;
+        Ok(intact.then_some(self.bytes))
     }
 
     fn take<const N: usize>(&mut self) -> io::Result<[u8; N]> {

@@ -8,38 +8,38 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::super::ids::ShardId;
-use super::backend::{Change, LogBackend, Mark, StoredShard};
+use super::backend::{LogBackend, LogChange, Mark, StoredShard};
 use super::error::LogError;
 
 /// Stores logs in memory. Clones share their content, so that a test can reopen the log.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryBackend {
-    kept: Arc<Mutex<Kept>>,
+    log: Arc<Mutex<MemoryLog>>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct MemoryLog {
     entries: BTreeMap<(ShardId, u64), Bytes>,
     marks: BTreeMap<(ShardId, Mark), Bytes>,
 }
 
-impl Kept {
+impl MemoryLog {
     fn first_of(&self, shard: ShardId, first: u64, last: u64) -> Option<(ShardId, u64)> {
         let (key, _) = self.entries.range((shard, first)..).next()?;
         (*key <= (shard, last)).then_some(*key)
     }
 
-    fn change(&mut self, change: Change) {
+    fn change(&mut self, change: LogChange) {
         match change {
-            Change::Append { shard, index, record } => {
+            LogChange::Append { shard, index, record } => {
                 self.entries.insert((shard, index), record);
             }
-            Change::Remove { shard, first, last } => {
+            LogChange::Remove { shard, first, last } => {
                 while let Some(key) = self.first_of(shard, first, last) {
                     self.entries.remove(&key);
                 }
             }
-            Change::Mark { shard, mark, record } => {
+            LogChange::Mark { shard, mark, record } => {
                 self.marks.insert((shard, mark), record);
             }
         }
@@ -47,9 +47,9 @@ impl Kept {
 }
 
 impl LogBackend for MemoryBackend {
-    fn commit(&self, changes: Vec<Change>, _durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
-        let mut kept = self.kept.lock();
-        changes.into_iter().for_each(|change| kept.change(change));
+    fn commit(&self, changes: Vec<LogChange>, _durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
+        let mut log = self.log.lock();
+        changes.into_iter().for_each(|change| log.change(change));
         ready(Ok(())).boxed()
     }
 
@@ -60,11 +60,11 @@ impl LogBackend for MemoryBackend {
         last: u64,
         max_bytes: usize,
     ) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
-        let kept = self.kept.lock();
+        let log = self.log.lock();
         let mut found = Vec::new();
         let mut bytes = 0;
         if first <= last {
-            for ((_, index), record) in kept.entries.range((shard, first)..=(shard, last)) {
+            for ((_, index), record) in log.entries.range((shard, first)..=(shard, last)) {
                 bytes += record.len();
                 if bytes > max_bytes && !found.is_empty() {
                     break;
@@ -76,12 +76,12 @@ impl LogBackend for MemoryBackend {
     }
 
     fn shard(&self, shard: ShardId) -> BoxFuture<'_, Result<StoredShard, LogError>> {
-        let kept = self.kept.lock();
-        let mut entries = kept.entries.range((shard, 0)..=(shard, u64::MAX)).map(|((_, index), _)| *index);
+        let log = self.log.lock();
+        let mut entries = log.entries.range((shard, 0)..=(shard, u64::MAX)).map(|((_, index), _)| *index);
         let first = entries.next();
         let mut stored = StoredShard { first, last: entries.next_back().or(first), ..StoredShard::default() };
         for mark in Mark::ALL {
-            *stored.mark_mut(mark) = kept.marks.get(&(shard, mark)).cloned();
+            *stored.mark_mut(mark) = log.marks.get(&(shard, mark)).cloned();
         }
         ready(Ok(stored)).boxed()
     }
@@ -91,7 +91,7 @@ impl LogBackend for MemoryBackend {
     }
 
     /// Returns `false`: a new store has no earlier entries.
-    fn tail_may_be_gone(&self) -> bool {
+    fn tail_may_be_lost(&self) -> bool {
         false
     }
 
@@ -99,7 +99,7 @@ impl LogBackend for MemoryBackend {
         Ok(())
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         "memory".into()
     }
 }

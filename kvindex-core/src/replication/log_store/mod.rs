@@ -5,6 +5,7 @@
 
 mod backend;
 mod blocking;
+mod commit_counter;
 mod committer;
 mod data_dir;
 mod error;
@@ -14,7 +15,6 @@ mod keys;
 mod memory;
 mod raft_storage;
 mod record;
-mod seal;
 mod shard_log;
 mod sled;
 mod sled_flush;
@@ -33,8 +33,8 @@ mod suite_test;
 
 pub use self::fjall::FjallBackend;
 pub use self::sled::SledBackend;
-pub use backend::{BackendKind, Change, Durability, LogBackend, Mark, StoredShard};
-pub use committer::{LogStore, Urgency};
+pub use backend::{BackendKind, Durability, LogBackend, LogChange, Mark, StoredShard};
+pub use committer::{LogStore, WriteMode};
 pub use error::LogError;
 pub use memory::MemoryBackend;
 pub(crate) use shard_log::ShardLog;

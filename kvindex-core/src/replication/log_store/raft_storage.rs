@@ -7,7 +7,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 
-use super::super::raft::{Entry, LogId, Raft, Vote};
+use super::super::raft::{LogEntry, LogId, Raft, Vote};
 use super::shard_log::ShardLog;
 
 /// Size of the entries read at once, in bytes, for replication to a follower and while a backlog is applied.
@@ -32,7 +32,7 @@ impl RaftLogReader<Raft> for ShardLog {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, io::Error> {
+    ) -> Result<Vec<LogEntry>, io::Error> {
         match bounds(&range) {
             Some((first, last)) => Ok(self.entries(first, last, usize::MAX).await?),
             None => Ok(Vec::new()),
@@ -43,7 +43,7 @@ impl RaftLogReader<Raft> for ShardLog {
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
-    ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
+    ) -> impl Stream<Item = Result<LogEntry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
@@ -62,7 +62,7 @@ impl RaftLogReader<Raft> for ShardLog {
         Ok(self.state.lock().vote)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, io::Error> {
         match end.checked_sub(1) {
             Some(last) => Ok(self.entries(start, last, READ_BYTES).await?),
             None => Ok(Vec::new()),
@@ -96,7 +96,7 @@ impl RaftLogStorage<Raft> for ShardLog {
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Raft>) -> Result<(), io::Error>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().collect();

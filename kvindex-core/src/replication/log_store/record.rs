@@ -20,14 +20,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::super::ids::{NodeAddress, NodeId, ShardId};
-use super::super::raft::{Entry, LogId, Payload, Vote};
+use super::super::raft::{LogEntry, LogId, Payload, Vote};
 use super::backend::Mark;
 use super::error::LogError;
 
 const VERSION: u8 = 1;
-const CHECKSUM: usize = 8;
-const ENTRY_HEAD: usize = 18;
-const MARK: usize = 25 + CHECKSUM;
+const CHECKSUM_BYTES: usize = 8;
+const ENTRY_HEADER_BYTES: usize = 18;
+const MARK_BYTES: usize = 25 + CHECKSUM_BYTES;
 
 const BLANK: u8 = 0;
 const COMMANDS: u8 = 1;
@@ -35,24 +35,24 @@ const MEMBERSHIP: u8 = 2;
 
 /// Identifies a record in its checksum and in messages.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct At<'a> {
+pub(super) struct RecordContext<'a> {
     pub(super) shard: ShardId,
-    pub(super) what: What,
+    pub(super) key: RecordKey,
     /// Directory of the log.
     pub(super) place: &'a str,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum What {
+pub(super) enum RecordKey {
     Entry(u64),
     Mark(Mark),
 }
 
-impl At<'_> {
+impl RecordContext<'_> {
     fn describe(&self) -> String {
-        match self.what {
-            What::Entry(index) => format!("entry {index}"),
-            What::Mark(mark) => format!("mark {mark:?}").to_lowercase(),
+        match self.key {
+            RecordKey::Entry(index) => format!("entry {index}"),
+            RecordKey::Mark(mark) => format!("mark {mark:?}").to_lowercase(),
         }
     }
 
@@ -68,9 +68,9 @@ impl At<'_> {
     fn checksum(&self, bytes: &[u8]) -> u64 {
         let mut hasher = Xxh3::new();
         hasher.update(&self.shard.0.to_le_bytes());
-        match self.what {
-            What::Entry(index) => hasher.update(&index.to_le_bytes()),
-            What::Mark(mark) => hasher.update(&[mark.byte()]),
+        match self.key {
+            RecordKey::Entry(index) => hasher.update(&index.to_le_bytes()),
+            RecordKey::Mark(mark) => hasher.update(&[mark.byte()]),
         }
         hasher.update(bytes);
         hasher.digest()
@@ -85,11 +85,11 @@ impl At<'_> {
     /// Returns the record without its checksum, after verifying checksum and version.
     fn open(&self, record: &Bytes, at_least: usize) -> Result<Bytes, LogError> {
         let found = record.first().copied().ok_or_else(|| self.damaged("the record is empty"))?;
-        if record.len() < at_least + CHECKSUM {
+        if record.len() < at_least + CHECKSUM_BYTES {
             return Err(self.damaged(format!("the record has only {} bytes", record.len())));
         }
-        let body = record.slice(..record.len() - CHECKSUM);
-        if self.checksum(&body) != read_u64(record, record.len() - CHECKSUM) {
+        let body = record.slice(..record.len() - CHECKSUM_BYTES);
+        if self.checksum(&body) != read_u64(record, record.len() - CHECKSUM_BYTES) {
             return Err(self.damaged("wrong checksum"));
         }
         if found != VERSION {
@@ -120,14 +120,14 @@ struct StoredMembers {
 
 /// An entry, and the total size in bytes of the entries before it.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Stored {
-    pub(super) entry: Entry,
+pub(super) struct StoredEntry {
+    pub(super) entry: LogEntry,
     pub(super) position: u64,
 }
 
 /// Encodes an entry as a record.
-pub(super) fn encode_entry(shard: ShardId, entry: &Entry, position: u64) -> Result<Bytes, LogError> {
-    let at = At { shard, what: What::Entry(entry.log_id.index), place: "memory" };
+pub(super) fn encode_entry(shard: ShardId, entry: &LogEntry, position: u64) -> Result<Bytes, LogError> {
+    let at = RecordContext { shard, key: RecordKey::Entry(entry.log_id.index), place: "memory" };
     let (kind, payload) = match &entry.payload {
         EntryPayload::Blank => (BLANK, Bytes::new()),
         EntryPayload::Normal(Payload(bytes)) => (COMMANDS, bytes.clone()),
@@ -138,7 +138,7 @@ pub(super) fn encode_entry(shard: ShardId, entry: &Entry, position: u64) -> Resu
             (MEMBERSHIP, bytes.into())
         }
     };
-    let mut bytes = BytesMut::with_capacity(ENTRY_HEAD + payload.len() + CHECKSUM);
+    let mut bytes = BytesMut::with_capacity(ENTRY_HEADER_BYTES + payload.len() + CHECKSUM_BYTES);
     bytes.put_u8(VERSION);
     bytes.put_u8(kind);
     bytes.put_u64_le(entry.log_id.leader_id.term);
@@ -153,10 +153,10 @@ pub(super) fn decode_entry(
     index: u64,
     record: &Bytes,
     place: &str,
-) -> Result<Stored, LogError> {
-    let at = At { shard, what: What::Entry(index), place };
-    let body = at.open(record, ENTRY_HEAD)?;
-    let payload = body.slice(ENTRY_HEAD..);
+) -> Result<StoredEntry, LogError> {
+    let at = RecordContext { shard, key: RecordKey::Entry(index), place };
+    let body = at.open(record, ENTRY_HEADER_BYTES)?;
+    let payload = body.slice(ENTRY_HEADER_BYTES..);
     let payload = match body.get(1) {
         Some(&BLANK) => EntryPayload::Blank,
         Some(&COMMANDS) => EntryPayload::Normal(Payload(payload)),
@@ -170,18 +170,19 @@ pub(super) fn decode_entry(
         kind => return Err(at.damaged(format!("unknown kind {kind:?}"))),
     };
     let log_id = LogId::new_term_index(read_u64(&body, 2), index);
-    Ok(Stored { entry: Entry { log_id, payload }, position: read_u64(&body, 10) })
+    Ok(StoredEntry { entry: LogEntry { log_id, payload }, position: read_u64(&body, 10) })
 }
 
 fn encode_mark(shard: ShardId, mark: Mark, numbers: [u64; 3]) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(MARK);
+    let mut bytes = BytesMut::with_capacity(MARK_BYTES);
     bytes.put_u8(VERSION);
     numbers.iter().for_each(|number| bytes.put_u64_le(*number));
-    At { shard, what: What::Mark(mark), place: "memory" }.seal(bytes)
+    RecordContext { shard, key: RecordKey::Mark(mark), place: "memory" }.seal(bytes)
 }
 
 fn decode_mark(shard: ShardId, mark: Mark, record: &Bytes, place: &str) -> Result<[u64; 3], LogError> {
-    let body = At { shard, what: What::Mark(mark), place }.open(record, MARK - CHECKSUM)?;
+    let body = RecordContext { shard, key: RecordKey::Mark(mark), place }
+        .open(record, MARK_BYTES - CHECKSUM_BYTES)?;
     Ok([read_u64(&body, 1), read_u64(&body, 9), read_u64(&body, 17)])
 }
 

@@ -6,7 +6,7 @@ use openraft::{EntryPayload, Membership};
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::ids::{NodeAddress, NodeId, ShardId};
-use super::super::raft::{Entry, LogId, Payload, Vote};
+use super::super::raft::{LogEntry, LogId, Payload, Vote};
 use super::backend::Mark;
 use super::error::LogError;
 use super::record::{decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote};
@@ -15,20 +15,20 @@ use super::record::{decode_entry, decode_log_id, decode_vote, encode_entry, enco
 const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/log-records-v1.bin");
 const SHARD: ShardId = ShardId(0x0102);
 
-fn entries() -> Vec<Entry> {
+fn entries() -> Vec<LogEntry> {
     let id = |term, index| LogId::new_term_index(term, index);
     let address = |n: u16| NodeAddress { peer: format!("node-{n}:7000"), public: format!("node-{n}:8000") };
     let nodes: BTreeMap<_, _> = (1..=4).map(|n| (NodeId(n.into()), address(n))).collect();
     let voters = |ids: [u64; 3]| ids.map(NodeId).into_iter().collect::<BTreeSet<_>>();
     let changing = Membership::new(vec![voters([1, 2, 3]), voters([2, 3, 4])], nodes).unwrap();
     vec![
-        Entry { log_id: id(1, 0), payload: EntryPayload::Blank },
-        Entry {
+        LogEntry { log_id: id(1, 0), payload: EntryPayload::Blank },
+        LogEntry {
             log_id: id(1, 1),
             payload: EntryPayload::Normal(Payload(Bytes::from_static(b"some commands"))),
         },
-        Entry { log_id: id(3, 2), payload: EntryPayload::Membership(changing) },
-        Entry { log_id: id(u64::MAX, u64::MAX - 1), payload: EntryPayload::Normal(Payload(Bytes::new())) },
+        LogEntry { log_id: id(3, 2), payload: EntryPayload::Membership(changing) },
+        LogEntry { log_id: id(u64::MAX, u64::MAX - 1), payload: EntryPayload::Normal(Payload(Bytes::new())) },
     ]
 }
 

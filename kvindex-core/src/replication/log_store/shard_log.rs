@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::super::ids::{NodeId, ShardId};
-use super::super::raft::{Entry, LogId, Raft, Vote};
-use super::backend::{Change, Mark};
-use super::committer::{LogStore, Request, Urgency};
+use super::super::raft::{LogEntry, LogId, Raft, Vote};
+use super::backend::{LogChange, Mark};
+use super::committer::{LogStore, WriteMode, WriteRequest};
 use super::error::LogError;
-use super::record::{self, Stored};
+use super::record::{self, StoredEntry};
 use super::tail::Tail;
 
 /// Maximum number of entries removed in one commit, so that a long purge does not delay the writes of other shards.
@@ -22,13 +22,13 @@ const PURGE_STEP: u64 = 4096;
 pub(crate) struct ShardLog {
     shard: ShardId,
     store: LogStore,
-    pub(super) state: Arc<Mutex<State>>,
+    pub(super) state: Arc<Mutex<ShardLogState>>,
     /// Number of the last completed write of this shard.
     written: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
-pub(super) struct State {
+pub(super) struct ShardLogState {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
@@ -46,7 +46,7 @@ pub(super) struct State {
     truncations: u64,
 }
 
-impl State {
+impl ShardLogState {
     /// Returns the part of a range that the log contains, if any.
     fn clip(&self, first: u64, last: u64) -> Option<(u64, u64)> {
         let first = first.max(self.first);
@@ -64,13 +64,13 @@ impl LogStore {
 
 impl ShardLog {
     async fn open(store: LogStore, shard: ShardId) -> Result<Self, LogError> {
-        let place = store.backend().place();
+        let place = store.backend().location();
         let stored = store.backend().shard(shard).await?;
         let read = |bytes, mark| record::decode_log_id(shard, mark, bytes, &place);
         let vote = stored.vote.as_ref().map(|bytes| record::decode_vote(shard, bytes, &place)).transpose()?;
         let committed = stored.committed.as_ref().map(|bytes| read(bytes, Mark::Committed)).transpose()?;
         let purged = stored.purged.as_ref().map(|bytes| read(bytes, Mark::Purged)).transpose()?;
-        let mut state = State {
+        let mut state = ShardLogState {
             vote,
             committed: committed.map(|(id, _)| id),
             purged: purged.map(|(id, _)| id),
@@ -98,7 +98,7 @@ impl ShardLog {
         }
         state.first = state.first.max(first);
         let log = log(state);
-        log.measure(last).await?;
+        log.restore_bounds(last).await?;
         if let Some((first, last)) = leftover {
             log.remove_in_steps(first, last).await?;
         }
@@ -106,7 +106,7 @@ impl ShardLog {
     }
 
     /// Restores the log's bounds from its first and last entry.
-    async fn measure(&self, last: u64) -> Result<(), LogError> {
+    async fn restore_bounds(&self, last: u64) -> Result<(), LogError> {
         let first = self.state.lock().first;
         let (first, _) = self.read_one(first).await?;
         let (last, bytes) = self.read_one(last).await?;
@@ -128,14 +128,14 @@ impl ShardLog {
         if self.state.lock().last >= Some(had) {
             return;
         }
-        let place = self.store.backend().place();
+        let place = self.store.backend().location();
         self.store.fail(&LogError::LogLoss { shard: self.shard, leader, had: had.index, place });
     }
 
     /// Reads an entry from the store. Returns it with its stored size in bytes.
-    async fn read_one(&self, index: u64) -> Result<(Stored, u64), LogError> {
+    async fn read_one(&self, index: u64) -> Result<(StoredEntry, u64), LogError> {
         let found = self.store.backend().read(self.shard, index, index, 0).await?;
-        let place = self.store.backend().place();
+        let place = self.store.backend().location();
         let Some((_, bytes)) = found.first() else {
             return Err(LogError::Hole { shard: self.shard, missing: index, place });
         };
@@ -149,8 +149,8 @@ impl ShardLog {
         first: u64,
         last: u64,
         max_bytes: usize,
-    ) -> Result<(Vec<Entry>, usize), LogError> {
-        let place = self.store.backend().place();
+    ) -> Result<(Vec<LogEntry>, usize), LogError> {
+        let place = self.store.backend().location();
         let mut entries = Vec::new();
         let mut size = 0;
         let found = self.store.backend().read(self.shard, first, last, max_bytes).await?;
@@ -171,7 +171,7 @@ impl ShardLog {
         first: u64,
         last: u64,
         max_bytes: usize,
-    ) -> Result<Vec<Entry>, LogError> {
+    ) -> Result<Vec<LogEntry>, LogError> {
         let found = self.try_entries(first, last, max_bytes).await;
         if let Err(error) = &found
             && error.is_damage()
@@ -181,7 +181,7 @@ impl ShardLog {
         found
     }
 
-    async fn try_entries(&self, first: u64, last: u64, max_bytes: usize) -> Result<Vec<Entry>, LogError> {
+    async fn try_entries(&self, first: u64, last: u64, max_bytes: usize) -> Result<Vec<LogEntry>, LogError> {
         self.store.check()?;
         loop {
             let (stored, tail, truncations) = {
@@ -202,7 +202,7 @@ impl ShardLog {
                 }
                 let next = entries.last().map_or(first, |entry| entry.log_id.index + 1);
                 if next <= last {
-                    return self.cut_short(entries, first, next, max_bytes);
+                    return self.check_short_read(entries, first, next, max_bytes);
                 }
             }
             for (entry, bytes) in tail {
@@ -218,24 +218,24 @@ impl ShardLog {
 
     /// Decides on a read that returned only the beginning of a range. This is correct if `max_bytes` was reached, or if
     /// the beginning of the log was purged during the read. Otherwise an entry is missing.
-    fn cut_short(
+    fn check_short_read(
         &self,
-        entries: Vec<Entry>,
+        entries: Vec<LogEntry>,
         first: u64,
         missing: u64,
         max_bytes: usize,
-    ) -> Result<Vec<Entry>, LogError> {
+    ) -> Result<Vec<LogEntry>, LogError> {
         let purged = self.state.lock().first > first;
         if purged || max_bytes != usize::MAX && !entries.is_empty() {
             return Ok(entries);
         }
-        Err(LogError::Hole { shard: self.shard, missing, place: self.store.backend().place() })
+        Err(LogError::Hole { shard: self.shard, missing, place: self.store.backend().location() })
     }
 
     /// Queues a write without waiting for it. After a failure, the next call returns the error.
-    async fn queue(&self, changes: Vec<Change>, urgency: Urgency) -> Result<(), LogError> {
+    async fn queue(&self, changes: Vec<LogChange>, mode: WriteMode) -> Result<(), LogError> {
         let done = Box::new(|_| ());
-        self.store.place().await?.send(Request { changes, urgency, done });
+        self.store.reserve().await?.send(WriteRequest { changes, mode, done });
         Ok(())
     }
 
@@ -245,7 +245,7 @@ impl ShardLog {
         let mut from = first;
         while from <= last {
             let to = last.min(from.saturating_add(PURGE_STEP - 1));
-            self.queue(vec![Change::Remove { shard, first: from, last: to }], Urgency::Ordinary).await?;
+            self.queue(vec![LogChange::Remove { shard, first: from, last: to }], WriteMode::Normal).await?;
             from = to + 1;
         }
         Ok(())
@@ -268,36 +268,36 @@ impl ShardLog {
     /// Appends entries. They can be read immediately; `callback` is called once they are stored.
     pub(super) async fn append_entries(
         &self,
-        entries: Vec<Entry>,
+        entries: Vec<LogEntry>,
         callback: IOFlushed<Raft>,
     ) -> Result<(), LogError> {
-        let place = self.store.place().await?;
+        let permit = self.store.reserve().await?;
         let mut state = self.state.lock();
         state.tail.trim(self.written.load(Ordering::Relaxed));
         let write = state.queued + 1;
         let mut changes = Vec::with_capacity(entries.len());
-        let mut urgency = Urgency::Ordinary;
+        let mut mode = WriteMode::Normal;
         // If an entry is rejected, the log stays unchanged.
-        let (mut end, mut last, mut held) = (state.end, state.last, Vec::with_capacity(entries.len()));
+        let (mut end, mut last, mut appended) = (state.end, state.last, Vec::with_capacity(entries.len()));
         for entry in entries {
             let index = entry.log_id.index;
             if let Some(last) = last.filter(|last| last.index.checked_add(1) != Some(index)) {
                 return Err(LogError::NotNext { shard: self.shard, found: index, last: last.index });
             }
             if matches!(entry.payload, EntryPayload::Membership(_)) {
-                urgency = Urgency::Flushed;
+                mode = WriteMode::Flushed;
             }
             let record = record::encode_entry(self.shard, &entry, end)?;
             let (position, bytes) = (end, record.len());
             end += bytes as u64;
             last = Some(entry.log_id);
-            changes.push(Change::Append { shard: self.shard, index, record });
-            held.push((entry, position, bytes));
+            changes.push(LogChange::Append { shard: self.shard, index, record });
+            appended.push((entry, position, bytes));
         }
-        if let Some((first, ..)) = held.first().filter(|_| state.last.is_none()) {
+        if let Some((first, ..)) = appended.first().filter(|_| state.last.is_none()) {
             state.first = first.log_id.index;
         }
-        for (entry, position, bytes) in held {
+        for (entry, position, bytes) in appended {
             state.tail.push(entry, position, bytes, write);
         }
         (state.end, state.last, state.queued) = (end, last, write);
@@ -309,7 +309,7 @@ impl ShardLog {
             callback.io_completed(result.map_err(Into::into));
         });
         // Sent while the lock is held, so that writes are queued in the order of their numbers.
-        place.send(Request { changes, urgency, done });
+        permit.send(WriteRequest { changes, mode, done });
         Ok(())
     }
 
@@ -318,7 +318,7 @@ impl ShardLog {
         let (shard, keep_until) = (self.shard, keep.map(|id| id.index));
         let from = keep_until.map_or(0, |index| index + 1).max(self.state.lock().first);
         let position = self.position(from).await?;
-        let place = self.store.place().await?;
+        let permit = self.store.reserve().await?;
         let mut state = self.state.lock();
         let Some(last) = state.last.filter(|last| last.index >= from) else {
             return Ok(());
@@ -330,8 +330,8 @@ impl ShardLog {
         state.last = keep.or(state.purged);
         state.end = position;
         state.truncations += 1;
-        let changes = vec![Change::Remove { shard, first: from, last: last.index }];
-        place.send(Request { changes, urgency: Urgency::Ordinary, done: Box::new(|_| ()) });
+        let changes = vec![LogChange::Remove { shard, first: from, last: last.index }];
+        permit.send(WriteRequest { changes, mode: WriteMode::Normal, done: Box::new(|_| ()) });
         Ok(())
     }
 
@@ -356,7 +356,7 @@ impl ShardLog {
         };
         // The mark is written first. If the removal is interrupted, the remaining entries are already marked as purged.
         let record = record::encode_log_id(shard, Mark::Purged, &upto, position);
-        self.queue(vec![Change::Mark { shard, mark: Mark::Purged, record }], Urgency::Ordinary).await?;
+        self.queue(vec![LogChange::Mark { shard, mark: Mark::Purged, record }], WriteMode::Normal).await?;
         match last {
             Some(last) if first <= last => self.remove_in_steps(first, last).await,
             _ => Ok(()),
@@ -367,8 +367,8 @@ impl ShardLog {
     pub(super) async fn vote(&self, vote: &Vote) -> Result<(), LogError> {
         let shard = self.shard;
         let record = record::encode_vote(shard, vote);
-        let change = Change::Mark { shard, mark: Mark::Vote, record };
-        self.store.write(vec![change], Urgency::Flushed).await?;
+        let change = LogChange::Mark { shard, mark: Mark::Vote, record };
+        self.store.write(vec![change], WriteMode::Flushed).await?;
         self.state.lock().vote = Some(*vote);
         Ok(())
     }
@@ -381,6 +381,6 @@ impl ShardLog {
         };
         self.state.lock().committed = committed;
         let record = record::encode_log_id(shard, Mark::Committed, &id, 0);
-        self.queue(vec![Change::Mark { shard, mark: Mark::Committed, record }], Urgency::Lazy).await
+        self.queue(vec![LogChange::Mark { shard, mark: Mark::Committed, record }], WriteMode::Lazy).await
     }
 }

@@ -10,11 +10,11 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use super::super::ids::{NodeAddress, NodeId, ShardId};
-use super::super::raft::{Entry, LogId, Payload, Raft, Vote};
+use super::super::raft::{LogEntry, LogId, Payload, Raft, Vote};
 use super::record;
 use super::{
-    BackendKind, Change, Durability, FjallBackend, LogBackend, LogError, LogStore, MemoryBackend, ShardLog,
-    SledBackend, Urgency,
+    BackendKind, Durability, FjallBackend, LogBackend, LogChange, LogError, LogStore, MemoryBackend,
+    ShardLog, SledBackend, WriteMode,
 };
 
 /// Storage for a log that can be closed and reopened.
@@ -58,29 +58,29 @@ impl Storage {
 
 const ALL: [BackendKind; 3] = [BackendKind::Fjall, BackendKind::Sled, BackendKind::Memory];
 
-fn entry(term: u64, index: u64, payload: EntryPayload<Payload, NodeId, NodeAddress>) -> Entry {
-    Entry { log_id: LogId::new_term_index(term, index), payload }
+fn entry(term: u64, index: u64, payload: EntryPayload<Payload, NodeId, NodeAddress>) -> LogEntry {
+    LogEntry { log_id: LogId::new_term_index(term, index), payload }
 }
 
-fn commands(term: u64, index: u64, bytes: usize) -> Entry {
+fn commands(term: u64, index: u64, bytes: usize) -> LogEntry {
     let payload = Payload(vec![u8::try_from(index % 251).unwrap(); bytes].into());
     entry(term, index, EntryPayload::Normal(payload))
 }
 
-async fn append(log: &mut ShardLog, entries: Vec<Entry>) {
+async fn append(log: &mut ShardLog, entries: Vec<LogEntry>) {
     let (sender, receiver) = Raft::oneshot();
     log.append(entries, IOFlushed::signal(sender)).await.unwrap();
     receiver.await.unwrap().unwrap();
 }
 
-async fn all(log: &mut ShardLog) -> Vec<Entry> {
+async fn all(log: &mut ShardLog) -> Vec<LogEntry> {
     log.try_get_log_entries(..).await.unwrap()
 }
 
 /// Expected content of the log.
 #[derive(Debug, Default)]
 struct Model {
-    entries: Vec<Entry>,
+    entries: Vec<LogEntry>,
     purged: Option<LogId>,
     vote: Option<Vote>,
 }
@@ -202,7 +202,7 @@ async fn follows_the_model(storage: &Storage, steps: &[Step]) {
         match step {
             Step::Reopen => store.close().await.unwrap(),
             // The memory backend has no lock to wait for. This write completes after all queued ones.
-            Step::Drop => store.write(Vec::new(), Urgency::Ordinary).await.unwrap(),
+            Step::Drop => store.write(Vec::new(), WriteMode::Normal).await.unwrap(),
             step => pairs[at % 2].step(step, term).await,
         }
         if matches!(step, Step::Reopen | Step::Drop) {
@@ -333,10 +333,10 @@ async fn damage(
     index: u64,
     record: Vec<u8>,
 ) {
-    let change = Change::Append { shard, index, record: record.into() };
+    let change = LogChange::Append { shard, index, record: record.into() };
     // Damage stops a store. Each case uses a new one, which has no entries in memory.
     let store = LogStore::start(Arc::clone(backend), Durability::Fsync);
-    store.write(vec![change], Urgency::Ordinary).await.unwrap();
+    store.write(vec![change], WriteMode::Normal).await.unwrap();
     let log = store.shard_log(shard).await.unwrap();
     let error = log.entries(0, 4, usize::MAX).await.unwrap_err();
     let place = match storage.kind {

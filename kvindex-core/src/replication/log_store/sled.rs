@@ -18,12 +18,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::ids::ShardId;
-use super::backend::{BackendKind, Change, Durability, LogBackend, Mark, StoredShard};
+use super::backend::{BackendKind, Durability, LogBackend, LogChange, Mark, StoredShard};
 use super::blocking::blocking;
+use super::commit_counter::CommitCounter;
 use super::data_dir::DataDir;
-use super::error::{LogError, comes_from_damage};
+use super::error::{LogError, indicates_damage};
 use super::keys;
-use super::seal::Commits;
 use super::sled_flush;
 
 /// Small, because recent entries are read from this crate's own cache. sled's default is 1 GiB.
@@ -31,23 +31,23 @@ const CACHE_BYTES: u64 = 32 << 20;
 
 /// Stores the logs of a node's shards in a sled database.
 pub struct SledBackend {
-    inner: Arc<Inner>,
+    inner: Arc<SledInner>,
 }
 
-struct Inner {
-    place: String,
+struct SledInner {
+    location: String,
     /// `None` only while the value is dropped.
     db: Option<Db>,
     /// Directory of the database, used to flush its file system.
     folder: File,
-    commits: Mutex<Commits>,
+    commits: Mutex<CommitCounter>,
     /// Declared last, so that the directory stays locked until the database is dropped.
     dir: Mutex<DataDir>,
 }
 
 impl fmt::Debug for SledBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SledBackend({})", self.inner.place)
+        write!(f, "SledBackend({})", self.inner.location)
     }
 }
 
@@ -57,7 +57,7 @@ impl SledBackend {
     /// # Errors
     /// Returns an error if the directory does not contain a sled log, is in use by another process, or is damaged.
     pub fn open(folder: &Path, durability: Durability) -> Result<Self, LogError> {
-        let dir = DataDir::take(folder, BackendKind::Sled, durability)?;
+        let dir = DataDir::open(folder, BackendKind::Sled, durability)?;
         let why = |error: &dyn fmt::Display| format!("sled cannot open this log: {error}");
         let broken = |error: &dyn fmt::Display| LogError::Broken { path: folder.to_owned(), why: why(error) };
         let refused =
@@ -74,21 +74,21 @@ impl SledBackend {
             .map_err(|error| error.map_or_else(|| broken(&"its files are damaged"), failed))?;
         let folder_file = File::open(&engine).map_err(|error| refused(&error))?;
         let commits = if dir.is_fresh() {
-            Commits::found(folder)
+            CommitCounter::create(folder)
         } else {
-            let stored = db.get(Commits::KEY).map_err(failed)?;
-            Commits::resume(folder, stored.as_deref())
+            let stored = db.get(CommitCounter::KEY).map_err(failed)?;
+            CommitCounter::resume(folder, stored.as_deref())
         };
         let commits = commits.map_err(|why| broken(&why))?;
-        let inner = Inner {
-            place: folder.display().to_string(),
+        let inner = SledInner {
+            location: folder.display().to_string(),
             dir: Mutex::new(dir),
             db: Some(db),
             folder: folder_file,
             commits: Mutex::new(commits),
         };
         inner.flush()?;
-        inner.dir.lock().founded()?;
+        inner.dir.lock().mark_created()?;
         Ok(Self { inner: Arc::new(inner) })
     }
 }
@@ -114,18 +114,18 @@ fn open_engine(config: &::sled::Config) -> Result<Db, Option<::sled::Error>> {
 fn is_damage(error: &::sled::Error) -> bool {
     match error {
         ::sled::Error::Corruption { .. } => true,
-        ::sled::Error::Io(error) => comes_from_damage(error),
+        ::sled::Error::Io(error) => indicates_damage(error),
         _ => false,
     }
 }
 
-impl Inner {
+impl SledInner {
     fn db(&self) -> Result<&Db, LogError> {
         self.db.as_ref().ok_or(LogError::Closed)
     }
 
     fn failed(&self, doing: &'static str, error: &dyn fmt::Display) -> LogError {
-        LogError::Engine { doing, place: self.place.clone(), why: error.to_string() }
+        LogError::Engine { doing, place: self.location.clone(), why: error.to_string() }
     }
 
     fn flush(&self) -> Result<(), LogError> {
@@ -142,7 +142,7 @@ impl Inner {
         rustix::fs::syncfs(&self.folder).map_err(|error| self.failed("flushing the log", &error))
     }
 
-    fn commit(&self, changes: Vec<Change>, durable: bool) -> Result<(), LogError> {
+    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> Result<(), LogError> {
         let failed = |error: ::sled::Error| self.failed("writing the log", &error);
         let mut commits = self.commits.lock();
         let number = commits.next().map_err(|error| self.failed("writing the log", &error))?;
@@ -151,7 +151,7 @@ impl Inner {
             Self::change(db, change).map_err(failed)?;
         }
         // Written last, so that the number is stored only if the whole commit is.
-        db.insert(Commits::KEY, &number).map_err(failed)?;
+        db.insert(CommitCounter::KEY, &number).map_err(failed)?;
         // Writes the commit to the operating system. Otherwise a killed process would lose it.
         self.flush_engine()?;
         if durable {
@@ -162,18 +162,18 @@ impl Inner {
     }
 
     /// Applies one change. Does not use sled's batches, because they take a lock that all databases of a process share.
-    fn change(db: &Db, change: Change) -> ::sled::Result<()> {
+    fn change(db: &Db, change: LogChange) -> ::sled::Result<()> {
         match change {
-            Change::Append { shard, index, record } => {
+            LogChange::Append { shard, index, record } => {
                 db.insert(keys::entry(shard, index), record.as_ref())?;
             }
             // In reverse order, so that a crash leaves no gap in the log.
-            Change::Remove { shard, first, last } => {
+            LogChange::Remove { shard, first, last } => {
                 for index in (first..=last).rev() {
                     db.remove(keys::entry(shard, index))?;
                 }
             }
-            Change::Mark { shard, mark, record } => {
+            LogChange::Mark { shard, mark, record } => {
                 db.insert(keys::mark(shard, mark), record.as_ref())?;
             }
         }
@@ -228,7 +228,7 @@ impl Inner {
     }
 }
 
-impl Drop for Inner {
+impl Drop for SledInner {
     fn drop(&mut self) {
         if let Some(db) = self.db.take() {
             sled_flush::close(db);
@@ -237,9 +237,9 @@ impl Drop for Inner {
 }
 
 impl LogBackend for SledBackend {
-    fn commit(&self, changes: Vec<Change>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
+    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
         let inner = self.inner.clone();
-        blocking(self.place(), "writing the log", move || inner.commit(changes, durable)).boxed()
+        blocking(self.location(), "writing the log", move || inner.commit(changes, durable)).boxed()
     }
 
     fn read(
@@ -250,28 +250,29 @@ impl LogBackend for SledBackend {
         max_bytes: usize,
     ) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
         let inner = self.inner.clone();
-        blocking(self.place(), "reading the log", move || inner.read(shard, first, last, max_bytes)).boxed()
+        blocking(self.location(), "reading the log", move || inner.read(shard, first, last, max_bytes))
+            .boxed()
     }
 
     fn shard(&self, shard: ShardId) -> BoxFuture<'_, Result<StoredShard, LogError>> {
         let inner = self.inner.clone();
-        blocking(self.place(), "reading the log", move || inner.shard(shard)).boxed()
+        blocking(self.location(), "reading the log", move || inner.shard(shard)).boxed()
     }
 
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {
         let inner = self.inner.clone();
-        blocking(self.place(), "closing the log", move || inner.close()).boxed()
+        blocking(self.location(), "closing the log", move || inner.close()).boxed()
     }
 
-    fn tail_may_be_gone(&self) -> bool {
-        self.inner.dir.lock().tail_may_be_gone()
+    fn tail_may_be_lost(&self) -> bool {
+        self.inner.dir.lock().tail_may_be_lost()
     }
 
     fn accept_tail(&self) -> Result<(), LogError> {
         self.inner.dir.lock().accept_tail()
     }
 
-    fn place(&self) -> String {
-        self.inner.place.clone()
+    fn location(&self) -> String {
+        self.inner.location.clone()
     }
 }

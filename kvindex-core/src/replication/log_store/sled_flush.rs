@@ -13,17 +13,17 @@ use std::time::Duration;
 /// Key that is written to end a stuck flush. Differs from all keys of shards, which have 0 or 1 as their third byte.
 const KEY: &[u8] = b"nudge";
 /// Time after which a flush may be stuck. If it is not, the additional write does no harm.
-const SOON: Duration = Duration::from_millis(200);
+const STUCK_AFTER: Duration = Duration::from_millis(200);
 /// Number of attempts after which the disk is considered faulty.
-const TRIES: usize = 300;
+const MAX_ATTEMPTS: usize = 300;
 
 /// Flushes the database. Returns the number of flushed bytes.
 pub(super) fn flush(db: &Db) -> Result<usize, String> {
-    let (sender, results) = sync_channel(TRIES + 1);
-    begin(db, &sender)?;
+    let (sender, results) = sync_channel(MAX_ATTEMPTS + 1);
+    spawn_flush(db, &sender)?;
     let mut running = 1;
-    for length in 0..TRIES {
-        match results.recv_timeout(SOON) {
+    for length in 0..MAX_ATTEMPTS {
+        match results.recv_timeout(STUCK_AFTER) {
             Ok(result) => {
                 // The other flushes hold the database too.
                 wait(&results, running - 1)?;
@@ -32,17 +32,17 @@ pub(super) fn flush(db: &Db) -> Result<usize, String> {
             Err(RecvTimeoutError::Disconnected) => return Err("a flush thread ended without a result".into()),
             Err(RecvTimeoutError::Timeout) => {
                 db.insert(KEY, vec![0; length]).map_err(|error| error.to_string())?;
-                begin(db, &sender)?;
+                spawn_flush(db, &sender)?;
                 running += 1;
             }
         }
     }
-    Err(format!("the flush did not finish within {} s", SOON.as_secs_f64() * 300.0))
+    Err(format!("the flush did not finish within {} s", STUCK_AFTER.as_secs_f64() * 300.0))
 }
 
 /// Drops the database once a flush has nothing to do.
 pub(super) fn close(db: Db) {
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         match flush(&db) {
             Ok(0) => break,
             Ok(_) => {}
@@ -55,7 +55,7 @@ pub(super) fn close(db: Db) {
     drop(db);
 }
 
-fn begin(db: &Db, sender: &SyncSender<sled::Result<usize>>) -> Result<(), String> {
+fn spawn_flush(db: &Db, sender: &SyncSender<sled::Result<usize>>) -> Result<(), String> {
     let (db, sender) = (db.clone(), sender.clone());
     let flush = move || {
         let result = db.flush();

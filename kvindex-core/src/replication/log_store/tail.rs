@@ -2,14 +2,14 @@
 
 use std::collections::VecDeque;
 
-use super::super::raft::Entry;
+use super::super::raft::LogEntry;
 
 /// Size of the entries that stay in memory after they are written, in bytes.
 const TAIL_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
-struct Held {
-    entry: Entry,
+struct TailEntry {
+    entry: LogEntry,
     /// Total size in bytes of the entries before this one.
     position: u64,
     bytes: usize,
@@ -20,34 +20,34 @@ struct Held {
 /// The last entries of a log, without gaps.
 #[derive(Debug, Default)]
 pub(super) struct Tail {
-    held: VecDeque<Held>,
+    entries: VecDeque<TailEntry>,
     bytes: usize,
 }
 
 impl Tail {
     /// Returns the index of the first entry in memory.
     pub(super) fn first(&self) -> Option<u64> {
-        self.held.front().map(|held| held.entry.log_id.index)
+        self.entries.front().map(|cached| cached.entry.log_id.index)
     }
 
     /// Adds the next entry. `write` is the number of the write that stores it.
-    pub(super) fn push(&mut self, entry: Entry, position: u64, bytes: usize, write: u64) {
+    pub(super) fn push(&mut self, entry: LogEntry, position: u64, bytes: usize, write: u64) {
         self.bytes += bytes;
-        self.held.push_back(Held { entry, position, bytes, write });
+        self.entries.push_back(TailEntry { entry, position, bytes, write });
     }
 
     /// Removes old entries above the size limit, unless they are not stored yet. `written` is the number of the last
     /// completed write.
     pub(super) fn trim(&mut self, written: u64) {
-        while self.bytes > TAIL_BYTES && self.held.front().is_some_and(|held| held.write <= written) {
+        while self.bytes > TAIL_BYTES && self.entries.front().is_some_and(|cached| cached.write <= written) {
             self.pop_front();
         }
     }
 
     /// Removes the entries after `index`.
     pub(super) fn truncate_after(&mut self, index: u64) {
-        while self.held.back().is_some_and(|held| held.entry.log_id.index > index) {
-            self.bytes -= self.held.pop_back().map_or(0, |held| held.bytes);
+        while self.entries.back().is_some_and(|cached| cached.entry.log_id.index > index) {
+            self.bytes -= self.entries.pop_back().map_or(0, |cached| cached.bytes);
         }
     }
 
@@ -58,26 +58,27 @@ impl Tail {
 
     /// Removes the entries up to and including `index`.
     pub(super) fn purge(&mut self, index: u64) {
-        while self.held.front().is_some_and(|held| held.entry.log_id.index <= index) {
+        while self.entries.front().is_some_and(|cached| cached.entry.log_id.index <= index) {
             self.pop_front();
         }
     }
 
     fn pop_front(&mut self) {
-        self.bytes -= self.held.pop_front().map_or(0, |held| held.bytes);
+        self.bytes -= self.entries.pop_front().map_or(0, |cached| cached.bytes);
     }
 
     /// Returns the total size in bytes of the entries before `index`, or `None` if that entry is not in memory.
     pub(super) fn position(&self, index: u64) -> Option<u64> {
         let at = usize::try_from(index.checked_sub(self.first()?)?).ok()?;
-        self.held.get(at).map(|held| held.position)
+        self.entries.get(at).map(|cached| cached.position)
     }
 
     /// Returns the entries in memory from `first` to `last` (inclusive), with their sizes in bytes.
-    pub(super) fn range(&self, first: u64, last: u64) -> impl Iterator<Item = (&Entry, usize)> {
+    pub(super) fn range(&self, first: u64, last: u64) -> impl Iterator<Item = (&LogEntry, usize)> {
         let from = self.first().map_or(0, |start| first.saturating_sub(start));
         let skipped = usize::try_from(from).unwrap_or(usize::MAX);
-        let held = self.held.iter().skip(skipped).take_while(move |held| held.entry.log_id.index <= last);
-        held.map(|held| (&held.entry, held.bytes))
+        let cached =
+            self.entries.iter().skip(skipped).take_while(move |cached| cached.entry.log_id.index <= last);
+        cached.map(|cached| (&cached.entry, cached.bytes))
     }
 }

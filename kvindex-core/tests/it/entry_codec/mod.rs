@@ -82,7 +82,7 @@ fn truncated_entries_are_refused() {
         assert!(matches!(error, CodecError::Truncated(_) | CodecError::TooLarge { .. }), "{end}: {error}");
     }
     let longer = [&entry[..], &[0; 8]].concat();
-    assert_eq!(decode(&longer), Err(CodecError::LeftOver(8)));
+    assert_eq!(decode(&longer), Err(CodecError::TrailingBytes(8)));
 }
 
 #[test]

@@ -4,22 +4,24 @@ use kvindex_core::{GroupKind, Reason, TierMatch, WorkerMatch, WorkerSpec};
 use kvindex_proto::{Encoded, v1};
 use prost::Message;
 
-use super::descriptions::Descriptions;
-use super::fields::Fields;
+use super::descriptions::DescriptionCache;
+use super::fields::FieldWriter;
 use crate::node::Trust;
-use crate::node::{Explained, FeedEvent, Found, GroupBest, HotPrefix, HotTenant, ListedWorker, TrustedMatch};
+use crate::node::{
+    ExplainResult, FeedEvent, FindResult, GroupBest, HotPrefix, HotTenant, ListedWorker, TrustedMatch,
+};
 use crate::workers::WorkerDefinition;
 
 /// An answer to a match, with its freshness and decoding time.
 #[derive(Debug)]
-pub(crate) struct Answer {
-    pub(crate) found: Found,
+pub(crate) struct MatchAnswer {
+    pub(crate) found: FindResult,
     pub(crate) freshness: Option<v1::Freshness>,
     /// Microseconds from the request's arrival until it was decoded.
     pub(crate) decode_us: u64,
 }
 
-impl Answer {
+impl MatchAnswer {
     pub(crate) fn message(&self) -> v1::MatchResponse {
         let (tokens, mut response) = (self.found.prompt_tokens, self.without_workers());
         response.workers = self.found.workers.iter().map(|worker| worker_match(worker, tokens)).collect();
@@ -28,16 +30,16 @@ impl Answer {
 
     /// Returns the encoded message. Takes half as long as encoding [`Self::message`], because the workers' descriptions
     /// are cached.
-    pub(crate) fn encode(&self, descriptions: &Descriptions) -> Encoded {
+    pub(crate) fn encode(&self, descriptions: &DescriptionCache) -> Encoded {
         let (tokens, workers) = (self.found.prompt_tokens, &self.found.workers);
         let mut bytes = Vec::with_capacity(128 * (1 + workers.len()));
         self.without_workers().encode_raw(&mut bytes);
-        let mut response = Fields(&mut bytes);
+        let mut response = FieldWriter(&mut bytes);
         for worker in workers {
             // Fields may have any order, and concatenated messages are merged into one.
             response.message(1, |fields| {
-                fields.0.extend_from_slice(&descriptions.of(&worker.matched.worker));
-                write_measured(fields, worker, tokens);
+                fields.0.extend_from_slice(&descriptions.get_or_encode(&worker.matched.worker));
+                write_match_fields(fields, worker, tokens);
             });
         }
         Encoded(bytes.into())
@@ -65,16 +67,16 @@ impl Answer {
 }
 
 /// Converts the answer to an explain.
-pub(crate) fn explain_response(explained: Explained, decode_us: u64) -> v1::ExplainResponse {
+pub(crate) fn explain_response(explained: ExplainResult, decode_us: u64) -> v1::ExplainResponse {
     let timing = v1::Timing { decode_us, hash_us: explained.hash_us, walk_us: explained.walk_us };
     let tokens = explained.prompt_tokens;
     let worker = |(worker, trust): (kvindex_core::WorkerExplanation, Trust)| {
-        let (at_ms, seq, tier) = when(&worker.reason);
+        let (at_ms, seq, tier) = reason_details(&worker.reason);
         v1::WorkerExplanation {
             prompt_blocks: worker.prompt_blocks as u64,
             broke_at: worker.broke_at.map(|block| block as u64),
             held_beyond: worker.held_beyond as u64,
-            reason: word(&worker.reason).into(),
+            reason: reason_name(&worker.reason).into(),
             detail: worker.reason.to_string(),
             at_ms,
             seq,
@@ -98,8 +100,8 @@ pub(crate) fn hot_response(
     let queries_per_s = tenants.iter().map(|tenant| tenant.per_s).sum();
     let all =
         tenants.iter().flat_map(|of| of.prefixes.iter().map(move |prefix| (of.tenant.as_str(), prefix)));
-    let asked = all.filter(|(_, prefix)| model.is_none_or(|model| *model == *prefix.model));
-    let mut hottest: Vec<(&str, &HotPrefix)> = asked.collect();
+    let matching = all.filter(|(_, prefix)| model.is_none_or(|model| *model == *prefix.model));
+    let mut hottest: Vec<(&str, &HotPrefix)> = matching.collect();
     // Stable: equally frequent prefixes keep their order.
     hottest.sort_by(|(_, a), (_, b)| b.per_s.total_cmp(&a.per_s));
     // Truncated before copying, because many prefixes may be counted.
@@ -120,7 +122,7 @@ pub(crate) fn hot_response(
     v1::HotPrefixesResponse { prefixes, queries_per_s }
 }
 
-fn word(reason: &Reason) -> &'static str {
+fn reason_name(reason: &Reason) -> &'static str {
     match reason {
         Reason::Complete => "complete",
         Reason::NeverStored => "never_stored",
@@ -137,7 +139,7 @@ fn word(reason: &Reason) -> &'static str {
 }
 
 /// Returns when the reason occurred, and the batch and tier involved.
-fn when(reason: &Reason) -> (Option<u64>, Option<u64>, Option<String>) {
+fn reason_details(reason: &Reason) -> (Option<u64>, Option<u64>, Option<String>) {
     match reason {
         Reason::Removed { tier, at_ms, batch } => (Some(*at_ms), Some(batch.0), Some(tier.name().to_owned())),
         Reason::Cleared { at_ms, batch } => (Some(*at_ms), Some(batch.0), None),
@@ -192,7 +194,7 @@ pub(super) fn description(worker: &WorkerSpec) -> v1::WorkerMatch {
 
 /// Writes the fields of a `WorkerMatch` that are not part of the worker's [`description`]. A test compares them with
 /// [`worker_match`].
-fn write_measured(worker: &mut Fields<'_>, found: &TrustedMatch, prompt_tokens: usize) {
+fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt_tokens: usize) {
     let WorkerMatch { dp_rank, block_size, matched_blocks, matched_tokens, tiers, doubts, .. } =
         &found.matched;
     worker.number(8, dp_rank.0.into());
@@ -359,10 +361,10 @@ mod tests {
     fn encoded_answer_decodes_to_its_message() {
         let workers = vec![found("a", 2), found("b", 1), found("c", 0)];
         let best = GroupBest { pd_group: "g".into(), prefill: Some(workers[0].clone()), decode: None };
-        let found = Found { prompt_tokens: 40, workers, groups: vec![best], hash_us: 1, walk_us: 2 };
+        let found = FindResult { prompt_tokens: 40, workers, groups: vec![best], hash_us: 1, walk_us: 2 };
         let freshness = Some(v1::Freshness { age_ms: Some(1), ..Default::default() });
-        let answer = Answer { found, freshness, decode_us: 3 };
-        let descriptions = Descriptions::default();
+        let answer = MatchAnswer { found, freshness, decode_us: 3 };
+        let descriptions = DescriptionCache::default();
         for _ in 0..2 {
             let Encoded(bytes) = answer.encode(&descriptions);
             assert_eq!(v1::MatchResponse::decode(bytes).unwrap(), answer.message());

@@ -14,29 +14,29 @@ use super::answer::description;
 /// Encoded descriptions by the address of the worker's definition. The definition is kept too, so that its address is
 /// not reused.
 #[derive(Debug, Default)]
-pub(crate) struct Descriptions(RwLock<Known>);
+pub(crate) struct DescriptionCache(RwLock<CachedDescriptions>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct CachedDescriptions {
     workers: HashMap<usize, (Arc<WorkerSpec>, Bytes), foldhash::fast::FixedState>,
     /// Number of entries at which those of removed workers are dropped.
     limit: usize,
 }
 
-impl Descriptions {
+impl DescriptionCache {
     /// Returns a worker's description: an encoded `WorkerMatch` with only these fields set.
-    pub(super) fn of(&self, worker: &Arc<WorkerSpec>) -> Bytes {
+    pub(super) fn get_or_encode(&self, worker: &Arc<WorkerSpec>) -> Bytes {
         let address = Arc::as_ptr(worker).addr();
         if let Some((_, encoded)) = self.0.read().workers.get(&address) {
             return encoded.clone();
         }
         let encoded = Bytes::from(description(worker).encode_to_vec());
-        let mut known = self.0.write();
-        if known.workers.len() >= known.limit {
-            known.workers.retain(|_, (worker, _)| Arc::strong_count(worker) > 1);
-            known.limit = 2 * known.workers.len() + 64;
+        let mut cache = self.0.write();
+        if cache.workers.len() >= cache.limit {
+            cache.workers.retain(|_, (worker, _)| Arc::strong_count(worker) > 1);
+            cache.limit = 2 * cache.workers.len() + 64;
         }
-        known.workers.insert(address, (Arc::clone(worker), encoded.clone()));
+        cache.workers.insert(address, (Arc::clone(worker), encoded.clone()));
         encoded
     }
 }

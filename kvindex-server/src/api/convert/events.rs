@@ -10,10 +10,10 @@ use kvindex_core::{
 use kvindex_proto::v1;
 
 use crate::api::error::ApiError;
-use crate::node::{Content, Publication};
+use crate::node::{PushedBatch, PushedContent};
 
 /// Validates and converts a publish request.
-pub(crate) fn publication(request: v1::PublishRequest) -> Result<Publication, ApiError> {
+pub(crate) fn publication(request: v1::PublishRequest) -> Result<PushedBatch, ApiError> {
     let worker = WorkerId::new(request.worker_id)
         .map_err(|error| ApiError::invalid("worker_id", error.to_string()))?;
     if request.dp_rank >= MAX_DP_RANKS {
@@ -27,18 +27,18 @@ pub(crate) fn publication(request: v1::PublishRequest) -> Result<Publication, Ap
         (false, false) => {
             return Err(ApiError::invalid("events", "give either payload or events, not both"));
         }
-        (false, true) => Content::Payload(request.payload),
+        (false, true) => PushedContent::Payload(request.payload),
         (true, _) => {
             let events = request.events.into_iter().enumerate();
             let events = events.map(|(i, e)| event(e).map_err(|error| error.within(&format!("events[{i}]"))));
-            Content::Events(EventBatch {
+            PushedContent::Events(EventBatch {
                 engine_time_ms: 0,
                 dp_rank: Some(DpRank(request.dp_rank)),
                 events: events.collect::<Result<_, _>>()?,
             })
         }
     };
-    Ok(Publication {
+    Ok(PushedBatch {
         stream: StreamId { worker, dp_rank: DpRank(request.dp_rank) },
         generation: Generation(request.generation),
         seq: BatchSeq(request.seq),

@@ -2,12 +2,12 @@
 //! each worker.
 
 /// The fields of one message.
-pub(super) struct Fields<'a>(pub(super) &'a mut Vec<u8>);
+pub(super) struct FieldWriter<'a>(pub(super) &'a mut Vec<u8>);
 
 const VARINT: u32 = 0;
 const LENGTH_DELIMITED: u32 = 2;
 
-impl Fields<'_> {
+impl FieldWriter<'_> {
     /// Writes a number. 0 is the default, which is not written.
     pub(super) fn number(&mut self, field: u32, value: u64) {
         if value != 0 {
@@ -31,17 +31,17 @@ impl Fields<'_> {
     }
 
     /// Writes a message, or the next one of a `repeated` field.
-    pub(super) fn message(&mut self, field: u32, write: impl FnOnce(&mut Fields<'_>)) {
+    pub(super) fn message(&mut self, field: u32, write: impl FnOnce(&mut FieldWriter<'_>)) {
         self.varint((field << 3 | LENGTH_DELIMITED).into());
         let start = self.0.len();
         self.0.push(0);
-        write(&mut Fields(self.0));
+        write(&mut FieldWriter(self.0));
         let length = self.0.len() - start - 1;
         if let Some(short) = u8::try_from(length).ok().filter(|length| *length < 0x80) {
             self.0[start] = short;
         } else {
             let mut prefix = Vec::new();
-            Fields(&mut prefix).varint(length as u64);
+            FieldWriter(&mut prefix).varint(length as u64);
             self.0.splice(start..=start, prefix);
         }
     }

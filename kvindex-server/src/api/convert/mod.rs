@@ -5,10 +5,10 @@ mod definition;
 mod descriptions;
 mod events;
 mod fields;
-mod question;
+mod query;
 
-pub(crate) use answer::{Answer, explain_response, hot_response, watch_event, worker};
+pub(crate) use answer::{MatchAnswer, explain_response, hot_response, watch_event, worker};
 pub(crate) use definition::raw_worker;
-pub(crate) use descriptions::Descriptions;
+pub(crate) use descriptions::DescriptionCache;
 pub(crate) use events::publication;
-pub(crate) use question::{MAX_ITEMS, ValidatedQuery};
+pub(crate) use query::{MAX_ITEMS, ValidatedQuery};

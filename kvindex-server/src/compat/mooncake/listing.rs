@@ -4,8 +4,8 @@ use kvindex_proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-use crate::compat::fold::INSTANCE;
-use crate::compat::instances::LORA;
+use crate::compat::fold::INSTANCE_LABEL;
+use crate::compat::instances::LORA_LABEL;
 use crate::compat::native_query::RequestContext;
 use crate::compat::refusal::Refusal;
 use crate::config::MooncakeJson;
@@ -13,15 +13,15 @@ use crate::workers::BLOCK_SIZE_LABEL;
 
 /// Answer of `/services`.
 #[derive(Debug, Serialize)]
-pub(in crate::compat) struct Services {
+pub(in crate::compat) struct ServicesAnswer {
     count: usize,
-    services: Vec<Service>,
+    services: Vec<ServiceEntry>,
 }
 
 /// One rank of an instance. The field names are those of the first program with this call.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Service {
+struct ServiceEntry {
     endpoint: String,
     replay_endpoint: String,
     r#type: &'static str,
@@ -35,13 +35,13 @@ struct Service {
     #[serde(rename = "DPRank")]
     dp_rank: u32,
     #[serde(flatten)]
-    more: More,
+    more: FormatFields,
 }
 
 /// Fields that only one of the formats has.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-enum More {
+enum FormatFields {
     Rfc {
         #[serde(rename = "AdditionalSalt")]
         additional_salt: &'static str,
@@ -50,13 +50,13 @@ enum More {
         #[serde(rename = "CacheGroup")]
         cache_group: Option<u32>,
         #[serde(rename = "HashProfile")]
-        hash_profile: Option<Profile>,
+        hash_profile: Option<ListedHashProfile>,
     },
 }
 
 /// Hash profile with which an engine was registered.
 #[derive(Debug, Clone, Serialize)]
-struct Profile {
+struct ListedHashProfile {
     strategy: &'static str,
     algorithm: String,
     python_hash_seed: String,
@@ -68,7 +68,7 @@ struct Profile {
 #[serde(untagged)]
 pub(in crate::compat) enum GlobalView {
     Rfc { context_count: usize, model_contexts: Vec<ModelContext>, hashmap: [(); 0] },
-    Conductor { context_count: usize, contexts: Vec<Context> },
+    Conductor { context_count: usize, contexts: Vec<ConductorContext> },
 }
 
 /// A model of one instance.
@@ -84,14 +84,14 @@ pub(in crate::compat) struct ModelContext {
 
 /// A model of one tenant, with its instances.
 #[derive(Debug, Serialize)]
-pub(in crate::compat) struct Context {
+pub(in crate::compat) struct ConductorContext {
     model_name: String,
     lora_name: String,
     block_size: u32,
     tenant_id: String,
     /// Number of cached blocks, summed over all ranks.
     prefix_count: u64,
-    hash_profile: Option<Profile>,
+    hash_profile: Option<ListedHashProfile>,
     instances: BTreeMap<String, Vec<u32>>,
 }
 
@@ -101,7 +101,7 @@ fn label(worker: &v1::Worker, name: &str) -> String {
 
 /// Returns the name of a worker's instance. A worker that was registered natively has its id as the name.
 fn instance(worker: &v1::Worker) -> String {
-    worker.labels.get(INSTANCE).unwrap_or(&worker.worker_id).clone()
+    worker.labels.get(INSTANCE_LABEL).unwrap_or(&worker.worker_id).clone()
 }
 
 /// Returns the registered block size, or 0 if there is none.
@@ -109,53 +109,53 @@ fn block_size(worker: &v1::Worker) -> u32 {
     label(worker, BLOCK_SIZE_LABEL).parse().unwrap_or(0)
 }
 
-fn profile(worker: &v1::Worker) -> Option<Profile> {
-    let told = worker.hash_profile.as_ref()?;
-    Some(Profile {
+fn profile(worker: &v1::Worker) -> Option<ListedHashProfile> {
+    let registered = worker.hash_profile.as_ref()?;
+    Some(ListedHashProfile {
         strategy: "vllm_v1",
-        algorithm: told.algorithm.clone(),
-        python_hash_seed: told.hash_seed.clone().unwrap_or_default(),
+        algorithm: registered.algorithm.clone(),
+        python_hash_seed: registered.hash_seed.clone().unwrap_or_default(),
         index_projection: "low64_be",
     })
 }
 
 /// Lists the ranks of all workers that the caller may see.
 pub(in crate::compat) async fn services(
-    native_query: &RequestContext,
+    ctx: &RequestContext,
     form: MooncakeJson,
-) -> Result<Services, Refusal> {
-    let workers = native_query.workers(v1::ListWorkersRequest::default()).await?;
+) -> Result<ServicesAnswer, Refusal> {
+    let workers = ctx.workers(v1::ListWorkersRequest::default()).await?;
     let mut services = Vec::new();
     for worker in &workers {
         for stream in &worker.streams {
-            services.push(Service {
+            services.push(ServiceEntry {
                 endpoint: stream.endpoint.clone().unwrap_or_default(),
                 replay_endpoint: stream.replay_endpoint.clone().unwrap_or_default(),
                 r#type: if worker.engine == "sglang" { "SGLang" } else { "vLLM" },
                 model_name: worker.model.clone(),
-                lora_name: label(worker, LORA),
+                lora_name: label(worker, LORA_LABEL),
                 tenant_id: worker.tenant.clone(),
                 instance_id: instance(worker),
                 block_size: block_size(worker),
                 dp_rank: stream.dp_rank,
                 more: match form {
-                    MooncakeJson::Rfc => More::Rfc { additional_salt: "" },
+                    MooncakeJson::Rfc => FormatFields::Rfc { additional_salt: "" },
                     MooncakeJson::Conductor => {
-                        More::Conductor { cache_group: None, hash_profile: profile(worker) }
+                        FormatFields::Conductor { cache_group: None, hash_profile: profile(worker) }
                     }
                 },
             });
         }
     }
-    Ok(Services { count: services.len(), services })
+    Ok(ServicesAnswer { count: services.len(), services })
 }
 
 /// Lists the models of all tenants that the caller may see.
 pub(in crate::compat) async fn global_view(
-    native_query: &RequestContext,
+    ctx: &RequestContext,
     form: MooncakeJson,
 ) -> Result<GlobalView, Refusal> {
-    let workers = native_query.workers(v1::ListWorkersRequest::default()).await?;
+    let workers = ctx.workers(v1::ListWorkersRequest::default()).await?;
     Ok(match form {
         MooncakeJson::Rfc => {
             let model_contexts = model_contexts(&workers);
@@ -171,7 +171,7 @@ pub(in crate::compat) async fn global_view(
 fn model_contexts(workers: &[v1::Worker]) -> Vec<ModelContext> {
     let of = |worker: &v1::Worker| ModelContext {
         model_name: worker.model.clone(),
-        lora_name: label(worker, LORA),
+        lora_name: label(worker, LORA_LABEL),
         block_size: block_size(worker),
         additional_salt: "",
         tenant_id: worker.tenant.clone(),
@@ -184,12 +184,12 @@ fn model_contexts(workers: &[v1::Worker]) -> Vec<ModelContext> {
     contexts
 }
 
-fn contexts(workers: &[v1::Worker]) -> Vec<Context> {
-    let mut contexts: BTreeMap<(String, String, String, u32), Context> = BTreeMap::new();
+fn contexts(workers: &[v1::Worker]) -> Vec<ConductorContext> {
+    let mut contexts: BTreeMap<(String, String, String, u32), ConductorContext> = BTreeMap::new();
     for worker in workers {
-        let (model, lora, size) = (worker.model.clone(), label(worker, LORA), block_size(worker));
+        let (model, lora, size) = (worker.model.clone(), label(worker, LORA_LABEL), block_size(worker));
         let key = (worker.tenant.clone(), model.clone(), lora.clone(), size);
-        let context = contexts.entry(key).or_insert_with(|| Context {
+        let context = contexts.entry(key).or_insert_with(|| ConductorContext {
             model_name: model,
             lora_name: lora,
             block_size: size,

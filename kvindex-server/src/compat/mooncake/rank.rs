@@ -6,32 +6,32 @@ use kvindex_proto::v1;
 use serde::Serialize;
 
 use crate::access::Right;
-use crate::compat::fields::{Fields, Scalar};
-use crate::compat::instances::{Rank, worker_id};
+use crate::compat::fields::{RequestFields, Scalar};
+use crate::compat::instances::{RankRegistration, worker_id};
 use crate::compat::native_query::RequestContext;
 use crate::compat::refusal::Refusal;
 use crate::config::MooncakeJson;
 
 /// Answer of `/register`.
 #[derive(Debug, Serialize)]
-pub(in crate::compat) struct Registered {
+pub(in crate::compat) struct RegisterAnswer {
     status: &'static str,
     instance_id: String,
 }
 
 /// Answer of `/unregister`.
 #[derive(Debug, Serialize)]
-pub(in crate::compat) struct Unregistered {
+pub(in crate::compat) struct UnregisterAnswer {
     status: &'static str,
     removed_instances: Vec<String>,
 }
 
 /// Handles `/register`.
 pub(in crate::compat) async fn register(
-    native_query: &RequestContext,
-    fields: &Fields,
+    ctx: &RequestContext,
+    fields: &RequestFields,
     form: MooncakeJson,
-) -> Result<Registered, Refusal> {
+) -> Result<RegisterAnswer, Refusal> {
     let engine = engine(fields.required_text("type")?)?;
     let sizes = 1..=MAX_BLOCK_SIZE.into();
     let block_size = match form {
@@ -40,19 +40,19 @@ pub(in crate::compat) async fn register(
     };
     if !fields.text("additionalsalt")?.unwrap_or_default().is_empty() {
         let message = "is not supported; register another model name or tenant instead";
-        return Err(Refusal::of("additionalsalt", "unsupported", message));
+        return Err(Refusal::of_field("additionalsalt", "unsupported", message));
     }
     if fields
         .number::<i64>("cache_group", &(i64::MIN.into()..=i64::MAX.into()))?
         .is_some_and(|group| group != 0)
     {
-        return Err(Refusal::of(
+        return Err(Refusal::of_field(
             "cache_group",
             "unsupported",
             "must be 0 or null: groups are read from the events",
         ));
     }
-    let rank = Rank {
+    let rank = RankRegistration {
         instance: fields.required_text("instance_id")?,
         tenant: fields.text("tenant_id")?.unwrap_or_default(),
         rank: rank(fields)?,
@@ -65,31 +65,31 @@ pub(in crate::compat) async fn register(
         hash_profile: hash_profile(fields)?.filter(|_| engine == "vllm"),
     };
     if form == MooncakeJson::Conductor {
-        endpoint_is_free(native_query, &rank)?;
+        check_endpoint_unused(ctx, &rank)?;
     }
     let instance_id = rank.instance.to_owned();
     // Registering the same rank again is no error. Another definition is an error in both formats.
-    native_query.register(rank).await.map_err(|refusal| {
+    ctx.register(rank).await.map_err(|refusal| {
         if refusal.is_conflict() { Refusal { status: StatusCode::BAD_REQUEST, ..refusal } } else { refusal }
     })?;
-    Ok(Registered { status: "registered successfully", instance_id })
+    Ok(RegisterAnswer { status: "registered successfully", instance_id })
 }
 
 /// Handles `/unregister`.
 pub(in crate::compat) async fn unregister(
-    native_query: &RequestContext,
-    fields: &Fields,
-) -> Result<Unregistered, Refusal> {
+    ctx: &RequestContext,
+    fields: &RequestFields,
+) -> Result<UnregisterAnswer, Refusal> {
     let (instance, rank) = (fields.required_text("instance_id")?, rank(fields)?);
-    let tenant = native_query.tenant(Right::Admin, fields.text("tenant_id")?.unwrap_or_default())?;
+    let tenant = ctx.tenant(Right::Admin, fields.text("tenant_id")?.unwrap_or_default())?;
     let name = format!("{instance}|{tenant}|{rank}");
-    if !native_query.unregister(&tenant, instance, rank).await? {
+    if !ctx.unregister(&tenant, instance, rank).await? {
         return Err(Refusal::not_found(format!("service not found: {name}")));
     }
-    Ok(Unregistered { status: "unregistered successfully", removed_instances: vec![name] })
+    Ok(UnregisterAnswer { status: "unregistered successfully", removed_instances: vec![name] })
 }
 
-fn rank(fields: &Fields) -> Result<u32, Refusal> {
+fn rank(fields: &RequestFields) -> Result<u32, Refusal> {
     let ranks = 0..=i128::from(MAX_DP_RANKS) - 1;
     Ok(fields.number("dp_rank", &ranks)?.unwrap_or(0))
 }
@@ -98,42 +98,44 @@ fn engine(kind: &str) -> Result<&'static str, Refusal> {
     match kind.to_ascii_lowercase().as_str() {
         "vllm" => Ok("vllm"),
         "sglang" => Ok("sglang"),
-        _ => Err(Refusal::of("type", "unsupported", format!("is {kind:?}, must be vLLM or SGLang"))),
+        _ => Err(Refusal::of_field("type", "unsupported", format!("is {kind:?}, must be vLLM or SGLang"))),
     }
 }
 
-fn endpoint_is_free(native_query: &RequestContext, rank: &Rank<'_>) -> Result<(), Refusal> {
-    let tenant = native_query.tenant(Right::Admin, rank.tenant)?;
+fn check_endpoint_unused(ctx: &RequestContext, rank: &RankRegistration<'_>) -> Result<(), Refusal> {
+    let tenant = ctx.tenant(Right::Admin, rank.tenant)?;
     let worker = worker_id(&tenant, rank.instance, rank.rank);
-    match native_query.holder_of(rank.endpoint, &worker) {
+    match ctx.other_worker_at(rank.endpoint, &worker) {
         None => Ok(()),
         Some(holder) => {
             let message = format!("{:?} is already registered as worker {holder}", rank.endpoint);
-            Err(Refusal::of("endpoint", "invalid_registration", message))
+            Err(Refusal::of_field("endpoint", "invalid_registration", message))
         }
     }
 }
 
 /// Reads the engine's hash profile. It is only checked, because queries by tokens do not need it.
-fn hash_profile(fields: &Fields) -> Result<Option<v1::HashProfile>, Refusal> {
-    let values = match fields.one("hash_profile") {
+fn hash_profile(fields: &RequestFields) -> Result<Option<v1::HashProfile>, Refusal> {
+    let values = match fields.scalar("hash_profile") {
         None | Some(Scalar::Null) => return Ok(None),
         Some(Scalar::Map(values)) => values,
-        Some(_) => return Err(Refusal::of("hash_profile", "invalid_type", "must be an object")),
+        Some(_) => return Err(Refusal::of_field("hash_profile", "invalid_type", "must be an object")),
     };
     let text = |name: &str| match values.iter().find(|(known, _)| known == name).map(|(_, value)| value) {
         None | Some(Scalar::Null) => Ok(None),
         Some(Scalar::Text(text)) => Ok(Some(text.as_str())),
-        Some(_) => Err(Refusal::of(&format!("hash_profile.{name}"), "invalid_type", "must be a string")),
+        Some(_) => {
+            Err(Refusal::of_field(&format!("hash_profile.{name}"), "invalid_type", "must be a string"))
+        }
     };
-    for (name, only) in [("strategy", "vllm_v1"), ("index_projection", "low64_be")] {
-        if let Some(other) = text(name)?.filter(|value| *value != only) {
-            let message = format!("is {other:?}, must be {only}");
-            return Err(Refusal::of(&format!("hash_profile.{name}"), "unsupported", message));
+    for (name, supported) in [("strategy", "vllm_v1"), ("index_projection", "low64_be")] {
+        if let Some(other) = text(name)?.filter(|value| *value != supported) {
+            let message = format!("is {other:?}, must be {supported}");
+            return Err(Refusal::of_field(&format!("hash_profile.{name}"), "unsupported", message));
         }
     }
     let Some(algorithm) = text("algorithm")? else {
-        return Err(Refusal::of("hash_profile.algorithm", "missing", "is required"));
+        return Err(Refusal::of_field("hash_profile.algorithm", "missing", "is required"));
     };
     let hash_seed = text("python_hash_seed")?.map(str::to_owned);
     Ok(Some(v1::HashProfile { algorithm: algorithm.into(), hash_seed, none_hash: None }))

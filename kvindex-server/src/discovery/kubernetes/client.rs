@@ -10,16 +10,16 @@ use kube::runtime::watcher;
 use kube::{Api, Client, Config, Resource};
 
 use crate::config::DiscoveryConfig;
-use crate::discovery::condition::{Condition, Failure};
+use crate::discovery::condition::{Condition, DiscoveryFailure};
 
 /// Timeout for connecting to the API server.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Value of `discovery.namespace` for all namespaces.
-const ALL: &str = "*";
+const ALL_NAMESPACES: &str = "*";
 
 /// A client of an API server, with the namespace to search.
 #[derive(Clone)]
-pub(crate) struct Connection {
+pub(crate) struct KubeClient {
     client: Client,
     /// URL of the API server, for logs and output.
     pub(crate) server: String,
@@ -27,7 +27,7 @@ pub(crate) struct Connection {
     namespace: Option<String>,
 }
 
-impl std::fmt::Debug for Connection {
+impl std::fmt::Debug for KubeClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("KubeClient")
             .field("server", &self.server)
@@ -36,7 +36,7 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-impl Connection {
+impl KubeClient {
     /// Returns the API for objects of one kind in the searched namespace.
     pub(super) fn api<K>(&self) -> Api<K>
     where
@@ -50,14 +50,14 @@ impl Connection {
     }
 
     /// Returns the server's version, such as `v1.36.2`.
-    pub(crate) async fn version(&self) -> Result<String, Failure> {
+    pub(crate) async fn version(&self) -> Result<String, DiscoveryFailure> {
         let info = self.client.apiserver_version().await.map_err(|error| failure("version", &error))?;
         Ok(info.git_version)
     }
 
     /// Returns the searched namespace, `*` for all.
     pub(crate) fn namespace(&self) -> &str {
-        self.namespace.as_deref().unwrap_or(ALL)
+        self.namespace.as_deref().unwrap_or(ALL_NAMESPACES)
     }
 
     /// Returns whether both connections read the same namespace of the same API server.
@@ -67,7 +67,7 @@ impl Connection {
 
     /// Reloads the credentials. A kubeconfig that now points to another server or namespace is ignored, because its
     /// objects would replace the known ones.
-    pub(super) async fn renew(&mut self, settings: &DiscoveryConfig) {
+    pub(super) async fn reload_credentials(&mut self, settings: &DiscoveryConfig) {
         if let Ok(renewed) = connect(settings).await
             && renewed.has_same_objects(self)
         {
@@ -78,8 +78,8 @@ impl Connection {
 
 /// Creates a client for the API server given by `discovery.kubeconfig`, or else by KUBECONFIG, the user's kubeconfig or
 /// the cluster around this process. Without `discovery.namespace`, the namespace is that of the kubeconfig or the pod.
-pub(crate) async fn connect(settings: &DiscoveryConfig) -> Result<Connection, Failure> {
-    let not_configured = |message: String| Failure::new(Condition::NotConfigured, message);
+pub(crate) async fn connect(settings: &DiscoveryConfig) -> Result<KubeClient, DiscoveryFailure> {
+    let not_configured = |message: String| DiscoveryFailure::new(Condition::NotConfigured, message);
     let mut config = match &settings.kubeconfig {
         Some(path) => from_file(path).await.map_err(|error| {
             not_configured(format!("{} cannot be used (discovery.kubeconfig): {error}", path.display()))
@@ -88,7 +88,7 @@ pub(crate) async fn connect(settings: &DiscoveryConfig) -> Result<Connection, Fa
             .await
             .map_err(|error| not_configured(format!("no Kubernetes API server is configured: {error}")))?,
     };
-    config.connect_timeout = Some(CONNECT);
+    config.connect_timeout = Some(CONNECT_TIMEOUT);
     // The watches retry themselves, so that failures are reported.
     config.default_retry = false;
     let server = config.cluster_url.to_string();
@@ -96,11 +96,11 @@ pub(crate) async fn connect(settings: &DiscoveryConfig) -> Result<Connection, Fa
     let client = Client::try_from(config)
         .map_err(|error| not_configured(format!("the configuration for {server} cannot be used: {error}")))?;
     let namespace = match settings.namespace.as_deref() {
-        Some(ALL) => None,
+        Some(ALL_NAMESPACES) => None,
         Some(named) => Some(named.to_owned()),
         None => Some(own),
     };
-    Ok(Connection { client, server, namespace })
+    Ok(KubeClient { client, server, namespace })
 }
 
 async fn from_file(path: &Path) -> Result<Config, KubeconfigError> {
@@ -108,12 +108,14 @@ async fn from_file(path: &Path) -> Result<Config, KubeconfigError> {
 }
 
 /// Converts the error of a request into a condition with a remedy.
-pub(super) fn failure(what: &str, error: &kube::Error) -> Failure {
-    let message = format!("{what}: {}", with_causes(error));
+pub(super) fn failure(resource: &str, error: &kube::Error) -> DiscoveryFailure {
+    let message = format!("{resource}: {}", with_causes(error));
     match error {
-        kube::Error::Api(status) => refused(what, status),
-        kube::Error::Auth(_) => Failure::new(Condition::Unauthorized, message),
-        _ => Failure { condition: Condition::Unreachable, message, advice: unreachable_advice(error) },
+        kube::Error::Api(status) => status_failure(resource, status),
+        kube::Error::Auth(_) => DiscoveryFailure::new(Condition::Unauthorized, message),
+        _ => {
+            DiscoveryFailure { condition: Condition::Unreachable, message, advice: unreachable_advice(error) }
+        }
     }
 }
 
@@ -134,27 +136,27 @@ fn unreachable_advice(error: &kube::Error) -> &'static str {
 }
 
 /// Converts the error of a watch. Returns `None` if the watch only needs a new list.
-pub(super) fn watch_failure(what: &str, error: &watcher::Error) -> Option<Failure> {
+pub(super) fn watch_failure(resource: &str, error: &watcher::Error) -> Option<DiscoveryFailure> {
     match error {
         watcher::Error::InitialListFailed(error)
         | watcher::Error::WatchStartFailed(error)
         | watcher::Error::WatchFailed(error) => {
             let expired = matches!(error, kube::Error::Api(status) if status.code == 410);
-            (!expired).then(|| failure(what, error))
+            (!expired).then(|| failure(resource, error))
         }
-        watcher::Error::WatchError(status) => (status.code != 410).then(|| refused(what, status)),
+        watcher::Error::WatchError(status) => (status.code != 410).then(|| status_failure(resource, status)),
         watcher::Error::NoResourceVersion => {
-            Some(Failure::new(Condition::Unreachable, format!("{what}: {error}")))
+            Some(DiscoveryFailure::new(Condition::Unreachable, format!("{resource}: {error}")))
         }
     }
 }
 
-fn refused(what: &str, status: &kube::core::Status) -> Failure {
-    let message = format!("{what}: {} ({})", status.message, status.code);
+fn status_failure(resource: &str, status: &kube::core::Status) -> DiscoveryFailure {
+    let message = format!("{resource}: {} ({})", status.message, status.code);
     match status.code {
-        401 => Failure::new(Condition::Unauthorized, message),
-        403 => Failure::new(Condition::Forbidden, message),
-        _ => Failure {
+        401 => DiscoveryFailure::new(Condition::Unauthorized, message),
+        403 => DiscoveryFailure::new(Condition::Forbidden, message),
+        _ => DiscoveryFailure {
             condition: Condition::Unreachable,
             message,
             advice: "the API server returned an error; see its log",

@@ -7,13 +7,13 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::config::LabelKeys;
-use crate::discovery::seen::{Container, ContainerRun, Name, Pod, Port, Service, Slice};
+use crate::discovery::objects::{Container, ContainerRun, KubeService, ObjectName, Pod, Port, Slice};
 
 /// Label with the name of the Service that owns an EndpointSlice.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
-pub(super) fn name(metadata: &ObjectMeta) -> Name {
-    Name {
+pub(super) fn name(metadata: &ObjectMeta) -> ObjectName {
+    ObjectName {
         namespace: metadata.namespace.clone().unwrap_or_default(),
         name: metadata.name.clone().unwrap_or_default(),
     }
@@ -57,16 +57,16 @@ pub(super) fn pod(pod: core::Pod, keys: &LabelKeys) -> Pod {
 fn containers(spec: &core::PodSpec, status: &core::PodStatus) -> Vec<Container> {
     let own = spec.containers.iter().map(|container| (container, &status.container_statuses));
     let restarted = |container: &&core::Container| container.restart_policy.as_deref() == Some("Always");
-    let beside = spec.init_containers.iter().flatten().filter(restarted);
-    let beside = beside.map(|container| (container, &status.init_container_statuses));
-    own.chain(beside)
+    let sidecars = spec.init_containers.iter().flatten().filter(restarted);
+    let sidecars = sidecars.map(|container| (container, &status.init_container_statuses));
+    own.chain(sidecars)
         .map(|(container, statuses)| {
             let status = statuses.iter().flatten().find(|status| status.name == container.name);
             Container {
                 name: container.name.clone(),
                 ports: container.ports.iter().flatten().filter_map(port).collect(),
-                life: status.and_then(life),
-                waits_for: status.and_then(waits_for).unwrap_or_default(),
+                run: status.and_then(current_run),
+                waiting_reason: status.and_then(waiting_reason).unwrap_or_default(),
             }
         })
         .collect()
@@ -78,7 +78,7 @@ fn port(port: &core::ContainerPort) -> Option<Port> {
     Some(Port { name: port.name.clone().unwrap_or_default(), number })
 }
 
-fn life(status: &core::ContainerStatus) -> Option<ContainerRun> {
+fn current_run(status: &core::ContainerStatus) -> Option<ContainerRun> {
     let running = status.state.as_ref()?.running.as_ref()?;
     Some(ContainerRun {
         started: seconds(running.started_at.as_ref()),
@@ -87,7 +87,7 @@ fn life(status: &core::ContainerStatus) -> Option<ContainerRun> {
     })
 }
 
-fn waits_for(status: &core::ContainerStatus) -> Option<String> {
+fn waiting_reason(status: &core::ContainerStatus) -> Option<String> {
     let state = status.state.as_ref()?;
     if let Some(waiting) = &state.waiting {
         return waiting.reason.clone();
@@ -100,8 +100,8 @@ fn seconds(time: Option<&Time>) -> i64 {
     time.map_or(0, |time| time.0.as_second())
 }
 
-pub(super) fn service(service: &core::Service) -> Service {
-    Service { name: name(&service.metadata) }
+pub(super) fn service(service: &core::Service) -> KubeService {
+    KubeService { name: name(&service.metadata) }
 }
 
 pub(super) fn slice(slice: EndpointSlice) -> Option<Slice> {
@@ -114,7 +114,7 @@ pub(super) fn slice(slice: EndpointSlice) -> Option<Slice> {
             None => others += 1,
         }
     }
-    Some(Slice { name: name(&slice.metadata), service, pods, others })
+    Some(Slice { name: name(&slice.metadata), service, pods, other_endpoints: others })
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ fn running_pod_is_converted() {
     assert_eq!(names, ["engine", "side"], "init containers that end are skipped");
     let engine = &pod.containers[0];
     assert_eq!(engine.ports, [Port { name: "zmq-pub".into(), number: 5557 }]);
-    let run = engine.life.as_ref().unwrap();
+    let run = engine.run.as_ref().unwrap();
     assert_eq!((run.started - pod.created, run.restarts, run.id.as_str()), (10, 2, "containerd://c"));
 }
 
@@ -55,8 +55,8 @@ fn stopped_container_has_a_reason_instead_of_a_run() {
             }]},
         }));
         assert!(pod.terminating && !pod.ready && pod.addresses.len() == 1);
-        assert_eq!(pod.containers[0].life, None);
-        pod.containers[0].waits_for.clone()
+        assert_eq!(pod.containers[0].run, None);
+        pod.containers[0].waiting_reason.clone()
     };
     assert_eq!(status(json!({"waiting": {"reason": "CrashLoopBackOff"}})), "CrashLoopBackOff");
     assert_eq!(
@@ -79,7 +79,7 @@ fn slice_contains_its_service_and_pod_uids() {
     }))
     .unwrap();
     let slice = super::slice(slice).unwrap();
-    assert_eq!((slice.service.as_str(), slice.pods, slice.others), ("s", vec!["u".to_owned()], 2));
+    assert_eq!((slice.service.as_str(), slice.pods, slice.other_endpoints), ("s", vec!["u".to_owned()], 2));
     let empty = json!({"metadata": {"name": "s-1", "labels": {"kubernetes.io/service-name": "s"}},
         "addressType": "IPv4", "endpoints": null});
     let empty: EndpointSlice = serde_json::from_value(empty).unwrap();

@@ -5,6 +5,6 @@ mod convert;
 mod survey;
 mod watch;
 
-pub(crate) use client::{Connection, connect};
-pub(crate) use survey::{Labels, list_all, some_labels};
-pub(crate) use watch::{Watching, watch};
+pub(crate) use client::{KubeClient, connect};
+pub(crate) use survey::{Labels, list_all, sample_labels};
+pub(crate) use watch::{KubeWatches, watch};

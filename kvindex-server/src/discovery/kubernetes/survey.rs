@@ -11,14 +11,14 @@ use kube::api::{ListParams, WatchParams};
 use kube::core::NamespaceResourceScope;
 use serde::de::DeserializeOwned;
 
-use super::client::{Connection, failure};
+use super::client::{KubeClient, failure};
 use super::convert;
 use crate::config::DiscoveryConfig;
-use crate::discovery::condition::Failure;
-use crate::discovery::seen::Seen;
+use crate::discovery::condition::DiscoveryFailure;
+use crate::discovery::objects::KubeObjects;
 
 /// Maximum objects in one page of a list.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
 /// Labels of one object.
 pub(crate) type Labels = BTreeMap<String, String>;
@@ -26,30 +26,30 @@ pub(crate) type Labels = BTreeMap<String, String>;
 /// Lists pods, Services and EndpointSlices, and opens a watch of each kind to check that the permissions suffice for a
 /// node. Also returns the labels of all Services.
 pub(crate) async fn list_all(
-    connection: &Connection,
+    connection: &KubeClient,
     config: &DiscoveryConfig,
-) -> Result<(Seen, Vec<Labels>), Failure> {
-    let mut seen = Seen::default();
+) -> Result<(KubeObjects, Vec<Labels>), DiscoveryFailure> {
+    let mut objects = KubeObjects::default();
     for pod in list::<core::Pod>(connection, "pods").await? {
-        seen.pods.push(Arc::new(convert::pod(pod, &config.labels)));
+        objects.pods.push(Arc::new(convert::pod(pod, &config.labels)));
     }
-    let Some(selector) = &config.service_selector else { return Ok((seen, Vec::new())) };
+    let Some(selector) = &config.service_selector else { return Ok((objects, Vec::new())) };
     let services = list::<core::Service>(connection, "services").await?;
     let labels = |service: &core::Service| service.metadata.labels.clone().unwrap_or_default();
     let all: Vec<Labels> = services.iter().map(labels).collect();
     let selected = services.iter().zip(&all).filter(|(_, labels)| selector.matches(labels));
-    seen.services = selected.map(|(service, _)| Arc::new(convert::service(service))).collect();
+    objects.services = selected.map(|(service, _)| Arc::new(convert::service(service))).collect();
     let slices = list::<EndpointSlice>(connection, "endpointslices").await?;
-    seen.slices = slices.into_iter().filter_map(convert::slice).map(Arc::new).collect();
-    Ok((seen, all))
+    objects.slices = slices.into_iter().filter_map(convert::slice).map(Arc::new).collect();
+    Ok((objects, all))
 }
 
 /// Returns the labels of one page of pods and, if a service selector is set, of one page of Services, whether selected
 /// or not.
-pub(crate) async fn some_labels(
-    connection: &Connection,
+pub(crate) async fn sample_labels(
+    connection: &KubeClient,
     config: &DiscoveryConfig,
-) -> Result<(Vec<Labels>, Vec<Labels>), Failure> {
+) -> Result<(Vec<Labels>, Vec<Labels>), DiscoveryFailure> {
     let pods = labels_page::<core::Pod>(connection, "pods").await?;
     let services = match config.service_selector {
         Some(_) => labels_page::<core::Service>(connection, "services").await?,
@@ -58,32 +58,32 @@ pub(crate) async fn some_labels(
     Ok((pods, services))
 }
 
-async fn labels_page<K>(connection: &Connection, what: &str) -> Result<Vec<Labels>, Failure>
+async fn labels_page<K>(connection: &KubeClient, resource: &str) -> Result<Vec<Labels>, DiscoveryFailure>
 where
     K: Resource<Scope = NamespaceResourceScope> + Clone + DeserializeOwned + Debug,
     K::DynamicType: Default,
 {
-    let page = connection.api::<K>().list(&ListParams::default().limit(PAGE)).await;
-    let page = page.map_err(|error| failure(what, &error))?;
+    let page = connection.api::<K>().list(&ListParams::default().limit(PAGE_SIZE)).await;
+    let page = page.map_err(|error| failure(resource, &error))?;
     Ok(page.items.into_iter().map(|item| item.meta().labels.clone().unwrap_or_default()).collect())
 }
 
-async fn list<K>(connection: &Connection, what: &str) -> Result<Vec<K>, Failure>
+async fn list<K>(connection: &KubeClient, resource: &str) -> Result<Vec<K>, DiscoveryFailure>
 where
     K: Resource<Scope = NamespaceResourceScope> + Clone + DeserializeOwned + Debug,
     K::DynamicType: Default,
 {
     let api = connection.api::<K>();
-    let (mut all, mut params) = (Vec::new(), ListParams::default().limit(PAGE));
+    let (mut all, mut params) = (Vec::new(), ListParams::default().limit(PAGE_SIZE));
     loop {
-        let page = api.list(&params).await.map_err(|error| failure(what, &error))?;
+        let page = api.list(&params).await.map_err(|error| failure(resource, &error))?;
         all.extend(page.items);
         match page.metadata.continue_.filter(|token| !token.is_empty()) {
             Some(token) => params.continue_token = Some(token),
             None => {
                 let version = page.metadata.resource_version.unwrap_or_default();
                 let watched = api.watch(&WatchParams::default().timeout(1), &version).await;
-                return watched.map(|_| all).map_err(|error| failure(what, &error));
+                return watched.map(|_| all).map_err(|error| failure(resource, &error));
             }
         }
     }

@@ -6,11 +6,11 @@ use kvindex_core::{BlockRemoved, BlockStored, EngineBlockHash, ExtraKey, Group, 
 
 use super::error::DecodeError;
 use super::hashes::{hash_list, optional_hash};
-use super::identity::{Understood, extra_keys, lookahead, tokens};
-use super::reader::Reader;
+use super::identity::{Supported, extra_keys, lookahead, tokens};
+use super::reader::MsgpackReader;
 
 /// A decoded event.
-pub(super) struct Decoded<'a> {
+pub(super) struct DecodedEvent<'a> {
     /// `None` if its type is unknown, or not about KV blocks.
     pub(super) event: Option<KvEvent>,
     /// Its type, as sent by the engine.
@@ -19,14 +19,14 @@ pub(super) struct Decoded<'a> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Tag {
+enum EventType {
     Stored,
     Removed,
     Cleared,
     Unknown,
 }
 
-impl Tag {
+impl EventType {
     fn of(name: &str) -> Self {
         match name {
             "BlockStored" => Self::Stored,
@@ -50,7 +50,7 @@ impl Tag {
 
 /// All fields that kvindex uses, of all events in all versions.
 #[derive(Default)]
-struct Fields {
+struct EventFields {
     block_hashes: Option<Vec<EngineBlockHash>>,
     /// Block hashes under the indexer standard's name. A publisher may send both.
     seq_hashes: Option<Vec<EngineBlockHash>>,
@@ -71,7 +71,7 @@ struct Fields {
 }
 
 /// Reads one event.
-pub(super) fn read<'a>(reader: &mut Reader<'a>) -> Result<Decoded<'a>, DecodeError> {
+pub(super) fn read<'a>(reader: &mut MsgpackReader<'a>) -> Result<DecodedEvent<'a>, DecodeError> {
     if let Some(len) = reader.array("event")? {
         return read_array(reader, len);
     }
@@ -99,20 +99,20 @@ const REMOVED_FIELDS: [&str; 3] = ["block_hashes", "medium", "group_idx"];
 /// Length, including the tag, from which on vLLM's positional `BlockStored` has extra keys.
 const EXTRA_KEYS_LENGTH: usize = 9;
 
-fn read_array<'a>(reader: &mut Reader<'a>, len: usize) -> Result<Decoded<'a>, DecodeError> {
+fn read_array<'a>(reader: &mut MsgpackReader<'a>, len: usize) -> Result<DecodedEvent<'a>, DecodeError> {
     if len == 0 {
         return Err(DecodeError::TooFew { field: "event", len, least: 1 });
     }
     let Some(name) = reader.text("type")? else {
         return Err(reader.wrong_kind("type", "text"));
     };
-    let tag = Tag::of(name);
+    let tag = EventType::of(name);
     let names: &[&str] = match tag {
-        Tag::Stored => &STORED_FIELDS,
-        Tag::Removed => &REMOVED_FIELDS,
-        Tag::Cleared | Tag::Unknown => &[],
+        EventType::Stored => &STORED_FIELDS,
+        EventType::Removed => &REMOVED_FIELDS,
+        EventType::Cleared | EventType::Unknown => &[],
     };
-    let mut fields = Fields { carries_extra_keys: len >= EXTRA_KEYS_LENGTH, ..Fields::default() };
+    let mut fields = EventFields { carries_extra_keys: len >= EXTRA_KEYS_LENGTH, ..EventFields::default() };
     for i in 0..len - 1 {
         match names.get(i) {
             Some(name) => fields.read(name, reader)?,
@@ -122,8 +122,8 @@ fn read_array<'a>(reader: &mut Reader<'a>, len: usize) -> Result<Decoded<'a>, De
     fields.build(tag, name)
 }
 
-fn read_map<'a>(reader: &mut Reader<'a>, len: usize) -> Result<Decoded<'a>, DecodeError> {
-    let mut fields = Fields { carries_extra_keys: true, ..Fields::default() };
+fn read_map<'a>(reader: &mut MsgpackReader<'a>, len: usize) -> Result<DecodedEvent<'a>, DecodeError> {
+    let mut fields = EventFields { carries_extra_keys: true, ..EventFields::default() };
     let (mut tag, mut name) = (None, "");
     for _ in 0..len {
         let Some(key) = reader.text("event key")? else {
@@ -133,12 +133,12 @@ fn read_map<'a>(reader: &mut Reader<'a>, len: usize) -> Result<Decoded<'a>, Deco
         };
         if key == "type" {
             name = reader.text("type")?.ok_or_else(|| reader.wrong_kind("type", "text"))?;
-            tag = Some(Tag::of(name));
+            tag = Some(EventType::of(name));
         } else if key == "event_type" {
             let word = optional_text(reader, "event_type")?.unwrap_or_default();
             name = if tag.is_none() { word } else { name };
-            tag = tag.or_else(|| Tag::of_standard(word));
-        } else if tag == Some(Tag::Unknown) {
+            tag = tag.or_else(|| EventType::of_standard(word));
+        } else if tag == Some(EventType::Unknown) {
             // Fields of unknown events are not decoded, so that they cannot make the event malformed.
             reader.skip("event")?;
         } else {
@@ -146,24 +146,24 @@ fn read_map<'a>(reader: &mut Reader<'a>, len: usize) -> Result<Decoded<'a>, Deco
         }
     }
     // An event without a type comes from an unknown schema.
-    fields.build(tag.unwrap_or(Tag::Unknown), name)
+    fields.build(tag.unwrap_or(EventType::Unknown), name)
 }
 
-impl Fields {
-    fn read(&mut self, name: &str, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+impl EventFields {
+    fn read(&mut self, name: &str, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeError> {
         match name {
             "block_hashes" => self.block_hashes = Some(hash_list(reader, "block_hashes")?),
             "seq_hashes" => self.seq_hashes = Some(hash_list(reader, "seq_hashes")?),
             "parent_block_hash" => self.parent = optional_hash(reader, "parent_block_hash")?.or(self.parent),
             "parent_hash" => self.parent = self.parent.or(optional_hash(reader, "parent_hash")?),
-            "token_ids" => self.token_ids = self.understood(tokens(reader, "token_ids")?),
+            "token_ids" => self.token_ids = self.supported_or_default(tokens(reader, "token_ids")?),
             "block_size" => self.block_size = block_size(reader)?,
             "lora_id" => self.lora_id = optional_int(reader, "lora_id", u64::MAX)?,
             "medium" => self.tier = Tier::from_medium(optional_text(reader, "medium")?),
             "lora_name" => self.read_lora_name(reader)?,
-            "extra_keys" => self.extra_keys = self.understood(extra_keys(reader)?),
+            "extra_keys" => self.extra_keys = self.supported_or_default(extra_keys(reader)?),
             "cache_salt" => self.cache_salt = salt(reader)?,
-            "lookahead_token_ids" => self.lookahead = self.understood(lookahead(reader)?),
+            "lookahead_token_ids" => self.lookahead = self.supported_or_default(lookahead(reader)?),
             // A salt of the whole deployment is part of its hashes, so tokens alone do not identify these blocks.
             "additional_salt" => {
                 self.tokens_unknown |= optional_text(reader, "additional_salt")?.is_some();
@@ -184,10 +184,10 @@ impl Fields {
         Ok(())
     }
 
-    fn understood<T: Default>(&mut self, value: Understood<T>) -> T {
+    fn supported_or_default<T: Default>(&mut self, value: Supported<T>) -> T {
         match value {
-            Understood::Yes(value) => value,
-            Understood::No => {
+            Supported::Yes(value) => value,
+            Supported::No => {
                 self.tokens_unknown = true;
                 T::default()
             }
@@ -195,7 +195,7 @@ impl Fields {
     }
 
     /// Reads the adapter's name. SGLang 0.5.18 and 0.5.19 send a map of metadata in its place.
-    fn read_lora_name(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+    fn read_lora_name(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeError> {
         let Some(len) = reader.map("lora_name")? else {
             // Limited in length, because a namespace keeps it permanently.
             self.lora_name = short_text(reader, "lora_name", MAX_NAME_BYTES)?;
@@ -211,25 +211,25 @@ impl Fields {
         Ok(())
     }
 
-    fn build(self, tag: Tag, name: &str) -> Result<Decoded<'_>, DecodeError> {
-        let tokens_known = tag != Tag::Stored || !self.tokens_unknown;
+    fn build(self, tag: EventType, name: &str) -> Result<DecodedEvent<'_>, DecodeError> {
+        let tokens_known = tag != EventType::Stored || !self.tokens_unknown;
         let event = match tag {
-            Tag::Unknown => return Ok(Decoded { event: None, name, tokens_known }),
+            EventType::Unknown => return Ok(DecodedEvent { event: None, name, tokens_known }),
             // The standard allows clearing a single medium, the engines' formats do not. The index cannot clear a
             // medium other than the device's, so that is an error, which marks the index's answers as uncertain.
-            Tag::Cleared if self.tier != Tier::Device => {
+            EventType::Cleared if self.tier != Tier::Device => {
                 let (field, expected) = ("medium", "the device's medium in a clear event");
                 return Err(DecodeError::WrongKind { field, expected, found: "another" });
             }
-            Tag::Cleared => KvEvent::AllBlocksCleared,
-            Tag::Removed => KvEvent::BlockRemoved(BlockRemoved {
+            EventType::Cleared => KvEvent::AllBlocksCleared,
+            EventType::Removed => KvEvent::BlockRemoved(BlockRemoved {
                 block_hashes: required(self.block_hashes.or(self.seq_hashes))?,
                 tier: self.tier,
                 group: self.group,
             }),
-            Tag::Stored => self.build_stored()?,
+            EventType::Stored => self.build_stored()?,
         };
-        Ok(Decoded { event: Some(event), name, tokens_known })
+        Ok(DecodedEvent { event: Some(event), name, tokens_known })
     }
 
     fn build_stored(self) -> Result<KvEvent, DecodeError> {
@@ -256,7 +256,10 @@ fn required(hashes: Option<Vec<EngineBlockHash>>) -> Result<Vec<EngineBlockHash>
     hashes.ok_or(DecodeError::WrongKind { field: "block_hashes", expected: "an array", found: "nothing" })
 }
 
-fn optional_text<'a>(reader: &mut Reader<'a>, field: &'static str) -> Result<Option<&'a str>, DecodeError> {
+fn optional_text<'a>(
+    reader: &mut MsgpackReader<'a>,
+    field: &'static str,
+) -> Result<Option<&'a str>, DecodeError> {
     if reader.nil() {
         return Ok(None);
     }
@@ -267,7 +270,7 @@ fn optional_text<'a>(reader: &mut Reader<'a>, field: &'static str) -> Result<Opt
 }
 
 fn short_text(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
     limit: usize,
 ) -> Result<Option<String>, DecodeError> {
@@ -277,12 +280,12 @@ fn short_text(
     }
 }
 
-fn salt(reader: &mut Reader<'_>) -> Result<Option<String>, DecodeError> {
+fn salt(reader: &mut MsgpackReader<'_>) -> Result<Option<String>, DecodeError> {
     short_text(reader, "cache_salt", MAX_SALT_BYTES)
 }
 
 fn optional_int(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
     limit: u64,
 ) -> Result<Option<u64>, DecodeError> {
@@ -296,7 +299,7 @@ fn optional_int(
     }
 }
 
-fn block_size(reader: &mut Reader<'_>) -> Result<u32, DecodeError> {
+fn block_size(reader: &mut MsgpackReader<'_>) -> Result<u32, DecodeError> {
     let size = optional_int(reader, "block_size", MAX_BLOCK_SIZE.into())?.unwrap_or(0);
     Ok(u32::try_from(size).unwrap_or(0))
 }

@@ -4,10 +4,13 @@ use kvindex_core::EngineBlockHash;
 use kvindex_core::limits::MAX_BLOCKS_PER_EVENT;
 
 use super::error::DecodeError;
-use super::reader::Reader;
+use super::reader::MsgpackReader;
 
 /// Reads one hash. Negative integers, as sent by SGLang and old vLLM releases, are converted to unsigned 64 bits.
-pub(super) fn hash(reader: &mut Reader<'_>, field: &'static str) -> Result<EngineBlockHash, DecodeError> {
+pub(super) fn hash(
+    reader: &mut MsgpackReader<'_>,
+    field: &'static str,
+) -> Result<EngineBlockHash, DecodeError> {
     if let Some(value) = reader.int(field)? {
         // The wire format limits the value to -2^63..2^64, so the low 64 bits contain all of it.
         return Ok(EngineBlockHash(value as u64));
@@ -22,7 +25,7 @@ pub(super) fn hash(reader: &mut Reader<'_>, field: &'static str) -> Result<Engin
 
 /// Reads a hash or nil.
 pub(super) fn optional_hash(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
 ) -> Result<Option<EngineBlockHash>, DecodeError> {
     if reader.nil() { Ok(None) } else { hash(reader, field).map(Some) }
@@ -30,7 +33,7 @@ pub(super) fn optional_hash(
 
 /// Reads a list of at most `MAX_BLOCKS_PER_EVENT` hashes.
 pub(super) fn hash_list(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
 ) -> Result<Vec<EngineBlockHash>, DecodeError> {
     if reader.nil() {

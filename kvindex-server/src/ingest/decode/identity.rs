@@ -6,10 +6,10 @@ use kvindex_core::ExtraKey;
 use kvindex_core::limits::MAX_BLOCKS_PER_EVENT;
 
 use super::error::DecodeError;
-use super::reader::Reader;
+use super::reader::MsgpackReader;
 
 /// A value, or `No` if its form is not supported.
-pub(super) enum Understood<T> {
+pub(super) enum Supported<T> {
     Yes(T),
     No,
 }
@@ -17,18 +17,18 @@ pub(super) enum Understood<T> {
 /// Reads token IDs: integers below 2^32, or a byte string of little-endian `u32`. Pairs (SGLang with EAGLE), negative
 /// and larger IDs are not supported.
 pub(super) fn tokens(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Understood<Vec<u32>>, DecodeError> {
+) -> Result<Supported<Vec<u32>>, DecodeError> {
     if reader.nil() {
-        return Ok(Understood::Yes(Vec::new()));
+        return Ok(Supported::Yes(Vec::new()));
     }
     if let Some(packed) = reader.binary(field)? {
         let (words, rest) = packed.as_chunks::<4>();
         if !rest.is_empty() {
-            return Ok(Understood::No);
+            return Ok(Supported::No);
         }
-        return Ok(Understood::Yes(words.iter().map(|word| u32::from_le_bytes(*word)).collect()));
+        return Ok(Supported::Yes(words.iter().map(|word| u32::from_le_bytes(*word)).collect()));
     }
     let Some(count) = reader.array(field)? else {
         return Err(reader.wrong_kind(field, "an array"));
@@ -37,7 +37,7 @@ pub(super) fn tokens(
     loop {
         let left = count - tokens.len();
         if reader.plain_tokens(left, &mut tokens) == left {
-            return Ok(Understood::Yes(tokens));
+            return Ok(Supported::Yes(tokens));
         }
         // A longer integer encoding of a small ID is valid, but unusual.
         match reader.int(field)?.map(u32::try_from) {
@@ -49,38 +49,40 @@ pub(super) fn tokens(
 }
 
 fn skip_rest<T>(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     left: usize,
     field: &'static str,
-) -> Result<Understood<T>, DecodeError> {
+) -> Result<Supported<T>, DecodeError> {
     for _ in 0..left {
         reader.skip(field)?;
     }
-    Ok(Understood::No)
+    Ok(Supported::No)
 }
 
 /// Reads the lookahead tokens, one list per block. If all lists are empty, the result is empty.
-pub(super) fn lookahead(reader: &mut Reader<'_>) -> Result<Understood<Vec<Vec<u32>>>, DecodeError> {
+pub(super) fn lookahead(reader: &mut MsgpackReader<'_>) -> Result<Supported<Vec<Vec<u32>>>, DecodeError> {
     const FIELD: &str = "lookahead_token_ids";
     per_block(reader, FIELD, |reader| tokens(reader, FIELD))
 }
 
 /// Reads the extra keys, one list or nil per block. If all are nil, the result is empty.
-pub(super) fn extra_keys(reader: &mut Reader<'_>) -> Result<Understood<Vec<Vec<ExtraKey>>>, DecodeError> {
+pub(super) fn extra_keys(
+    reader: &mut MsgpackReader<'_>,
+) -> Result<Supported<Vec<Vec<ExtraKey>>>, DecodeError> {
     per_block(reader, "extra_keys", keys_of_block)
 }
 
 fn per_block<T>(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
-    read: impl Fn(&mut Reader<'_>) -> Result<Understood<Vec<T>>, DecodeError>,
-) -> Result<Understood<Vec<Vec<T>>>, DecodeError> {
+    read: impl Fn(&mut MsgpackReader<'_>) -> Result<Supported<Vec<T>>, DecodeError>,
+) -> Result<Supported<Vec<Vec<T>>>, DecodeError> {
     if reader.nil() {
-        return Ok(Understood::Yes(Vec::new()));
+        return Ok(Supported::Yes(Vec::new()));
     }
     let Some(count) = reader.array(field)? else {
         reader.skip(field)?;
-        return Ok(Understood::No);
+        return Ok(Supported::No);
     };
     if count > MAX_BLOCKS_PER_EVENT {
         return Err(DecodeError::TooManyBlocks { field, count, limit: MAX_BLOCKS_PER_EVENT });
@@ -90,7 +92,7 @@ fn per_block<T>(
     for done in 0..count {
         let before = *reader;
         match read(reader) {
-            Ok(Understood::Yes(items)) => {
+            Ok(Supported::Yes(items)) => {
                 any |= !items.is_empty();
                 // Allocate nothing until a block has a non-empty list.
                 if any {
@@ -98,7 +100,7 @@ fn per_block<T>(
                     blocks.push(items);
                 }
             }
-            Ok(Understood::No) => return skip_rest(reader, count - done - 1, field),
+            Ok(Supported::No) => return skip_rest(reader, count - done - 1, field),
             Err(error) if error.skip_reason().is_some() => {
                 *reader = before;
                 return skip_rest(reader, count - done, field);
@@ -106,17 +108,17 @@ fn per_block<T>(
             Err(error) => return Err(error),
         }
     }
-    Ok(Understood::Yes(blocks))
+    Ok(Supported::Yes(blocks))
 }
 
-fn keys_of_block(reader: &mut Reader<'_>) -> Result<Understood<Vec<ExtraKey>>, DecodeError> {
+fn keys_of_block(reader: &mut MsgpackReader<'_>) -> Result<Supported<Vec<ExtraKey>>, DecodeError> {
     const FIELD: &str = "extra_keys";
     if reader.nil() {
-        return Ok(Understood::Yes(Vec::new()));
+        return Ok(Supported::Yes(Vec::new()));
     }
     let Some(count) = reader.array(FIELD)? else {
         reader.skip(FIELD)?;
-        return Ok(Understood::No);
+        return Ok(Supported::No);
     };
     let mut keys = Vec::new();
     for done in 0..count {
@@ -129,12 +131,12 @@ fn keys_of_block(reader: &mut Reader<'_>) -> Result<Understood<Vec<ExtraKey>>, D
             }
         }
     }
-    Ok(Understood::Yes(keys))
+    Ok(Supported::Yes(keys))
 }
 
 /// Reads one extra key, plain (`"salt"`, `["image", offset]`, bytes) or tagged like vLLM's own hash input since 0.31
 /// (`["mm", image, offset]`, `["cache_salt", salt]`, `["lora", name, path]`, `["prompt_embeds", digest]`).
-fn key(reader: &mut Reader<'_>) -> Result<Option<ExtraKey>, DecodeError> {
+fn key(reader: &mut MsgpackReader<'_>) -> Result<Option<ExtraKey>, DecodeError> {
     const FIELD: &str = "extra_keys";
     if let Some(text) = reader.text(FIELD)? {
         return Ok(Some(ExtraKey::Text(text.into())));
@@ -160,19 +162,19 @@ fn key(reader: &mut Reader<'_>) -> Result<Option<ExtraKey>, DecodeError> {
     }
 }
 
-fn item(reader: &mut Reader<'_>) -> Result<Option<ExtraKey>, DecodeError> {
+fn item(reader: &mut MsgpackReader<'_>) -> Result<Option<ExtraKey>, DecodeError> {
     match reader.text("extra_keys")? {
         Some(identifier) => item_at(identifier, reader),
         None => Ok(None),
     }
 }
 
-fn item_at(identifier: &str, reader: &mut Reader<'_>) -> Result<Option<ExtraKey>, DecodeError> {
+fn item_at(identifier: &str, reader: &mut MsgpackReader<'_>) -> Result<Option<ExtraKey>, DecodeError> {
     let offset = reader.int("extra_keys")?.and_then(|offset| i64::try_from(offset).ok());
     Ok(offset.map(|offset| ExtraKey::Item { identifier: identifier.into(), offset }))
 }
 
-fn pair(first: &str, reader: &mut Reader<'_>) -> Result<Option<ExtraKey>, DecodeError> {
+fn pair(first: &str, reader: &mut MsgpackReader<'_>) -> Result<Option<ExtraKey>, DecodeError> {
     if let Some(text) = reader.text("extra_keys")? {
         return Ok((first == "cache_salt").then(|| ExtraKey::Text(text.into())));
     }

@@ -18,8 +18,8 @@ mod vectors_test;
 use kvindex_core::{BlockHasher, Change, Changes, DpRank, EngineProfile, EventBatch, KvEvent};
 
 pub use error::{DecodeError, SkipReason};
-use event::Decoded;
-use reader::Reader;
+use event::DecodedEvent;
+use reader::MsgpackReader;
 
 use super::limits::MAX_PAYLOAD_BYTES;
 
@@ -90,7 +90,7 @@ pub fn decode(payload: &[u8]) -> Result<DecodedBatch, DecodeError> {
     if payload.len() > MAX_PAYLOAD_BYTES {
         return Err(DecodeError::PayloadTooLarge { len: payload.len(), limit: MAX_PAYLOAD_BYTES });
     }
-    let mut reader = Reader::new(payload);
+    let mut reader = MsgpackReader::new(payload);
     let Some(fields) = reader.array("batch")? else {
         return Err(reader.wrong_kind("batch", "an array"));
     };
@@ -114,7 +114,7 @@ pub fn decode(payload: &[u8]) -> Result<DecodedBatch, DecodeError> {
 
 /// Reads the engine's time in milliseconds. Engines send seconds as a float, Mooncake's store sends integer
 /// milliseconds. A wrong guess is harmless, because this time is only displayed.
-fn engine_time_ms(reader: &mut Reader<'_>) -> Result<u64, DecodeError> {
+fn engine_time_ms(reader: &mut MsgpackReader<'_>) -> Result<u64, DecodeError> {
     const FIELD: &str = "ts";
     // Seconds since 1970 reach this in the year 5138, milliseconds did in 1973.
     const MILLISECONDS_FROM: f64 = 1e11;
@@ -133,7 +133,7 @@ fn engine_time_ms(reader: &mut Reader<'_>) -> Result<u64, DecodeError> {
     Ok(ms as u64) // saturates; NaN and negative times become 0, "unknown"
 }
 
-fn rank(reader: &mut Reader<'_>) -> Result<Option<DpRank>, DecodeError> {
+fn rank(reader: &mut MsgpackReader<'_>) -> Result<Option<DpRank>, DecodeError> {
     const FIELD: &str = "data_parallel_rank";
     match reader.int(FIELD)? {
         Some(rank) => Ok(u32::try_from(rank).ok().map(DpRank)),
@@ -143,7 +143,7 @@ fn rank(reader: &mut Reader<'_>) -> Result<Option<DpRank>, DecodeError> {
 
 /// Returns the data-parallel rank of a batch, or `None` if it has none or cannot be read. Skips the events.
 pub(super) fn rank_of(payload: &[u8]) -> Option<DpRank> {
-    let mut reader = Reader::new(payload);
+    let mut reader = MsgpackReader::new(payload);
     if reader.array("batch").ok()?? < 3 {
         return None;
     }
@@ -152,18 +152,18 @@ pub(super) fn rank_of(payload: &[u8]) -> Option<DpRank> {
     rank(&mut reader).ok()?
 }
 
-fn read_events(reader: &mut Reader<'_>, decoded: &mut DecodedBatch) -> Result<(), DecodeError> {
+fn read_events(reader: &mut MsgpackReader<'_>, decoded: &mut DecodedBatch) -> Result<(), DecodeError> {
     let Some(count) = reader.array("events")? else {
         return Err(reader.wrong_kind("events", "an array"));
     };
     for _ in 0..count {
         let start = *reader;
         match event::read(reader) {
-            Ok(Decoded { event: Some(event), tokens_known, .. }) => {
+            Ok(DecodedEvent { event: Some(event), tokens_known, .. }) => {
                 decoded.batch.events.push(event);
                 decoded.events_without_tokens += u32::from(!tokens_known);
             }
-            Ok(Decoded { event: None, name, .. }) => {
+            Ok(DecodedEvent { event: None, name, .. }) => {
                 decoded.unknown_events += 1;
                 decoded.unknown_type.get_or_insert_with(|| name.to_owned());
             }

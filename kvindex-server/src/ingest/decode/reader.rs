@@ -7,14 +7,14 @@ use super::error::DecodeError;
 
 /// The unread rest of a payload.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Reader<'a> {
+pub(super) struct MsgpackReader<'a> {
     rest: &'a [u8],
 }
 
 /// An integer from the wire. Holds all signed and unsigned 64-bit values.
 pub(super) type WireInt = i128;
 
-impl<'a> Reader<'a> {
+impl<'a> MsgpackReader<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
     }
@@ -109,7 +109,7 @@ impl<'a> Reader<'a> {
                 return Ok(None);
             }
         };
-        self.fits(len, 1, field).map(Some)
+        self.check_length(len, 1, field).map(Some)
     }
 
     /// Consumes a map's header, if one is next, and returns its length.
@@ -124,12 +124,12 @@ impl<'a> Reader<'a> {
                 return Ok(None);
             }
         };
-        self.fits(len, 2, field).map(Some)
+        self.check_length(len, 2, field).map(Some)
     }
 
-    fn fits(&self, len: u64, least_bytes: u64, field: &'static str) -> Result<usize, DecodeError> {
+    fn check_length(&self, len: u64, min_bytes: u64, field: &'static str) -> Result<usize, DecodeError> {
         let remaining = self.rest.len();
-        if len.saturating_mul(least_bytes) > remaining as u64 {
+        if len.saturating_mul(min_bytes) > remaining as u64 {
             return Err(DecodeError::LengthBeyondPayload { field, claimed: len, remaining });
         }
         Ok(usize::try_from(len).unwrap_or(usize::MAX))
@@ -148,7 +148,7 @@ impl<'a> Reader<'a> {
                 return Ok(None);
             }
         };
-        let len = self.fits(len, 1, field)?;
+        let len = self.check_length(len, 1, field)?;
         let bytes = self.bytes(len, field)?;
         std::str::from_utf8(bytes).map(Some).map_err(|_| DecodeError::NotUtf8 { field })
     }
@@ -165,7 +165,7 @@ impl<'a> Reader<'a> {
                 return Ok(None);
             }
         };
-        let len = self.fits(len, 1, field)?;
+        let len = self.check_length(len, 1, field)?;
         self.bytes(len, field).map(Some)
     }
 
@@ -205,7 +205,7 @@ impl<'a> Reader<'a> {
             Marker::Ext32 => 1 + u64::from(u32::from_be_bytes(self.take(field)?)),
             _ => 0,
         };
-        let len = self.fits(len, 1, field)?;
+        let len = self.check_length(len, 1, field)?;
         self.bytes(len, field).map(|_| ())
     }
 

@@ -14,7 +14,7 @@
 
 use std::cmp::Ordering;
 
-use super::{Action, Arrival, Cause, Resume, Sequencer};
+use super::{Action, Arrival, ReplayCause, Resume, Sequencer};
 use crate::ingest::limits::MAX_DOUBT_MS;
 use kvindex_core::Generation;
 
@@ -23,7 +23,7 @@ use kvindex_core::Generation;
 pub(super) struct Doubt {
     /// A number below the last applied one was received. The connection is either older than that batch or of another
     /// generation, so receiving the next number proves nothing.
-    lower: bool,
+    saw_lower_seq: bool,
     /// The replay socket failed twice, so sequence numbers decide, as without a replay socket.
     by_numbers: bool,
 }
@@ -35,7 +35,7 @@ pub(super) struct DuplicatesUntil {
     /// Number of the index's last batch.
     until: u64,
     /// Number and digest of the last batch received below it.
-    heard: Option<(u64, u64)>,
+    last_received: Option<(u64, u64)>,
 }
 
 /// Verified position of a subscription: the last received batch that is known to belong to `generation`.
@@ -55,15 +55,15 @@ impl<B> Sequencer<B> {
     #[must_use]
     pub fn with_verified_position(mut self, verified: VerifiedPosition, resume: &Resume) -> Self {
         let last = resume.applied.map_or(verified.seq, |seq| seq.0);
-        (self.doubt, self.renew) = (None, false);
+        (self.doubt, self.needs_new_generation) = (None, false);
         self.generation = resume.generation;
-        (self.heard, self.connected) = (true, true);
+        (self.has_received, self.connected) = (true, true);
         self.next = last.saturating_add(1);
         self.applied = super::Digests::default();
         if verified.seq < last {
             self.applied.insert(verified.seq, verified.digest);
-            self.resolved =
-                Some(DuplicatesUntil { until: last, heard: Some((verified.seq, verified.digest)) });
+            self.duplicates =
+                Some(DuplicatesUntil { until: last, last_received: Some((verified.seq, verified.digest)) });
         }
         if let Some(digest) = resume.payload_digest.or((verified.seq == last).then_some(verified.digest)) {
             self.applied.insert(last, digest);
@@ -74,15 +74,15 @@ impl<B> Sequencer<B> {
     /// Holds back batches until the connection is reported, and only then requests a replay. For streams with a replay
     /// socket and buffered batches: the replay is then newer than all of these.
     #[must_use]
-    pub fn gathering(mut self) -> Self {
-        self.gathering = true;
+    pub fn holding_until_connected(mut self) -> Self {
+        self.hold_until_connected = true;
         self
     }
 
     /// Stops accepting the next number as proof. For a connection on which another generation was received.
     #[must_use]
     pub fn distrusting_numbers(mut self) -> Self {
-        self.doubt.iter_mut().for_each(|doubt| doubt.lower = true);
+        self.doubt.iter_mut().for_each(|doubt| doubt.saw_lower_seq = true);
         self
     }
 
@@ -95,14 +95,14 @@ impl<B> Sequencer<B> {
     /// Returns true if it is verified that the batches of the last connection belong to the followed generation. After
     /// a disconnect, this still holds for those that are unread.
     fn is_connection_verified(&self) -> bool {
-        !(self.doubt.is_some() || self.renew || self.reconnected || self.verification_failed)
+        !(self.doubt.is_some() || self.needs_new_generation || self.reconnected || self.verification_failed)
     }
 
     /// Returns the verified position of this subscription, or `None` while its generation is not verified.
     #[must_use]
     pub fn verified(&self) -> Option<VerifiedPosition> {
-        let heard = self.resolved.map_or(self.applied.last(), |resolved| resolved.heard);
-        let (seq, digest) = heard.filter(|_| self.is_connection_verified())?;
+        let previous = self.duplicates.map_or(self.applied.last(), |resolved| resolved.last_received);
+        let (seq, digest) = previous.filter(|_| self.is_connection_verified())?;
         Some(VerifiedPosition { generation: self.generation, seq, digest })
     }
 
@@ -113,68 +113,69 @@ impl<B> Sequencer<B> {
     }
 
     /// Returns true if a live batch must wait until a replay has verified its generation, and none is running.
-    pub(super) fn must_ask(&self) -> bool {
-        self.gathering || self.config.has_replay && self.doubt.is_some_and(|doubt| !doubt.by_numbers)
+    pub(super) fn needs_verification(&self) -> bool {
+        self.hold_until_connected
+            || self.config.has_replay && self.doubt.is_some_and(|doubt| !doubt.by_numbers)
     }
 
     /// Sets whether batches may come from an earlier connection, and so from an earlier generation, until the next
     /// [`Input::Connected`](super::Input::Connected).
-    pub fn set_unclear(&mut self, unclear: bool) {
-        self.unclear = unclear;
+    pub fn set_origin_unclear(&mut self, unclear: bool) {
+        self.origin_unclear = unclear;
     }
 
     /// Holds a batch back and requests a replay to verify its generation.
-    pub(super) fn hold_and_ask(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
+    pub(super) fn hold_and_verify(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         self.newest = self.newest.max(Some(arrival.seq));
         self.hold(arrival);
-        if !self.gathering {
-            self.request(Cause::Contact, out);
+        if !self.hold_until_connected {
+            self.request_replay(ReplayCause::Resync, out);
         }
     }
 
     /// Ends the doubt: the engine is still in the index's generation. Batches that the index already has may still
     /// arrive.
-    pub(super) fn sure(&mut self) {
+    pub(super) fn resolve_doubt(&mut self) {
         if self.doubt.take().is_some() {
             let until = self.next.saturating_sub(1);
-            self.resolved = Some(DuplicatesUntil { until, heard: None });
+            self.duplicates = Some(DuplicatesUntil { until, last_received: None });
         }
     }
 
     /// Returns true if the index already received this batch through another subscription.
-    pub(super) fn trails(&mut self, arrival: &Arrival<B>) -> bool {
-        let Some(resolved) = &mut self.resolved else {
+    pub(super) fn is_already_indexed(&mut self, arrival: &Arrival<B>) -> bool {
+        let Some(resolved) = &mut self.duplicates else {
             return false;
         };
         if arrival.seq >= resolved.until {
-            self.resolved = None;
+            self.duplicates = None;
             return false;
         }
-        let told = (arrival.seq, arrival.digest);
-        let new = resolved.heard.is_none_or(|heard| told.0 > heard.0 || told == heard);
+        let current = (arrival.seq, arrival.digest);
+        let new = resolved.last_received.is_none_or(|previous| current.0 > previous.0 || current == previous);
         if new {
-            resolved.heard = Some(told);
+            resolved.last_received = Some(current);
         }
         new
     }
 
     /// Handles a batch while in doubt, by its number and digest alone.
-    pub(super) fn judge(&mut self, doubt: Doubt, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
+    pub(super) fn handle_in_doubt(&mut self, doubt: Doubt, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         let Some((last, digest)) = self.applied.last() else {
             return self.restarted_by_numbers(Some(arrival), out); // not in doubt without a last batch
         };
         match arrival.seq.cmp(&last) {
             Ordering::Less => {
-                self.doubt = Some(Doubt { lower: true, ..doubt });
+                self.doubt = Some(Doubt { saw_lower_seq: true, ..doubt });
                 self.hold(arrival);
             }
             Ordering::Equal if arrival.digest == digest => {
-                self.proven();
+                self.mark_verified();
                 out.extend(self.held.take_all().iter().map(|_| Action::Duplicate));
                 out.push(Action::Duplicate);
             }
-            Ordering::Greater if arrival.seq == self.next && !doubt.lower => {
-                self.proven();
+            Ordering::Greater if arrival.seq == self.next && !doubt.saw_lower_seq => {
+                self.mark_verified();
                 self.apply(arrival, out);
             }
             Ordering::Equal | Ordering::Greater => self.restarted_by_numbers(Some(arrival), out),
@@ -187,12 +188,12 @@ impl<B> Sequencer<B> {
         let mut all = self.held.take_all();
         all.extend(arrival);
         self.new_generation(out);
-        all.into_iter().for_each(|arrival| self.take_in(arrival, out));
+        all.into_iter().for_each(|arrival| self.accept(arrival, out));
     }
 
     /// Handles a new connection. Batches of the previous one prove nothing about it, unless the numbers continue.
     pub(super) fn connection_changed(&mut self) {
-        self.resolved = None;
+        self.duplicates = None;
         self.first_on_connection = true;
         self.doubt = self.doubt.map(|doubt| Doubt { by_numbers: false, ..doubt });
     }
@@ -202,27 +203,27 @@ impl<B> Sequencer<B> {
     /// nothing; the next [`Input::Connected`](super::Input::Connected) requests another replay.
     pub(super) fn replay_failed_in_doubt(&mut self, doubt: Doubt, out: &mut Vec<Action<B>>) {
         self.replay = None;
-        let again = std::mem::replace(&mut self.verification_failed, true);
-        if again && !self.unclear {
+        let failed_before = std::mem::replace(&mut self.verification_failed, true);
+        if failed_before && !self.origin_unclear {
             self.doubt = Some(Doubt { by_numbers: true, ..doubt });
             let held = self.held.take_all();
-            held.into_iter().for_each(|arrival| self.take_in(arrival, out));
+            held.into_iter().for_each(|arrival| self.accept(arrival, out));
         }
     }
 
     /// Handles a tick while in doubt.
-    pub(super) fn doubt_in_time(&mut self, now_ms: u64, out: &mut Vec<Action<B>>) {
+    pub(super) fn tick_in_doubt(&mut self, now_ms: u64, out: &mut Vec<Action<B>>) {
         if self.replay.is_some() || self.held.is_empty() {
             return;
         }
-        if self.must_ask() {
-            if self.connected && self.gathering {
-                self.request(Cause::Contact, out);
+        if self.needs_verification() {
+            if self.connected && self.hold_until_connected {
+                self.request_replay(ReplayCause::Resync, out);
             }
             return;
         }
-        let waits = self.behind_since_ms.map_or(0, |since| now_ms.saturating_sub(since));
-        if self.doubt.is_some() && waits >= MAX_DOUBT_MS {
+        let waited_ms = self.behind_since_ms.map_or(0, |since| now_ms.saturating_sub(since));
+        if self.doubt.is_some() && waited_ms >= MAX_DOUBT_MS {
             self.restarted_by_numbers(None, out);
         }
     }

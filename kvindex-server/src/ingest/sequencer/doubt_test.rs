@@ -165,7 +165,8 @@ fn batches_already_in_the_index_are_duplicates() {
 #[test]
 fn buffered_batches_are_older_than_the_requested_replay() {
     let config = SequencerConfig::default();
-    let gathering = || Story { sequencer: Sequencer::new(config, Some(resume())).gathering(), now_ms: 0 };
+    let gathering =
+        || Story { sequencer: Sequencer::new(config, Some(resume())).holding_until_connected(), now_ms: 0 };
     let mut story = gathering();
     story.check(live(1, 3), "").check(live(1, 7), "").check(Input::Connected, "ask5");
     story.check(replayed(1, 5), "").check(replayed(1, 6), "a1.6").check(replayed(1, 7), "a1.7");

@@ -47,13 +47,13 @@ pub struct Sequencer<B> {
     config: SequencerConfig,
     generation: Generation,
     /// The index has blocks that cannot be verified, so the first message starts a new generation.
-    renew: bool,
+    needs_new_generation: bool,
     /// Set while it is not verified that the engine is still in the index's generation.
     doubt: Option<Doubt>,
     /// Set after that was verified, while batches that the index already has may still arrive.
-    resolved: Option<DuplicatesUntil>,
+    duplicates: Option<DuplicatesUntil>,
     /// Batches that were buffered earlier are being read. They are held back until [`Input::Connected`].
-    gathering: bool,
+    hold_until_connected: bool,
     /// Number of the next batch to apply.
     next: u64,
     applied: Digests,
@@ -63,7 +63,7 @@ pub struct Sequencer<B> {
     /// The next live batch is the first one on its connection.
     first_on_connection: bool,
     /// A message of the engine was received, live or by replay.
-    heard: bool,
+    has_received: bool,
     /// Set after a reconnect, until a replay has verified the generation.
     reconnected: bool,
     /// That replay failed. The next batch requests another one; if it fails too, sequence numbers decide, as without a
@@ -76,7 +76,7 @@ pub struct Sequencer<B> {
     /// Time of the current input.
     now_ms: u64,
     /// Received batches may come from an earlier connection.
-    unclear: bool,
+    origin_unclear: bool,
     /// Highest number known to exist in this generation.
     newest: Option<u64>,
     behind_since_ms: Option<u64>,
@@ -96,21 +96,21 @@ struct Replay {
     verified: bool,
     /// Whether a reply was received.
     answered: bool,
-    cause: Cause,
+    cause: ReplayCause,
 }
 
 impl Replay {
-    fn is_known(&self) -> bool {
+    fn is_confirmed(&self) -> bool {
         self.verified && self.answered
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Cause {
+enum ReplayCause {
     /// A live batch showed that earlier ones are missing.
     Gap,
     /// First connection, reconnect or new generation: batches may be missing.
-    Contact,
+    Resync,
     /// Silence: most likely nothing is missing.
     Idle,
 }
@@ -129,22 +129,22 @@ impl<B> Sequencer<B> {
             config,
             generation: resume.map_or(Generation(0), |resume| resume.generation),
             // If nothing was applied, there are no blocks of an earlier generation to discard.
-            renew: resume.is_some_and(|resume| resume.applied.is_some()) && last.is_none(),
+            needs_new_generation: resume.is_some_and(|resume| resume.applied.is_some()) && last.is_none(),
             doubt: last.map(|_| Doubt::default()),
-            resolved: None,
-            gathering: false,
+            duplicates: None,
+            hold_until_connected: false,
             next: last.map_or(0, |(seq, _)| seq.saturating_add(1)),
             applied,
             replay: None,
             held: Holdback::default(),
             first_on_connection: false,
-            heard: false,
+            has_received: false,
             reconnected: false,
             verification_failed: false,
             silent_since_disconnect: false,
             alive_ms: 0,
             now_ms: 0,
-            unclear: false,
+            origin_unclear: false,
             newest: None,
             behind_since_ms: None,
             connected: false,
@@ -159,11 +159,11 @@ impl<B> Sequencer<B> {
         match input {
             Input::Live(arrival) => {
                 self.touch(now_ms);
-                self.live(arrival, out);
+                self.handle_live(arrival, out);
             }
             Input::Replayed(arrival) => {
                 self.touch(now_ms);
-                self.replayed(arrival, out);
+                self.handle_replayed(arrival, out);
             }
             Input::ReplayEnd => {
                 self.touch(now_ms);
@@ -183,16 +183,16 @@ impl<B> Sequencer<B> {
             }
             Input::Tick => self.tick(now_ms, out),
         }
-        self.note_lag(now_ms);
+        self.update_lag(now_ms);
     }
 
     /// Returns whether the index is up to date with the stream.
     #[must_use]
     pub fn phase(&self) -> Phase {
         let replaying =
-            self.verification_failed || self.replay.is_some_and(|replay| replay.cause != Cause::Idle);
-        let known = self.heard && !self.silent_since_disconnect && self.doubt.is_none();
-        match (known, replaying || self.missing()) {
+            self.verification_failed || self.replay.is_some_and(|replay| replay.cause != ReplayCause::Idle);
+        let known = self.has_received && !self.silent_since_disconnect && self.doubt.is_none();
+        match (known, replaying || self.has_missing()) {
             (false, _) => Phase::Pending,
             (true, true) => Phase::CatchingUp,
             (true, false) => Phase::Live,
@@ -222,26 +222,26 @@ impl<B> Sequencer<B> {
         self.idle_backoff = 1;
     }
 
-    fn missing(&self) -> bool {
+    fn has_missing(&self) -> bool {
         !self.held.is_empty() || self.newest.is_some_and(|newest| newest >= self.next)
     }
 
-    fn note_lag(&mut self, now_ms: u64) {
-        self.behind_since_ms = match self.missing() {
+    fn update_lag(&mut self, now_ms: u64) {
+        self.behind_since_ms = match self.has_missing() {
             true => self.behind_since_ms.or(Some(now_ms)),
             false => None,
         };
     }
 
-    fn live(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
+    fn handle_live(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         if arrival.seq == u64::MAX {
             return; // reserved for the end marker
         }
-        (self.heard, self.connected) = (true, true);
+        (self.has_received, self.connected) = (true, true);
         if std::mem::take(&mut self.first_on_connection) && !self.continues_held(&arrival) {
             self.held.clear();
         }
-        self.take_in(arrival, out);
+        self.accept(arrival, out);
         if !self.silent_since_disconnect {
             self.alive_ms = self.now_ms;
         }
@@ -256,17 +256,17 @@ impl<B> Sequencer<B> {
     }
 
     /// Handles a live batch, newly received or previously held back.
-    fn take_in(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
+    fn accept(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         match &mut self.replay {
-            None => match self.must_ask() {
-                true => self.hold_and_ask(arrival, out),
-                false => self.settle(arrival, out),
+            None => match self.needs_verification() {
+                true => self.hold_and_verify(arrival, out),
+                false => self.process_live(arrival, out),
             },
             // The generation is verified and no earlier batch is missing, so the batch need not wait for the replay's
             // end. A reply was received, so no more batches of an earlier connection can follow.
-            Some(replay) if replay.is_known() && arrival.seq == self.next && self.held.is_empty() => {
+            Some(replay) if replay.is_confirmed() && arrival.seq == self.next && self.held.is_empty() => {
                 replay.next_before += 1;
-                self.settle(arrival, out);
+                self.process_live(arrival, out);
             }
             Some(_) => {
                 self.newest = self.newest.max(Some(arrival.seq));
@@ -291,20 +291,20 @@ impl<B> Sequencer<B> {
     fn fetch_before(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         self.newest = self.newest.max(Some(arrival.seq));
         self.held.push_front(arrival);
-        self.request(Cause::Gap, out);
+        self.request_replay(ReplayCause::Gap, out);
     }
 
     /// Applies the rules of the module documentation to a live batch that need not wait for a replay.
-    pub(super) fn settle(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
-        self.renew_if_due(out);
+    pub(super) fn process_live(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
+        self.new_generation_if_needed(out);
         if let Some(doubt) = self.doubt {
-            return self.judge(doubt, arrival, out);
+            return self.handle_in_doubt(doubt, arrival, out);
         }
         if !self.config.has_replay {
             self.reconnected = false; // without a replay socket, numbers decide
         }
         let seq = arrival.seq;
-        if self.trails(&arrival) {
+        if self.is_already_indexed(&arrival) {
             out.push(Action::Duplicate);
         } else if seq < self.next {
             if self.applied.get(seq) == Some(arrival.digest) {
@@ -335,11 +335,11 @@ impl<B> Sequencer<B> {
     fn live_after_restart(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         // The held-back batches arrived after this one, so they belong to the new generation and are kept.
         self.new_generation(out);
-        self.settle(arrival, out);
+        self.process_live(arrival, out);
     }
 
-    fn renew_if_due(&mut self, out: &mut Vec<Action<B>>) {
-        if std::mem::take(&mut self.renew) {
+    fn new_generation_if_needed(&mut self, out: &mut Vec<Action<B>>) {
+        if std::mem::take(&mut self.needs_new_generation) {
             self.new_generation(out);
         }
     }
@@ -347,9 +347,9 @@ impl<B> Sequencer<B> {
     /// Starts a new generation and discards the state of the old one.
     fn new_generation(&mut self, out: &mut Vec<Action<B>>) {
         self.generation = Generation(self.generation.0.saturating_add(1));
-        self.renew = false;
-        self.proven();
-        self.resolved = None;
+        self.needs_new_generation = false;
+        self.mark_verified();
+        self.duplicates = None;
         self.next = 0;
         self.applied = Digests::default();
         self.newest = None;
@@ -382,7 +382,7 @@ impl<B> Sequencer<B> {
         }
     }
 
-    fn proven(&mut self) {
+    fn mark_verified(&mut self) {
         (self.doubt, self.reconnected, self.verification_failed, self.silent_since_disconnect) =
             (None, false, false, false);
     }
@@ -397,7 +397,7 @@ impl<B> Sequencer<B> {
         self.reconnected = self.applied.last().is_some() || !self.held.is_empty();
         // Also if a replay is running: the engine that answers it may have restarted, and the held-back batches arrived
         // on an earlier connection.
-        self.request(Cause::Contact, out);
+        self.request_replay(ReplayCause::Resync, out);
     }
 
     /// Switches to another engine. The held-back batches belong to the previous one.
@@ -407,17 +407,17 @@ impl<B> Sequencer<B> {
             self.new_generation(out);
         }
         if self.config.has_replay {
-            self.request(Cause::Contact, out);
+            self.request_replay(ReplayCause::Resync, out);
         }
     }
 
     fn tick(&mut self, now_ms: u64, out: &mut Vec<Action<B>>) {
-        self.doubt_in_time(now_ms, out);
+        self.tick_in_doubt(now_ms, out);
         let silence = now_ms.saturating_sub(self.last_activity_ms);
         let due = silence >= self.config.idle_poll_ms.saturating_mul(self.idle_backoff);
         if self.config.has_replay && self.connected && self.replay.is_none() && due {
             self.last_activity_ms = now_ms;
-            self.request(Cause::Idle, out);
+            self.request_replay(ReplayCause::Idle, out);
         }
     }
 }

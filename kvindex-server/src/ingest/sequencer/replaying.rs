@@ -2,7 +2,7 @@
 
 use kvindex_core::BatchSeq;
 
-use super::{Action, Arrival, Cause, Replay, Sequencer};
+use super::{Action, Arrival, Replay, ReplayCause, Sequencer};
 
 /// Longest interval between requests to a failing replay socket, in idle periods.
 const MAX_IDLE_BACKOFF: u64 = 12;
@@ -10,18 +10,18 @@ const MAX_IDLE_BACKOFF: u64 = 12;
 impl<B> Sequencer<B> {
     /// Requests a replay from the last applied batch, so that the first reply shows whether the engine has restarted;
     /// from 0 if nothing was applied.
-    pub(super) fn request(&mut self, cause: Cause, out: &mut Vec<Action<B>>) {
+    pub(super) fn request_replay(&mut self, cause: ReplayCause, out: &mut Vec<Action<B>>) {
         let last = self.applied.last().map(|(seq, _)| seq);
         let from = last.unwrap_or(0);
         let verified = last.is_none();
         self.replay = Some(Replay { from, next_before: self.next, verified, answered: false, cause });
         self.held.mark_older();
-        self.gathering = false;
+        self.hold_until_connected = false;
         out.push(Action::RequestReplay { from: BatchSeq(from) });
     }
 
     /// Handles a batch of the running replay.
-    pub(super) fn replayed(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
+    pub(super) fn handle_replayed(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         let Some(replay) = self.replay.as_mut() else {
             return;
         };
@@ -30,15 +30,15 @@ impl<B> Sequencer<B> {
         }
         replay.answered = true;
         let replay = *replay;
-        self.heard = true;
-        self.renew_if_due(out);
+        self.has_received = true;
+        self.new_generation_if_needed(out);
         self.newest = self.newest.max(Some(arrival.seq));
         if !replay.verified {
             self.verify(replay, arrival, out);
         } else if arrival.seq < self.next {
             match self.applied.get(arrival.seq) == Some(arrival.digest) {
                 true => out.push(Action::Duplicate),
-                false => self.restarted(Some(arrival.seq), out),
+                false => self.handle_restart(Some(arrival.seq), out),
             }
         } else {
             self.replay_forward(replay, arrival, out);
@@ -50,10 +50,10 @@ impl<B> Sequencer<B> {
         if arrival.seq == replay.from {
             if self.applied.get(arrival.seq) == Some(arrival.digest) {
                 self.replay = Some(Replay { verified: true, ..replay });
-                self.sure();
-                self.proven();
+                self.resolve_doubt();
+                self.mark_verified();
             } else {
-                self.restarted(Some(arrival.seq), out);
+                self.handle_restart(Some(arrival.seq), out);
             }
             return;
         }
@@ -64,7 +64,7 @@ impl<B> Sequencer<B> {
         {
             // The engine no longer buffers the last applied batch, so this one may belong to another generation. That
             // is likely after a reconnect, and without a gap nothing would show it, so start a new generation.
-            self.restarted(Some(arrival.seq), out);
+            self.handle_restart(Some(arrival.seq), out);
             return;
         }
         let replay = Replay { verified: true, ..replay };
@@ -79,7 +79,7 @@ impl<B> Sequencer<B> {
             // A ROUTER at its high-water mark drops batches in the middle of a replay. Request the rest as long as that
             // returns new batches; those still missing then were never sent.
             if self.next > replay.next_before {
-                self.request(replay.cause, out);
+                self.request_replay(replay.cause, out);
                 return;
             }
             self.fill_around_gaps(arrival.seq, out);
@@ -102,14 +102,14 @@ impl<B> Sequencer<B> {
     /// Returns the first held-back number, unless that batch may belong to an earlier generation: it arrived before a
     /// replay that was requested for a new connection.
     fn trusted_front(&self) -> Option<u64> {
-        let first_word = self.replay.is_some_and(|replay| replay.cause == Cause::Contact);
-        let held = self.held.front().filter(|_| !(first_word && self.is_front_older()));
+        let is_resync = self.replay.is_some_and(|replay| replay.cause == ReplayCause::Resync);
+        let held = self.held.front().filter(|_| !(is_resync && self.is_front_older()));
         held.map(|held| held.seq)
     }
 
     /// Returns true if the first held-back batch is, or may be, older than the last replay.
     fn is_front_older(&self) -> bool {
-        self.unclear || self.held.front_is_older()
+        self.origin_unclear || self.held.front_is_older()
     }
 
     /// Applies held-back batches that fill a gap in the replay before `seq`.
@@ -135,11 +135,11 @@ impl<B> Sequencer<B> {
 
     /// Handles an engine restart. The held-back batches are dropped: they belong to the old generation, or are returned
     /// by the replay from 0 that is requested here.
-    fn restarted(&mut self, seen: Option<u64>, out: &mut Vec<Action<B>>) {
+    fn handle_restart(&mut self, seen: Option<u64>, out: &mut Vec<Action<B>>) {
         self.new_generation(out);
         self.held.clear();
         self.newest = seen;
-        self.request(Cause::Contact, out);
+        self.request_replay(ReplayCause::Resync, out);
     }
 
     /// Handles the replay's end marker.
@@ -147,11 +147,11 @@ impl<B> Sequencer<B> {
         let Some(replay) = self.replay.map(|replay| Replay { answered: true, ..replay }) else {
             return;
         };
-        self.heard = true;
-        self.renew_if_due(out);
+        self.has_received = true;
+        self.new_generation_if_needed(out);
         if !replay.verified {
             // The engine does not have a batch that was applied, so it has restarted.
-            self.restarted(None, out);
+            self.handle_restart(None, out);
             return;
         }
         if self.held.is_empty() {
@@ -167,7 +167,7 @@ impl<B> Sequencer<B> {
             return;
         };
         if self.next > replay.next_before {
-            self.request(replay.cause, out);
+            self.request_replay(replay.cause, out);
             return;
         }
         // In doubt, the first failure does not delay the next request, because the index's blocks are unverified until
@@ -178,12 +178,12 @@ impl<B> Sequencer<B> {
         if let Some(doubt) = self.doubt {
             return self.replay_failed_in_doubt(doubt, out);
         }
-        if self.unclear {
+        if self.origin_unclear {
             // The held-back batches may belong to several generations, so their numbers prove nothing. Missing ones are
             // requested again.
             self.held.clear();
         }
-        self.verification_failed = self.reconnected && replay.cause == Cause::Contact;
+        self.verification_failed = self.reconnected && replay.cause == ReplayCause::Resync;
         self.reconnected = self.verification_failed;
         self.finish(replay, false, out);
     }
@@ -192,9 +192,9 @@ impl<B> Sequencer<B> {
     /// the replay was complete.
     fn finish(&mut self, replay: Replay, ended: bool, out: &mut Vec<Action<B>>) {
         self.replay = None;
-        let fruitless = self.next == replay.next_before;
-        if replay.cause == Cause::Gap
-            && fruitless
+        let no_progress = self.next == replay.next_before;
+        if replay.cause == ReplayCause::Gap
+            && no_progress
             && let Some(seq) = self.held.front().map(|held| held.seq)
         {
             self.skip_to(seq, out);
@@ -204,18 +204,18 @@ impl<B> Sequencer<B> {
             let Some(arrival) = self.held.pop() else {
                 break;
             };
-            if older && (arrival.seq < self.next || replay.cause == Cause::Contact) {
+            if older && (arrival.seq < self.next || replay.cause == ReplayCause::Resync) {
                 // The replay is newer than this batch. If it was requested for a new connection, a batch that it did
                 // not contain may belong to an earlier generation; otherwise that batch will be detected as missing.
                 out.push(Action::Duplicate);
             } else {
-                self.settle(arrival, out);
+                self.process_live(arrival, out);
             }
         }
         // Request batches that are still missing, as long as replays return new ones.
-        let unfinished = self.missing() && !fruitless;
+        let unfinished = self.has_missing() && !no_progress;
         if self.replay.is_none() && unfinished {
-            self.request(Cause::Contact, out);
+            self.request_replay(ReplayCause::Resync, out);
         } else if self.replay.is_none() && ended && self.held.is_empty() {
             self.newest = self.newest.filter(|newest| *newest < self.next);
         }

@@ -8,7 +8,7 @@ use crate::ingest::sequencer::{Arrival, Resume, VerifiedPosition};
 
 /// A change of the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mark {
+pub(super) enum LinkChange {
     /// Connected again. Messages of the earlier connection may still follow.
     Connecting,
     /// Connected. All messages that follow came on this connection.
@@ -23,22 +23,22 @@ pub(super) enum Mark {
 
 /// An entry of the backlog.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Item<B> {
+pub(super) enum BacklogItem<B> {
     /// A batch.
-    Heard(Arrival<B>),
+    Batch(Arrival<B>),
     /// A change of the connection.
-    Link(Mark),
+    Link(LinkChange),
 }
 
 /// Approximate size of a batch without its payload, in bytes.
-const BATCH_BYTES: usize = 256;
+const BATCH_OVERHEAD_BYTES: usize = 256;
 
 /// Number of batches and bytes above which the backlog is compared with the index on every new message.
 const LARGE: (usize, usize) = (16_384, 32 << 20);
 
 /// A batch that was dropped to free memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Dropped {
+pub(super) struct DroppedBatch {
     pub(super) seq: u64,
     pub(super) digest: u64,
     /// Whether the sequencer had read it.
@@ -48,7 +48,7 @@ pub(super) struct Dropped {
 /// A queue that the sequencer reads from the front.
 #[derive(Debug)]
 pub(super) struct Backlog<B> {
-    items: VecDeque<(Item<B>, u64)>,
+    items: VecDeque<(BacklogItem<B>, u64)>,
     /// Number of items at the front that the sequencer has read.
     read: usize,
     batches: usize,
@@ -58,7 +58,7 @@ pub(super) struct Backlog<B> {
     /// Verified position before the first item: a batch in the index that was received on the same connection.
     verified: Option<VerifiedPosition>,
     /// The first item may belong to either of two connections.
-    unclear: bool,
+    origin_unclear: bool,
     last_ms: u64,
 }
 
@@ -71,7 +71,7 @@ impl<B: Clone> Backlog<B> {
             bytes: 0,
             searched: None,
             verified: None,
-            unclear: false,
+            origin_unclear: false,
             last_ms: 0,
         }
     }
@@ -79,25 +79,25 @@ impl<B: Clone> Backlog<B> {
     /// Appends a batch.
     pub(super) fn push(&mut self, arrival: Arrival<B>, now_ms: u64) {
         self.batches += 1;
-        self.bytes = self.bytes.saturating_add(arrival.bytes + BATCH_BYTES);
+        self.bytes = self.bytes.saturating_add(arrival.bytes + BATCH_OVERHEAD_BYTES);
         self.last_ms = now_ms;
-        self.items.push_back((Item::Heard(arrival), now_ms));
+        self.items.push_back((BacklogItem::Batch(arrival), now_ms));
     }
 
     /// Drops and returns the oldest batch, or `None` if there is none. Earlier connection changes stay if a sequencer
     /// (`led`) has not read them yet.
-    pub(super) fn drop_oldest(&mut self, led: bool) -> Option<Dropped> {
+    pub(super) fn drop_oldest(&mut self, led: bool) -> Option<DroppedBatch> {
         let at = self.items.iter().position(|(item, _)| item.mark().is_none())?;
         let was_read = at < self.read;
         let item = if led && !was_read && at > 0 {
             self.searched = None;
-            self.items.remove(at).map(|(item, _)| self.released(item))
+            self.items.remove(at).map(|(item, _)| self.subtract(item))
         } else {
             (0..at).for_each(|_| drop(self.pop()));
             self.pop()
         };
-        let Some(Item::Heard(Arrival { seq, digest, .. })) = item else { return None };
-        Some(Dropped { seq, digest, was_read })
+        let Some(BacklogItem::Batch(Arrival { seq, digest, .. })) = item else { return None };
+        Some(DroppedBatch { seq, digest, was_read })
     }
 
     /// Returns the size of the batches in bytes.
@@ -106,12 +106,12 @@ impl<B: Clone> Backlog<B> {
     }
 
     /// Inserts a connection change before the last `newer` batches.
-    pub(super) fn mark(&mut self, mark: Mark, newer: usize) {
+    pub(super) fn mark(&mut self, mark: LinkChange, newer: usize) {
         self.searched = None;
         let mut at = self.items.len().saturating_sub(newer).max(self.read);
         // Connections on which nothing was received are not recorded.
         while let Some(before) = at.checked_sub(1).filter(|before| *before >= self.read)
-            && let Some((Item::Link(last), _)) = self.items.get(before)
+            && let Some((BacklogItem::Link(last), _)) = self.items.get(before)
         {
             if *last == mark {
                 return;
@@ -122,11 +122,11 @@ impl<B: Clone> Backlog<B> {
             self.items.remove(before);
             at = before;
         }
-        self.items.insert(at, (Item::Link(mark), self.last_ms));
+        self.items.insert(at, (BacklogItem::Link(mark), self.last_ms));
     }
 
     /// Returns the next unread item and its arrival time.
-    pub(super) fn next(&mut self) -> Option<(Item<B>, u64)> {
+    pub(super) fn next(&mut self) -> Option<(BacklogItem<B>, u64)> {
         let item = self.items.get(self.read)?.clone();
         self.read += 1;
         Some(item)
@@ -143,24 +143,24 @@ impl<B: Clone> Backlog<B> {
     /// Restarts reading from the front, for a new sequencer.
     pub(super) fn rewind(&mut self) {
         (self.read, self.searched) = (0, None);
-        self.items.retain(|(item, _)| item.mark() != Some(Mark::StillConnected));
+        self.items.retain(|(item, _)| item.mark() != Some(LinkChange::StillConnected));
     }
 
     /// Drops the items that were read. `verified` is the verified position after them, if any.
-    pub(super) fn forget_read(&mut self, verified: Option<VerifiedPosition>) {
+    pub(super) fn drop_read(&mut self, verified: Option<VerifiedPosition>) {
         for _ in 0..self.read {
-            if let Some(Item::Heard(_)) = self.pop() {
+            if let Some(BacklogItem::Batch(_)) = self.pop() {
                 self.verified = None;
             }
         }
         if verified.is_some() {
-            (self.verified, self.unclear) = (verified, false);
+            (self.verified, self.origin_unclear) = (verified, false);
         }
     }
 
     /// Drops all items before the newest connection. Returns true if batches are left.
     pub(super) fn keep_newest_connection(&mut self) -> bool {
-        let last = self.items.iter().rposition(|(item, _)| item.mark().is_some_and(Mark::is_new));
+        let last = self.items.iter().rposition(|(item, _)| item.mark().is_some_and(LinkChange::is_new));
         for _ in 0..last.map_or(0, |last| last + 1) {
             self.pop();
         }
@@ -178,9 +178,9 @@ impl<B: Clone> Backlog<B> {
             // That batch was received before, so another copy of it here is a duplicate.
             return self.trim_to(verified, last, applied.payload_digest);
         }
-        let place = applied.last().and_then(|last| self.find(last));
-        if let (Some(place), Some(digest)) = (place, applied.payload_digest) {
-            for _ in 0..=place {
+        let position = applied.last().and_then(|last| self.find(last));
+        if let (Some(position), Some(digest)) = (position, applied.payload_digest) {
+            for _ in 0..=position {
                 self.pop();
             }
             self.verified = Some(VerifiedPosition { generation: applied.generation, seq: last, digest });
@@ -199,11 +199,11 @@ impl<B: Clone> Backlog<B> {
     /// Drops batches that the index has when its last batch was not received here, but an earlier one was on the same
     /// connection. The index has all batches with rising numbers from that one up to its last.
     fn trim_to(&mut self, mut verified: VerifiedPosition, last: u64, digest: Option<u64>) {
-        while let Some((Item::Heard(arrival), _)) = self.items.front() {
-            let again = (arrival.seq, arrival.digest) == (verified.seq, verified.digest);
+        while let Some((BacklogItem::Batch(arrival), _)) = self.items.front() {
+            let is_duplicate = (arrival.seq, arrival.digest) == (verified.seq, verified.digest);
             let known =
                 arrival.seq > verified.seq && (arrival.seq < last || arrival.seq == last && digest.is_none());
-            if !again && !known {
+            if !is_duplicate && !known {
                 break;
             }
             (verified.seq, verified.digest) = (arrival.seq, arrival.digest);
@@ -214,7 +214,7 @@ impl<B: Clone> Backlog<B> {
 
     /// Returns the verified position if it is certain and in the index's generation.
     fn verified_in(&self, applied: &Resume) -> Option<VerifiedPosition> {
-        self.verified.filter(|verified| !self.unclear && verified.generation == applied.generation)
+        self.verified.filter(|verified| !self.origin_unclear && verified.generation == applied.generation)
     }
 
     /// Returns the verified position if it proves that the first item belongs to the generation of `resume`.
@@ -252,31 +252,31 @@ impl<B: Clone> Backlog<B> {
     }
 
     /// Removes the first item. A new connection invalidates the verified position.
-    fn pop(&mut self) -> Option<Item<B>> {
+    fn pop(&mut self) -> Option<BacklogItem<B>> {
         let (item, _) = self.items.pop_front()?;
         self.read = self.read.saturating_sub(1);
         if let Some((_, compared)) = &mut self.searched {
             *compared = compared.saturating_sub(1);
         }
-        if let Item::Link(mark) = &item
+        if let BacklogItem::Link(mark) = &item
             && mark.is_new()
         {
-            (self.verified, self.unclear) = (None, *mark == Mark::Connecting);
+            (self.verified, self.origin_unclear) = (None, *mark == LinkChange::Connecting);
         }
-        Some(self.released(item))
+        Some(self.subtract(item))
     }
 
     /// Subtracts a removed item from the totals.
-    fn released(&mut self, item: Item<B>) -> Item<B> {
-        if let Item::Heard(arrival) = &item {
+    fn subtract(&mut self, item: BacklogItem<B>) -> BacklogItem<B> {
+        if let BacklogItem::Batch(arrival) = &item {
             self.batches -= 1;
-            self.bytes = self.bytes.saturating_sub(arrival.bytes + BATCH_BYTES);
+            self.bytes = self.bytes.saturating_sub(arrival.bytes + BATCH_OVERHEAD_BYTES);
         }
         item
     }
 }
 
-impl Mark {
+impl LinkChange {
     /// Returns true if a new generation begins, or may begin, here.
     fn is_new(self) -> bool {
         matches!(self, Self::Connecting | Self::Connected | Self::Replaced)
@@ -288,15 +288,15 @@ impl Mark {
     }
 }
 
-impl<B> Item<B> {
-    fn mark(&self) -> Option<Mark> {
+impl<B> BacklogItem<B> {
+    fn mark(&self) -> Option<LinkChange> {
         match self {
-            Self::Heard(_) => None,
+            Self::Batch(_) => None,
             Self::Link(mark) => Some(*mark),
         }
     }
 
     fn is(&self, (seq, digest): (u64, u64)) -> bool {
-        matches!(self, Self::Heard(arrival) if arrival.seq == seq && arrival.digest == digest)
+        matches!(self, Self::Batch(arrival) if arrival.seq == seq && arrival.digest == digest)
     }
 }

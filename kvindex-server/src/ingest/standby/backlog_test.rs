@@ -54,7 +54,7 @@ impl Story {
 
     fn trim(&mut self, resume: Option<Resume>, empty: bool) -> &mut Self {
         self.0.trim(resume);
-        assert_eq!(!self.0.wants_trim(), empty, "{:?}", self.0);
+        assert_eq!(!self.0.needs_trim(), empty, "{:?}", self.0);
         self
     }
 
@@ -76,8 +76,8 @@ impl Story {
     }
 
     fn standing(&mut self, now_ms: u64, phase: Phase, behind_since_ms: Option<u64>) -> &mut Self {
-        self.0.note_lag(now_ms, GRACE_MS);
-        let standing = self.0.standing();
+        self.0.update_lag(now_ms, GRACE_MS);
+        let standing = self.0.progress();
         assert_eq!((standing.led, standing.phase, standing.behind_since_ms), (false, phase, behind_since_ms));
         self
     }
@@ -200,13 +200,13 @@ fn leftover_batches_do_not_verify_the_new_connection() {
 #[test]
 fn batches_not_taken_by_the_sink_are_kept() {
     let mut story = Story::new(false);
-    story.lead(None, "").receive(&[(1, 0), (1, 1)]).read("0:a1.0 0:a1.1").0.taken();
+    story.lead(None, "").receive(&[(1, 0), (1, 1)]).read("0:a1.0 0:a1.1").0.commands_accepted();
     story.receive(&[(1, 2), (1, 3)]).read("0:a1.2 0:a1.3").0.stand_by();
     story.standing(GRACE_MS, Phase::Live, None).standing(GRACE_MS + 3, Phase::CatchingUp, Some(2));
     // One of the two was applied nevertheless.
-    story.lead(at(0, (1, 2)), "0:a1.3").0.taken();
+    story.lead(at(0, (1, 2)), "0:a1.3").0.commands_accepted();
     story.0.stand_by();
-    assert!(!story.0.wants_trim(), "{:?}", story.0);
+    assert!(!story.0.needs_trim(), "{:?}", story.0);
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn oldest_batches_are_dropped_first() {
     let mut story = Story::new(false);
     story.receive(&[(1, 5), (1, 6), (1, 7)]);
     assert_eq!([(); 4].map(|()| story.0.drop_oldest()), [Some(true), Some(true), Some(true), None]);
-    assert_eq!(story.0.kept_bytes(), 0);
+    assert_eq!(story.0.buffered_bytes(), 0);
     // Batch 5 was found in the index in time, so the missing batches are a gap in the same generation.
     let mut proven = Story::new(false);
     proven.receive(&[(1, 5)]).trim(at(0, (1, 5)), true).receive(&[(1, 6), (1, 7), (1, 8)]);
@@ -246,7 +246,7 @@ fn batches_held_for_a_replay_can_be_dropped_and_requested() {
 fn reconnect_is_reported_although_its_batches_were_dropped() {
     let mut story = Story::new(false);
     story.lead(None, "").receive(&[(1, 0)]).read("0:a1.0");
-    story.0.taken();
+    story.0.commands_accepted();
     story.receive(&[(1, 1)]).reconnect().receive(&[(2, 0), (2, 1)]);
     assert_eq!([(); 2].map(|()| story.0.drop_oldest()), [Some(true), Some(true)]);
     let mut reconnects = Vec::new();
@@ -273,7 +273,7 @@ fn standby_reports_since_when_the_index_is_behind() {
     story.standing(50, Phase::Live, None).standing(1_000, Phase::CatchingUp, Some(5));
     story.trim(at(3, (1, 5)), false).standing(1_000, Phase::CatchingUp, Some(6));
     story.trim(at(3, (1, 6)), true).standing(1_000, Phase::Live, None);
-    let standing = story.0.standing();
+    let standing = story.0.progress();
     assert_eq!((standing.generation, standing.next), (Generation(3), BatchSeq(7)));
 }
 
@@ -362,7 +362,7 @@ fn former_leader_is_behind_until_rejected_batches_are_resolved() {
         let mut story = Story::new(true);
         story.receive(&[(1, 4)]).lead(at(0, (1, 4)), "");
         let mut out = Vec::new();
-        story.0.taken();
+        story.0.commands_accepted();
         story.0.step(Input::Tick, 1_000_000, &mut out);
         let lost_tail = [(1, 4), (1, 5)].map(|batch| Input::Replayed(arrival(batch)));
         lost_tail
@@ -399,9 +399,9 @@ fn former_leader_is_behind_until_rejected_batches_are_resolved() {
 #[test]
 fn unverified_leader_becomes_a_pending_standby() {
     let mut story = Story::new(false);
-    story.lead(None, "").receive(&[(1, 0)]).read("0:a1.0").0.taken();
+    story.lead(None, "").receive(&[(1, 0)]).read("0:a1.0").0.commands_accepted();
     story.reconnect().read("");
-    assert_eq!(story.0.standing().phase, Phase::Pending);
+    assert_eq!(story.0.progress().phase, Phase::Pending);
     story.0.stand_by();
     story.standing(1, Phase::Pending, None);
 }

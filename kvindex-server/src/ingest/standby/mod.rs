@@ -14,8 +14,8 @@ mod simulated_test;
 mod simulation_test;
 
 use super::sequencer::{Action, Arrival, Input, Phase, Resume, Sequencer, SequencerConfig};
-use super::status::Standing;
-use backlog::{Backlog, Item, Mark};
+use super::status::StreamProgress;
+use backlog::{Backlog, BacklogItem, LinkChange};
 use kvindex_core::{BatchSeq, Generation};
 use probe::LivenessProbe;
 
@@ -23,15 +23,15 @@ use probe::LivenessProbe;
 pub(crate) use probe::SETTLED_MS;
 
 /// Position of the index: its generation and the next batch.
-type Reach = (Generation, BatchSeq);
+type NextPosition = (Generation, BatchSeq);
 
 /// Batches that this node decided on as the leader but the index rejected. Resolved when the index reaches that
 /// position, or moves at all: then another node leads and requests them from the engine.
 #[derive(Debug, Clone, Copy)]
 struct NotApplied {
-    decided: Reach,
+    target: NextPosition,
     /// Position of the index at the first check after that.
-    from: Option<Reach>,
+    from: Option<NextPosition>,
 }
 
 /// A stream that is led or on standby.
@@ -103,15 +103,16 @@ impl<B: Clone> Follower<B> {
         if let (Some(verified), Some(resume)) = (verified, &resume) {
             sequencer = sequencer.with_verified_position(verified, resume);
             if !self.connected {
-                self.backlog.mark(Mark::Disconnected, 0);
+                self.backlog.mark(LinkChange::Disconnected, 0);
             }
         } else if self.config.has_replay {
             // The replay returns the current generation's batches. Batches of earlier connections are dropped, because
             // their generation is unknown.
             if self.backlog.keep_newest_connection() {
-                sequencer = sequencer.gathering();
+                sequencer = sequencer.holding_until_connected();
             }
-            self.backlog.mark(if self.connected { Mark::StillConnected } else { Mark::Disconnected }, 0);
+            self.backlog
+                .mark(if self.connected { LinkChange::StillConnected } else { LinkChange::Disconnected }, 0);
         } else if resume.is_some_and(|resume| self.backlog.is_of_another_generation(&resume)) {
             sequencer = sequencer.distrusting_numbers();
         }
@@ -135,7 +136,7 @@ impl<B: Clone> Follower<B> {
     /// ones are in no backlog. So the stream is unverified, and behind until the index has reached them.
     pub fn fall_back(&mut self) {
         let not_applied =
-            |led: Sequencer<B>| NotApplied { decided: (led.generation(), led.next_seq()), from: None };
+            |led: Sequencer<B>| NotApplied { target: (led.generation(), led.next_seq()), from: None };
         self.not_applied = self.sequencer.take().map(not_applied);
         self.probe.connection_changed();
         self.stand_by();
@@ -151,7 +152,7 @@ impl<B: Clone> Follower<B> {
 
     /// Returns the size of the buffered batches in bytes, including those that the sequencer holds back.
     #[must_use]
-    pub fn kept_bytes(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.backlog.bytes()
     }
 
@@ -168,7 +169,7 @@ impl<B: Clone> Follower<B> {
     pub fn link_changed(&mut self, connected: bool, newer: usize) {
         let leftover = self.connected || self.leftover;
         if self.connected && connected {
-            self.backlog.mark(Mark::Disconnected, newer); // one of several publishers joined or left
+            self.backlog.mark(LinkChange::Disconnected, newer); // one of several publishers joined or left
         }
         (self.connected, self.leftover) = (connected, leftover && !connected);
         // On the first connection, batches may be read before the connection is reported.
@@ -181,9 +182,9 @@ impl<B: Clone> Follower<B> {
             self.unread = leftover.then_some(newer > 0);
         }
         let mark = match (connected, leftover) {
-            (false, _) => Mark::Disconnected,
-            (true, false) => Mark::Connected,
-            (true, true) => Mark::Connecting,
+            (false, _) => LinkChange::Disconnected,
+            (true, false) => LinkChange::Connected,
+            (true, true) => LinkChange::Connecting,
         };
         self.backlog.mark(mark, newer);
     }
@@ -192,7 +193,7 @@ impl<B: Clone> Follower<B> {
     pub fn replaced(&mut self) {
         self.not_applied = None;
         self.probe.connection_changed();
-        self.backlog.mark(Mark::Replaced, 0);
+        self.backlog.mark(LinkChange::Replaced, 0);
     }
 
     /// Call when no message of the subscription is unread. All later ones come from the current connection.
@@ -204,7 +205,7 @@ impl<B: Clone> Follower<B> {
             && let Some(received) = self.unread.take()
             && (received || !self.is_led())
         {
-            self.backlog.mark(Mark::Connected, 0);
+            self.backlog.mark(LinkChange::Connected, 0);
         }
     }
 
@@ -217,12 +218,15 @@ impl<B: Clone> Follower<B> {
     pub fn next_input(&mut self) -> Option<(Input<B>, u64)> {
         self.sequencer.as_ref()?;
         Some(match self.backlog.next()? {
-            (Item::Heard(arrival), at_ms) => (Input::Live(arrival), at_ms),
-            (Item::Link(Mark::Connecting | Mark::Connected | Mark::StillConnected), at_ms) => {
-                (Input::Connected, at_ms)
-            }
-            (Item::Link(Mark::Disconnected), at_ms) => (Input::Disconnected, at_ms),
-            (Item::Link(Mark::Replaced), at_ms) => (Input::Replaced, at_ms),
+            (BacklogItem::Batch(arrival), at_ms) => (Input::Live(arrival), at_ms),
+            (
+                BacklogItem::Link(
+                    LinkChange::Connecting | LinkChange::Connected | LinkChange::StillConnected,
+                ),
+                at_ms,
+            ) => (Input::Connected, at_ms),
+            (BacklogItem::Link(LinkChange::Disconnected), at_ms) => (Input::Disconnected, at_ms),
+            (BacklogItem::Link(LinkChange::Replaced), at_ms) => (Input::Replaced, at_ms),
         })
     }
 
@@ -235,17 +239,17 @@ impl<B: Clone> Follower<B> {
     pub fn step(&mut self, input: Input<B>, now_ms: u64, out: &mut Vec<Action<B>>) {
         if let Some(sequencer) = &mut self.sequencer {
             self.clock_ms = self.clock_ms.max(now_ms);
-            sequencer.set_unclear(self.unread.is_some());
+            sequencer.set_origin_unclear(self.unread.is_some());
             sequencer.step(input, self.clock_ms, out);
         }
     }
 
     /// Call when all of the sequencer's commands were accepted.
-    pub fn taken(&mut self) {
+    pub fn commands_accepted(&mut self) {
         if let Some(sequencer) = &self.sequencer
             && sequencer.holds_nothing_back()
         {
-            self.backlog.forget_read(sequencer.verified());
+            self.backlog.drop_read(sequencer.verified());
         }
     }
 
@@ -255,25 +259,25 @@ impl<B: Clone> Follower<B> {
     }
 
     /// Returns true if the stream is on standby and its backlog is not empty.
-    pub fn wants_trim(&self) -> bool {
+    pub fn needs_trim(&self) -> bool {
         self.sequencer.is_none() && !self.backlog.is_empty()
     }
 
     /// Drops batches that the index has. For a stream on standby.
     pub fn trim(&mut self, applied: Option<Resume>) {
-        self.index_is_at(applied);
+        self.set_index_position(applied);
         if let (Some(applied), None) = (&applied, &self.sequencer) {
             self.backlog.trim(applied);
         }
     }
 
-    fn index_is_at(&mut self, applied: Option<Resume>) {
+    fn set_index_position(&mut self, applied: Option<Resume>) {
         self.applied = applied;
         let next = |at: Resume| BatchSeq(at.applied.map_or(0, |seq| seq.0.saturating_add(1)));
         let at = applied.map_or((Generation(0), BatchSeq(0)), |at| (at.generation, next(at)));
         self.not_applied = (self.not_applied.as_mut()).and_then(|not_applied| {
             let from = *not_applied.from.get_or_insert(at);
-            (at == from && at < not_applied.decided).then_some(*not_applied)
+            (at == from && at < not_applied.target).then_some(*not_applied)
         });
     }
 
@@ -293,8 +297,8 @@ impl<B: Clone> Follower<B> {
         fresh: bool,
         now_ms: u64,
     ) -> Option<BatchSeq> {
-        self.index_is_at(applied);
-        self.probe.index_is_at(applied.as_ref(), fresh, now_ms);
+        self.set_index_position(applied);
+        self.probe.set_index_position(applied.as_ref(), fresh, now_ms);
         let can_probe = fresh && self.config.has_replay;
         can_probe.then(|| self.probe.next_request(applied.as_ref(), now_ms)).flatten()
     }
@@ -312,15 +316,15 @@ impl<B: Clone> Follower<B> {
     }
 
     /// Updates the lag on standby: batches received more than `grace_ms` ago should have been applied by now.
-    pub(super) fn note_lag(&mut self, now_ms: u64, grace_ms: u64) {
+    pub(super) fn update_lag(&mut self, now_ms: u64, grace_ms: u64) {
         let oldest = self.backlog.oldest_ms();
         self.overdue_since_ms = oldest.filter(|since| now_ms.saturating_sub(*since) > grace_ms);
     }
 
     /// Returns the stream's progress for its status.
-    pub(super) fn standing(&self) -> Standing {
+    pub(super) fn progress(&self) -> StreamProgress {
         if let Some(sequencer) = &self.sequencer {
-            return Standing {
+            return StreamProgress {
                 led: true,
                 phase: sequencer.phase(),
                 behind_since_ms: sequencer.behind_since_ms().or_else(|| self.backlog.unread_ms()),
@@ -335,7 +339,7 @@ impl<B: Clone> Follower<B> {
             (true, false) => Phase::Live,
         };
         let next = self.applied.and_then(|applied| applied.applied).map_or(0, |seq| seq.0.saturating_add(1));
-        Standing {
+        StreamProgress {
             led: false,
             phase,
             behind_since_ms: self.overdue_since_ms,

@@ -28,7 +28,7 @@ pub(super) struct LivenessProbe {
     /// Number and digest of the requested batch.
     requested: Option<(u64, u64)>,
     /// The reply so far consists of exactly that batch.
-    same: bool,
+    reply_matches: bool,
     /// Earliest time of the next probe.
     next_probe_ms: u64,
     failures: u64,
@@ -52,7 +52,7 @@ impl LivenessProbe {
 
     /// Updates the position of the index. `fresh` is true if this node has applied all committed entries. Entries
     /// applied while catching up prove nothing about the engine's current state.
-    pub(super) fn index_is_at(&mut self, applied: Option<&Resume>, fresh: bool, now_ms: u64) {
+    pub(super) fn set_index_position(&mut self, applied: Option<&Resume>, fresh: bool, now_ms: u64) {
         let position = applied.map_or((Generation(0), None), |applied| (applied.generation, applied.applied));
         let since = if fresh { self.fresh_since_ms.or(Some(now_ms)) } else { None };
         let settled = since.is_some_and(|since| now_ms.saturating_sub(since) >= SETTLED_MS);
@@ -67,15 +67,15 @@ impl LivenessProbe {
             return None;
         }
         let (seq, digest) = applied?.last()?;
-        (self.requested, self.same) = (Some((seq, digest)), false);
+        (self.requested, self.reply_matches) = (Some((seq, digest)), false);
         Some(BatchSeq(seq))
     }
 
     /// Handles a batch of the reply. Returns true if more of the reply should be read.
     pub(super) fn reply(&mut self, seq: u64, digest: u64) -> bool {
         // The index lacks a later batch. The probe is repeated when the index has it.
-        self.same = !self.same && self.requested == Some((seq, digest));
-        self.same
+        self.reply_matches = !self.reply_matches && self.requested == Some((seq, digest));
+        self.reply_matches
     }
 
     /// Handles the end of the reply, or a failed probe. Returns true if it proves that the index has all batches.
@@ -83,7 +83,7 @@ impl LivenessProbe {
         if self.requested.take().is_none() {
             return false;
         }
-        let has_all = complete && self.same;
+        let has_all = complete && self.reply_matches;
         self.verified |= has_all;
         self.failures = (self.failures + 1).min(MAX_BACKOFF);
         self.next_probe_ms = now_ms.saturating_add(idle_poll_ms.saturating_mul(self.failures));

@@ -155,7 +155,7 @@ impl World {
         match self.refuse.filter(|_| !decided.is_empty()) {
             None => {
                 decided.iter().for_each(|action| self.apply(leader, action));
-                self.nodes[leader].follower.taken();
+                self.nodes[leader].follower.commands_accepted();
             }
             Some(some) => {
                 self.refuse = None;
@@ -252,7 +252,7 @@ impl World {
         }
         let follower = &mut self.nodes[node].follower;
         follower.trim(self.index.resume());
-        follower.note_lag(self.now_ms, GRACE_MS);
+        follower.update_lag(self.now_ms, GRACE_MS);
     }
 
     fn deliver(&mut self, node: usize, count: usize, early: bool) {
@@ -340,7 +340,7 @@ impl World {
     fn check(&self, leader: usize) {
         let (index, node) = (&self.index, &self.nodes[leader]);
         assert_eq!(index.next(), self.next, "every number applied or declared lost");
-        let standing = node.follower.standing();
+        let standing = node.follower.progress();
         assert_eq!((standing.phase, standing.behind_since_ms), (Phase::Live, None));
         assert_eq!((standing.generation, standing.next.0), (index.generation, self.next));
         if self.config.has_replay && !self.replay_died {
@@ -359,9 +359,9 @@ impl World {
             assert!(index.ever.contains(batch), "{batch:?} was received but not applied: {:?}", index.view);
         }
         for other in self.nodes.iter().filter(|node| !node.follower.is_led()) {
-            let standing = other.follower.standing();
+            let standing = other.follower.progress();
             assert_eq!((standing.phase, standing.behind_since_ms), (Phase::Live, None));
-            assert!(!other.follower.wants_trim(), "all received batches are applied: {:?}", other.follower);
+            assert!(!other.follower.needs_trim(), "all received batches are applied: {:?}", other.follower);
         }
     }
 

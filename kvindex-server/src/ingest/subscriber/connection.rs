@@ -9,7 +9,7 @@ use zmq::SocketEvent;
 use crate::ingest::limits::MAX_FRAME_BYTES;
 
 /// Shortest and longest delay before reconnecting after libzmq gave up, in milliseconds.
-const PAUSE_MS: (u64, u64) = (100, 5_000);
+const BACKOFF_MS: (u64, u64) = (100, 5_000);
 
 /// How long a ZeroMQ handshake may take, in milliseconds.
 const HANDSHAKE_MS: u64 = 5_000;
@@ -23,7 +23,7 @@ const MECHANISM_MISMATCH: u32 = 0x1100_0002;
 
 /// Why a connection failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum LinkFailure {
     /// The peer requires PLAIN, CURVE or GSSAPI authentication.
     Authentication,
     /// Protocol error in the handshake, with libzmq's error number.
@@ -38,7 +38,7 @@ pub(super) enum Failure {
     Frame,
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for LinkFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Authentication => f.write_str(
@@ -58,7 +58,7 @@ impl fmt::Display for Failure {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum LinkState {
     /// libzmq is connecting, and retries by itself.
     Connecting,
     /// Connected since this time, but the handshake is not complete.
@@ -66,63 +66,72 @@ enum State {
     /// A publisher is connected since this time.
     Publishing(u64),
     /// The connection ended at this time, and libzmq has not reported that it reconnects.
-    Ended(u64, Failure),
+    Ended(u64, LinkFailure),
 }
 
 /// State of a subscription's connection, derived from its monitor's events.
 #[derive(Debug)]
-pub(super) struct Connection {
-    state: State,
+pub(super) struct ReconnectTracker {
+    state: LinkState,
     /// Reason that the monitor reported for a failing handshake.
-    refused: Option<Failure>,
-    pause_ms: u64,
+    handshake_failure: Option<LinkFailure>,
+    backoff_ms: u64,
     /// Failures reported since the last stable connection.
-    reported: Vec<Failure>,
+    reported: Vec<LinkFailure>,
 }
 
-impl Default for Connection {
+impl Default for ReconnectTracker {
     fn default() -> Self {
-        Self { state: State::Connecting, refused: None, pause_ms: PAUSE_MS.0, reported: Vec::new() }
+        Self {
+            state: LinkState::Connecting,
+            handshake_failure: None,
+            backoff_ms: BACKOFF_MS.0,
+            reported: Vec::new(),
+        }
     }
 }
 
-impl Connection {
+impl ReconnectTracker {
     /// Processes a monitor event with its value. Returns a failure if it was not reported yet.
-    pub(super) fn note(&mut self, event: SocketEvent, value: u32, now_ms: u64) -> Option<Failure> {
+    pub(super) fn on_event(&mut self, event: SocketEvent, value: u32, now_ms: u64) -> Option<LinkFailure> {
         match event {
             SocketEvent::CONNECTED | SocketEvent::ACCEPTED => {
-                (self.state, self.refused) = (State::Handshaking(now_ms), None);
+                (self.state, self.handshake_failure) = (LinkState::Handshaking(now_ms), None);
             }
-            SocketEvent::HANDSHAKE_SUCCEEDED => self.state = State::Publishing(now_ms),
-            SocketEvent::HANDSHAKE_FAILED_AUTH => self.refused = Some(Failure::Authentication),
+            SocketEvent::HANDSHAKE_SUCCEEDED => self.state = LinkState::Publishing(now_ms),
+            SocketEvent::HANDSHAKE_FAILED_AUTH => self.handshake_failure = Some(LinkFailure::Authentication),
             SocketEvent::HANDSHAKE_FAILED_PROTOCOL if value == MECHANISM_MISMATCH => {
-                self.refused = Some(Failure::Authentication);
+                self.handshake_failure = Some(LinkFailure::Authentication);
             }
-            SocketEvent::HANDSHAKE_FAILED_PROTOCOL => self.refused = Some(Failure::Protocol(value)),
-            SocketEvent::HANDSHAKE_FAILED_NO_DETAIL => self.refused = Some(Failure::ClosedEarly),
-            SocketEvent::CONNECT_RETRIED => self.state = State::Connecting,
-            SocketEvent::DISCONNECTED => return self.ended(now_ms),
+            SocketEvent::HANDSHAKE_FAILED_PROTOCOL => {
+                self.handshake_failure = Some(LinkFailure::Protocol(value))
+            }
+            SocketEvent::HANDSHAKE_FAILED_NO_DETAIL => {
+                self.handshake_failure = Some(LinkFailure::ClosedEarly)
+            }
+            SocketEvent::CONNECT_RETRIED => self.state = LinkState::Connecting,
+            SocketEvent::DISCONNECTED => return self.on_disconnect(now_ms),
             _ => {}
         }
         None
     }
 
-    fn ended(&mut self, now_ms: u64) -> Option<Failure> {
-        let refused = self.refused.take();
-        if let State::Publishing(since) = self.state {
+    fn on_disconnect(&mut self, now_ms: u64) -> Option<LinkFailure> {
+        let refused = self.handshake_failure.take();
+        if let LinkState::Publishing(since) = self.state {
             if now_ms.saturating_sub(since) >= STABLE_MS {
-                (self.pause_ms, self.reported) = (PAUSE_MS.0, Vec::new());
+                (self.backoff_ms, self.reported) = (BACKOFF_MS.0, Vec::new());
             }
             // An engine that shuts down looks the same until libzmq reconnects.
-            self.state = State::Ended(now_ms, Failure::Frame);
+            self.state = LinkState::Ended(now_ms, LinkFailure::Frame);
             return None;
         }
-        let failure = refused.unwrap_or(Failure::NoPublisher);
-        self.state = State::Ended(now_ms, failure);
+        let failure = refused.unwrap_or(LinkFailure::NoPublisher);
+        self.state = LinkState::Ended(now_ms, failure);
         self.report(failure)
     }
 
-    fn report(&mut self, failure: Failure) -> Option<Failure> {
+    fn report(&mut self, failure: LinkFailure) -> Option<LinkFailure> {
         if self.reported.contains(&failure) {
             return None;
         }
@@ -133,19 +142,19 @@ impl Connection {
     /// Returns true if kvindex must reconnect, because libzmq gave up or waits in vain.
     pub(super) fn is_due(&self, now_ms: u64) -> bool {
         match self.state {
-            State::Connecting | State::Publishing(_) => false,
-            State::Handshaking(since) => now_ms.saturating_sub(since) >= HANDSHAKE_MS,
-            State::Ended(since, _) => now_ms.saturating_sub(since) >= self.pause_ms,
+            LinkState::Connecting | LinkState::Publishing(_) => false,
+            LinkState::Handshaking(since) => now_ms.saturating_sub(since) >= HANDSHAKE_MS,
+            LinkState::Ended(since, _) => now_ms.saturating_sub(since) >= self.backoff_ms,
         }
     }
 
     /// Records that a new connection is being made. Returns the previous one's failure if it was not reported yet.
-    pub(super) fn renewed(&mut self) -> Option<Failure> {
-        let failure = match std::mem::replace(&mut self.state, State::Connecting) {
-            State::Ended(_, failure) => failure,
-            _ => Failure::NoHandshake,
+    pub(super) fn reconnecting(&mut self) -> Option<LinkFailure> {
+        let failure = match std::mem::replace(&mut self.state, LinkState::Connecting) {
+            LinkState::Ended(_, failure) => failure,
+            _ => LinkFailure::NoHandshake,
         };
-        self.pause_ms = (self.pause_ms * 2).min(PAUSE_MS.1);
+        self.backoff_ms = (self.backoff_ms * 2).min(BACKOFF_MS.1);
         self.report(failure)
     }
 }
@@ -159,60 +168,64 @@ mod tests {
     };
 
     /// Processes events, one per millisecond from `at_ms` on. Returns the reported failures.
-    fn note(connection: &mut Connection, at_ms: u64, events: &[(SocketEvent, u32)]) -> Vec<Failure> {
+    fn on_event(
+        connection: &mut ReconnectTracker,
+        at_ms: u64,
+        events: &[(SocketEvent, u32)],
+    ) -> Vec<LinkFailure> {
         let events = (at_ms..).zip(events);
-        events.filter_map(|(now, (event, value))| connection.note(*event, *value, now)).collect()
+        events.filter_map(|(now, (event, value))| connection.on_event(*event, *value, now)).collect()
     }
 
     #[test]
     fn abandoned_connection_is_reopened_with_growing_pauses() {
-        let mut connection = Connection::default();
+        let mut connection = ReconnectTracker::default();
         let wrong_kind = [(CONNECTED, 1), (DISCONNECTED, 1)];
         assert!(!connection.is_due(u64::MAX), "libzmq retries by itself");
-        assert_eq!(note(&mut connection, 0, &wrong_kind), [Failure::NoPublisher]);
+        assert_eq!(on_event(&mut connection, 0, &wrong_kind), [LinkFailure::NoPublisher]);
         let (mut now, mut pauses) = (1, Vec::new());
         for _ in 0..8 {
             let pause = (0..).find(|pause| connection.is_due(now + pause)).unwrap_or_default();
             pauses.push(pause);
             now += pause;
-            assert_eq!(connection.renewed(), None, "reported already");
-            assert_eq!(note(&mut connection, now, &wrong_kind), []);
+            assert_eq!(connection.reconnecting(), None, "reported already");
+            assert_eq!(on_event(&mut connection, now, &wrong_kind), []);
             now += 1;
         }
         assert_eq!(pauses, [100, 200, 400, 800, 1600, 3200, 5000, 5000]);
         // Another reason is reported, and after a stable connection the same one again.
         let password = [(CONNECTED, 1), (HANDSHAKE_FAILED_PROTOCOL, MECHANISM_MISMATCH), (DISCONNECTED, 1)];
-        assert_eq!(note(&mut connection, now, &password), [Failure::Authentication]);
-        assert_eq!(note(&mut connection, now, &[(CONNECTED, 1), (HANDSHAKE_SUCCEEDED, 0)]), []);
+        assert_eq!(on_event(&mut connection, now, &password), [LinkFailure::Authentication]);
+        assert_eq!(on_event(&mut connection, now, &[(CONNECTED, 1), (HANDSHAKE_SUCCEEDED, 0)]), []);
         now += 2 * STABLE_MS;
-        assert_eq!(note(&mut connection, now, &[(DISCONNECTED, 1), (CONNECT_RETRIED, 100)]), []);
-        assert_eq!(note(&mut connection, now, &password), [Failure::Authentication]);
-        assert!(connection.is_due(now + 2 + PAUSE_MS.0));
+        assert_eq!(on_event(&mut connection, now, &[(DISCONNECTED, 1), (CONNECT_RETRIED, 100)]), []);
+        assert_eq!(on_event(&mut connection, now, &password), [LinkFailure::Authentication]);
+        assert!(connection.is_due(now + 2 + BACKOFF_MS.0));
     }
 
     #[test]
     fn connection_is_not_reopened_while_libzmq_retries() {
-        let mut connection = Connection::default();
+        let mut connection = ReconnectTracker::default();
         let engine_left =
             [(CONNECTED, 1), (HANDSHAKE_SUCCEEDED, 0), (DISCONNECTED, 1), (CONNECT_RETRIED, 100)];
-        assert_eq!(note(&mut connection, 0, &engine_left), []);
+        assert_eq!(on_event(&mut connection, 0, &engine_left), []);
         assert!(!connection.is_due(u64::MAX));
         let closed =
             [(CONNECTED, 1), (HANDSHAKE_FAILED_NO_DETAIL, 104), (DISCONNECTED, 1), (CONNECT_RETRIED, 9)];
-        assert_eq!(note(&mut connection, 9, &closed), [Failure::ClosedEarly]);
-        assert_eq!(note(&mut connection, 20, &closed), []);
+        assert_eq!(on_event(&mut connection, 9, &closed), [LinkFailure::ClosedEarly]);
+        assert_eq!(on_event(&mut connection, 20, &closed), []);
         assert!(!connection.is_due(u64::MAX));
     }
 
     #[test]
     fn refused_frames_and_missing_handshakes_are_reported() {
-        let mut connection = Connection::default();
-        note(&mut connection, 0, &[(CONNECTED, 1), (HANDSHAKE_SUCCEEDED, 0), (DISCONNECTED, 1)]);
+        let mut connection = ReconnectTracker::default();
+        on_event(&mut connection, 0, &[(CONNECTED, 1), (HANDSHAKE_SUCCEEDED, 0), (DISCONNECTED, 1)]);
         assert!(connection.is_due(500));
-        assert_eq!(connection.renewed(), Some(Failure::Frame));
-        note(&mut connection, 1_000, &[(CONNECTED, 1)]);
+        assert_eq!(connection.reconnecting(), Some(LinkFailure::Frame));
+        on_event(&mut connection, 1_000, &[(CONNECTED, 1)]);
         assert!(!connection.is_due(1_000 + HANDSHAKE_MS - 1));
         assert!(connection.is_due(1_000 + HANDSHAKE_MS));
-        assert_eq!(connection.renewed(), Some(Failure::NoHandshake));
+        assert_eq!(connection.reconnecting(), Some(LinkFailure::NoHandshake));
     }
 }

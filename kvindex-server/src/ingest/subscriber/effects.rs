@@ -8,7 +8,7 @@ use kvindex_core::{
 use super::stream::{PollRound, Stream};
 use crate::ingest::decode::{DecodeError, DecodedBatch, decode};
 use crate::ingest::profile_check::HashCheck;
-use crate::ingest::supervisor::caught;
+use crate::ingest::supervisor::catch_panic;
 use crate::ingest::warnings::Warning;
 
 impl Stream {
@@ -17,24 +17,29 @@ impl Stream {
         generation: Generation,
         (seq, digest): (BatchSeq, u64),
         payload: &[u8],
-        turn: &mut PollRound<'_>,
+        round: &mut PollRound<'_>,
     ) {
-        self.deciding = true;
-        let error = match caught(|| self.read(payload, turn)) {
+        self.has_commands = true;
+        let error = match catch_panic(|| self.decode_changes(payload, round)) {
             Ok(Ok(changes)) => {
                 let batch = Batch { seq, changes };
                 let bytes = batch.entry_bytes();
                 if bytes <= MAX_BATCH_BYTES {
-                    turn.counters.applied.add(1);
+                    round.counters.applied.add(1);
                     let batch = (batch, digest);
-                    return turn.batcher.batch(self.source.followed(), generation, batch, turn.unix_ms);
+                    return round.batcher.batch(
+                        self.source.registered_stream(),
+                        generation,
+                        batch,
+                        round.unix_ms,
+                    );
                 }
-                turn.counters.too_large.add(1);
+                round.counters.too_large.add(1);
                 format!("{bytes} bytes exceed the limit of {MAX_BATCH_BYTES} for one batch")
             }
             Ok(Err(error)) => error.to_string(),
             Err(panic) => {
-                *turn.hasher = BlockHasher::new();
+                *round.hasher = BlockHasher::new();
                 format!("the decoder panicked: {panic}")
             }
         };
@@ -42,17 +47,17 @@ impl Stream {
             tracing::warn!(stream = %self.source.stream, %seq, error, "event batch skipped; its events are lost");
         }
         // The batch's number is used, so its events are recorded as a gap.
-        self.lose(generation, (seq, seq), turn);
+        self.record_gap(generation, (seq, seq), round);
     }
 
     /// Decodes a payload and returns its index changes.
-    fn read(&mut self, payload: &[u8], turn: &mut PollRound<'_>) -> Result<Changes, DecodeError> {
-        let decoded = decode(payload).inspect_err(|error| turn.counters.count_decode_error(error))?;
-        turn.counters.count_decoded(&decoded);
+    fn decode_changes(&mut self, payload: &[u8], round: &mut PollRound<'_>) -> Result<Changes, DecodeError> {
+        let decoded = decode(payload).inspect_err(|error| round.counters.count_decode_error(error))?;
+        round.counters.count_decoded(&decoded);
         self.check_events(&decoded);
         self.check_block_size(&decoded.batch);
         self.check_hashes(&decoded.batch);
-        Ok(decoded.seal(&self.source.profile, turn.hasher))
+        Ok(decoded.seal(&self.source.profile, round.hasher))
     }
 
     /// Logs a warning if events were skipped.
@@ -90,45 +95,45 @@ impl Stream {
 
     /// Compares the batch's hashes with the hash profile. Needs the tokens, so it runs before the batch is sealed.
     fn check_hashes(&mut self, batch: &EventBatch) {
-        if let Some(verdict) = self.check.as_mut().and_then(|check| check.look(batch)) {
-            self.status.set_hash_check(verdict.state);
-            verdict.log(&self.source.stream);
+        if let Some(update) = self.check.as_mut().and_then(|check| check.check_batch(batch)) {
+            self.status.set_hash_check(update.state);
+            update.log(&self.source.stream);
         }
     }
 
-    pub(super) fn new_generation(&mut self, generation: Generation, turn: &mut PollRound<'_>) {
-        self.deciding = true;
+    pub(super) fn new_generation(&mut self, generation: Generation, round: &mut PollRound<'_>) {
+        self.has_commands = true;
         if let Some(check) = &mut self.check {
             check.restart();
             self.status.set_hash_check(HashCheck::Unchecked);
         }
-        turn.counters.new_generations.add(1);
+        round.counters.new_generations.add(1);
         tracing::info!(stream = %self.source.stream, %generation, "new generation; earlier blocks removed");
-        turn.batcher.new_generation(self.source.followed(), generation, turn.unix_ms);
+        round.batcher.new_generation(self.source.registered_stream(), generation, round.unix_ms);
     }
 
     pub(super) fn gap(
         &mut self,
         generation: Generation,
         (first, last): (BatchSeq, BatchSeq),
-        turn: &mut PollRound<'_>,
+        round: &mut PollRound<'_>,
     ) {
         tracing::warn!(stream = %self.source.stream, %generation, %first, %last, "event batches are lost");
-        self.lose(generation, (first, last), turn);
+        self.record_gap(generation, (first, last), round);
     }
 
-    fn lose(
+    fn record_gap(
         &mut self,
         generation: Generation,
         (first, last): (BatchSeq, BatchSeq),
-        turn: &mut PollRound<'_>,
+        round: &mut PollRound<'_>,
     ) {
-        self.deciding = true;
-        turn.counters.gaps.add(1);
-        turn.counters.gap_batches.add((last.0 - first.0).saturating_add(1));
+        self.has_commands = true;
+        round.counters.gaps.add(1);
+        round.counters.gap_batches.add((last.0 - first.0).saturating_add(1));
         self.status.count_gap();
         // If batch 0 is lost, there are no earlier blocks in this generation that could be kept.
         let policy = if first == BatchSeq(0) { GapPolicy::Purge } else { self.source.gap_policy };
-        turn.batcher.gap(self.source.followed(), generation, (first, last), policy, turn.unix_ms);
+        round.batcher.gap(self.source.registered_stream(), generation, (first, last), policy, round.unix_ms);
     }
 }

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use zmq::SocketEvent;
 
-use super::connection::{Connection, Failure};
-use super::peers::{Change, Peers};
+use super::connection::{LinkFailure, ReconnectTracker};
+use super::peers::{MonitorEvent, PublisherTracker};
 use crate::ingest::limits::MAX_FRAME_BYTES;
 use crate::ingest::replay::receive;
 use crate::ingest::resolver::ResolvedEndpoint;
-use crate::ingest::supervisor::caught;
+use crate::ingest::supervisor::catch_panic;
 use crate::net::Endpoint;
 use crate::net::HostPort;
 
@@ -27,13 +27,13 @@ const KEEPALIVE_S: (i32, i32, i32) = (30, 10, 3);
 const UNBIND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A subscription.
-pub(in crate::ingest) struct Link {
+pub(in crate::ingest) struct EngineLink {
     subscription: zmq::Socket,
     monitor: zmq::Socket,
     /// Address that the monitor reads from.
-    monitored_at: String,
-    peers: Peers,
-    connection: Connection,
+    monitor_address: String,
+    peers: PublisherTracker,
+    connection: ReconnectTracker,
     /// Bound address in ZeroMQ's form.
     bound: Option<String>,
     /// Address that the subscription connects to, in ZeroMQ's form. `None` if it is bound, or until the engine's host
@@ -51,21 +51,21 @@ pub(super) enum LinkEvent {
     /// A publisher disconnected. `publishers` is the new number.
     Left { publishers: usize },
     /// A connection failed. Reported again only if the reason changes, or after a stable connection.
-    Failed(Failure),
+    Failed(LinkFailure),
 }
 
 /// A received message. The topic is not kept.
-pub(super) enum Publication {
+pub(super) enum LiveMessage {
     Batch {
         seq: u64,
         payload: zmq::Message,
     },
     /// An invalid message, with its number of frames.
     Malformed(usize),
-    Nothing,
+    WouldBlock,
 }
 
-impl Link {
+impl EngineLink {
     /// Subscribes to `topic` at `endpoint`, by binding it, or by connecting to it as soon as its address is known.
     /// `link_id` makes the monitor's address unique in the context.
     ///
@@ -79,17 +79,17 @@ impl Link {
     ) -> zmq::Result<Self> {
         let subscription = subscription(context, topic)?;
         let address = format!("inproc://link-{name}");
-        subscription.monitor(&address, monitored(endpoint.binds()))?;
+        subscription.monitor(&address, monitor_mask(endpoint.binds()))?;
         let monitor = context.socket(zmq::PAIR)?;
         monitor.set_linger(0)?;
         monitor.connect(&address)?;
-        let resolved = endpoint.named().map(ResolvedEndpoint::new);
+        let resolved = endpoint.dns_address().map(ResolvedEndpoint::new);
         let mut link = Self {
             subscription,
             monitor,
-            monitored_at: address,
-            peers: Peers::default(),
-            connection: Connection::default(),
+            monitor_address: address,
+            peers: PublisherTracker::default(),
+            connection: ReconnectTracker::default(),
             bound: None,
             target: None,
             resolved,
@@ -109,14 +109,14 @@ impl Link {
     }
 
     /// Returns the engine's host name if a lookup is due.
-    pub(super) fn question(&mut self, now_ms: u64) -> Option<HostPort> {
+    pub(super) fn due_lookup(&mut self, now_ms: u64) -> Option<HostPort> {
         let connected = self.peers.publishers() > 0;
-        self.resolved.as_mut()?.question(connected, now_ms)
+        self.resolved.as_mut()?.due_lookup(connected, now_ms)
     }
 
     /// Connects to the engine's resolved address, and disconnects from the previous one.
-    pub(super) fn found(&mut self, address: Option<SocketAddr>) -> zmq::Result<()> {
-        match self.resolved.as_mut().and_then(|resolved| resolved.found(address)) {
+    pub(super) fn set_resolved(&mut self, address: Option<SocketAddr>) -> zmq::Result<()> {
+        match self.resolved.as_mut().and_then(|resolved| resolved.set_resolved(address)) {
             Some(address) => self.connect(&format!("tcp://{address}")),
             None => Ok(()),
         }
@@ -132,7 +132,7 @@ impl Link {
     }
 
     /// Reconnects if libzmq has given up or waits in vain. Returns the reason if it was not reported yet.
-    pub(super) fn renew(&mut self, now_ms: u64) -> zmq::Result<Option<Failure>> {
+    pub(super) fn reconnect_if_due(&mut self, now_ms: u64) -> zmq::Result<Option<LinkFailure>> {
         let Some(target) = self.target.clone().filter(|_| self.connection.is_due(now_ms)) else {
             return Ok(None);
         };
@@ -141,15 +141,19 @@ impl Link {
             return Ok(None);
         }
         self.connect(&target)?;
-        Ok(self.connection.renewed())
+        Ok(self.connection.reconnecting())
     }
 
     /// Returns the replay endpoint in ZeroMQ's form. If it has the publisher's host name, the publisher's resolved
     /// address is used.
     pub(super) fn replay_address(&self, endpoint: &str) -> String {
-        let named = Endpoint::parse_replay(endpoint).ok().and_then(|endpoint| endpoint.named());
-        let beside = self.resolved.as_ref().zip(named).and_then(|(resolved, named)| resolved.beside(&named));
-        beside.map_or_else(|| endpoint.to_owned(), |address| format!("tcp://{address}"))
+        let named = Endpoint::parse_replay(endpoint).ok().and_then(|endpoint| endpoint.dns_address());
+        let same_host = self
+            .resolved
+            .as_ref()
+            .zip(named)
+            .and_then(|(resolved, named)| resolved.same_host_address(&named));
+        same_host.map_or_else(|| endpoint.to_owned(), |address| format!("tcp://{address}"))
     }
 
     pub(super) fn poll_items(&self) -> [zmq::PollItem<'_>; 2] {
@@ -157,21 +161,21 @@ impl Link {
     }
 
     /// Returns the next change of the connected publishers, or the next connection failure, without blocking.
-    pub(super) fn event(&mut self, now_ms: u64) -> zmq::Result<Option<LinkEvent>> {
-        while let Some((event, value)) = self.monitored_event()? {
-            let failure = self.connection.note(event, value, now_ms);
+    pub(super) fn next_event(&mut self, now_ms: u64) -> zmq::Result<Option<LinkEvent>> {
+        while let Some((event, value)) = self.next_monitor_event()? {
+            let failure = self.connection.on_event(event, value, now_ms);
             let change = match event {
-                SocketEvent::CONNECTED => Change::Connected(value),
-                SocketEvent::CONNECT_RETRIED => Change::Connecting,
-                SocketEvent::ACCEPTED => Change::Accepted(value),
+                SocketEvent::CONNECTED => MonitorEvent::Connected(value),
+                SocketEvent::CONNECT_RETRIED => MonitorEvent::Connecting,
+                SocketEvent::ACCEPTED => MonitorEvent::Accepted(value),
                 // The handshake counts, not the TCP connection: a proxy accepts connections even if the engine is down.
-                SocketEvent::HANDSHAKE_SUCCEEDED => Change::Welcomed,
-                SocketEvent::DISCONNECTED => Change::Closed(value),
+                SocketEvent::HANDSHAKE_SUCCEEDED => MonitorEvent::HandshakeSucceeded,
+                SocketEvent::DISCONNECTED => MonitorEvent::Closed(value),
                 SocketEvent::CLOSED => continue, // a listener was closed
-                _ => Change::Refused,
+                _ => MonitorEvent::HandshakeFailed,
             };
             let before = self.peers.publishers();
-            self.peers.note(change);
+            self.peers.on_event(change);
             let publishers = self.peers.publishers();
             match (publishers.cmp(&before), failure) {
                 (std::cmp::Ordering::Greater, _) => return Ok(Some(LinkEvent::Joined { publishers })),
@@ -184,7 +188,7 @@ impl Link {
     }
 
     /// Returns the monitor's next event, with its descriptor or error number.
-    fn monitored_event(&self) -> zmq::Result<Option<(SocketEvent, u32)>> {
+    fn next_monitor_event(&self) -> zmq::Result<Option<(SocketEvent, u32)>> {
         while let Some(frames) = receive(&self.monitor)? {
             let Some((number, value)) = frames.first().and_then(|frame| frame.split_first_chunk::<2>())
             else {
@@ -200,27 +204,27 @@ impl Link {
     }
 
     /// Returns the next message without blocking.
-    pub(super) fn publication(&self) -> zmq::Result<Publication> {
+    pub(super) fn next_message(&self) -> zmq::Result<LiveMessage> {
         let Some(frames) = receive(&self.subscription)? else {
-            return Ok(Publication::Nothing);
+            return Ok(LiveMessage::WouldBlock);
         };
         let count = frames.len();
         let Ok([_, seq, payload]) = <[zmq::Message; 3]>::try_from(frames) else {
-            return Ok(Publication::Malformed(count));
+            return Ok(LiveMessage::Malformed(count));
         };
         Ok(match <[u8; 8]>::try_from(&*seq).map(u64::from_be_bytes) {
-            Ok(seq) if seq != u64::MAX => Publication::Batch { seq, payload },
-            _ => Publication::Malformed(count),
+            Ok(seq) if seq != u64::MAX => LiveMessage::Batch { seq, payload },
+            _ => LiveMessage::Malformed(count),
         })
     }
 
     /// Stops the monitor while its reader still exists. Otherwise, if an engine disconnects while its subscription is
     /// being closed, ZeroMQ's I/O thread waits forever for a reader and blocks all other engines of the context.
-    fn end_monitor(&self) -> zmq::Result<()> {
+    fn stop_monitor(&self) -> zmq::Result<()> {
         // Read the pending events first: they could block an event that is being sent at this moment.
-        while self.monitored_event()?.is_some() {}
+        while self.next_monitor_event()?.is_some() {}
         // Replace the monitor by one without events.
-        self.subscription.monitor(&self.monitored_at, 0)
+        self.subscription.monitor(&self.monitor_address, 0)
     }
 
     /// Releases the port and waits for it. ZeroMQ closes a listener asynchronously, but the port must be free when the
@@ -235,7 +239,7 @@ impl Link {
             {
                 return Ok(());
             }
-            while let Some((event, _)) = self.monitored_event()? {
+            while let Some((event, _)) = self.next_monitor_event()? {
                 if event == SocketEvent::CLOSED {
                     return Ok(());
                 }
@@ -244,16 +248,16 @@ impl Link {
     }
 }
 
-impl Drop for Link {
+impl Drop for EngineLink {
     /// Catches panics, which would end the thread and all its other streams.
     fn drop(&mut self) {
         if let Some(bound) = self.bound.take()
-            && let Err(error) = caught(|| self.unbind(&bound)).and_then(|unbound| Ok(unbound?))
+            && let Err(error) = catch_panic(|| self.unbind(&bound)).and_then(|unbound| Ok(unbound?))
         {
             tracing::debug!(bound, %error, "cannot confirm that the port is released");
         }
-        if let Err(error) = caught(|| self.end_monitor()).and_then(|ended| Ok(ended?)) {
-            tracing::debug!(%error, at = self.monitored_at, "cannot stop the socket monitor");
+        if let Err(error) = catch_panic(|| self.stop_monitor()).and_then(|ended| Ok(ended?)) {
+            tracing::debug!(%error, at = self.monitor_address, "cannot stop the socket monitor");
         }
     }
 }
@@ -274,8 +278,8 @@ fn subscription(context: &zmq::Context, topic: &str) -> zmq::Result<zmq::Socket>
     Ok(subscription)
 }
 
-/// Returns the events that [`Link::event`] handles, and the one that [`Link::unbind`] waits for.
-fn monitored(binds: bool) -> i32 {
+/// Returns the events that [`EngineLink::next_event`] handles, and the one that [`EngineLink::unbind`] waits for.
+fn monitor_mask(binds: bool) -> i32 {
     let mut events = vec![
         SocketEvent::CONNECTED,
         SocketEvent::CONNECT_RETRIED,
@@ -310,11 +314,11 @@ mod tests {
         (context, socket, endpoint)
     }
 
-    fn joins(link: &mut Link) -> bool {
+    fn joins(link: &mut EngineLink) -> bool {
         let end = Instant::now() + PATIENCE;
         while Instant::now() < end {
             link.monitor.poll(zmq::POLLIN, 50).unwrap();
-            if matches!(link.event(0).unwrap(), Some(LinkEvent::Joined { .. })) {
+            if matches!(link.next_event(0).unwrap(), Some(LinkEvent::Joined { .. })) {
                 return true;
             }
         }
@@ -328,7 +332,7 @@ mod tests {
         let context = zmq::Context::new();
         for name in 0..200 {
             let (theirs, socket, endpoint) = publisher();
-            let mut link = Link::open(&context, &endpoint, "", name).unwrap();
+            let mut link = EngineLink::open(&context, &endpoint, "", name).unwrap();
             assert!(joins(&mut link), "round {name}: the I/O thread is blocked");
             let gone = std::thread::spawn(move || drop((socket, theirs)));
             // Vary whether the engine or the link is closed first.

@@ -5,7 +5,7 @@
 /// A monitor event about one connection. ZeroMQ reports the connection's descriptor when it opens and closes, but not
 /// when its handshake ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum MonitorEvent {
     /// A connection was accepted. Its peer is not known yet.
     Accepted(u32),
     /// A connecting socket has a connection. Its previous one is closed, even if that was not reported.
@@ -13,51 +13,51 @@ pub(super) enum Change {
     /// A connecting socket has no connection.
     Connecting,
     /// A handshake succeeded: the peer is a publisher.
-    Welcomed,
+    HandshakeSucceeded,
     /// A handshake failed. The connection is closed next.
-    Refused,
+    HandshakeFailed,
     /// A connection was closed.
     Closed(u32),
 }
 
 #[derive(Debug)]
-struct Connection {
+struct OpenConnection {
     descriptor: u32,
     publisher: bool,
 }
 
 /// The connections of one subscription.
 #[derive(Debug, Default)]
-pub(super) struct Peers {
-    connections: Vec<Connection>,
-    refused: bool,
+pub(super) struct PublisherTracker {
+    connections: Vec<OpenConnection>,
+    handshake_failed: bool,
 }
 
-impl Peers {
+impl PublisherTracker {
     /// Returns the number of connected publishers.
     pub(super) fn publishers(&self) -> usize {
         self.connections.iter().filter(|connection| connection.publisher).count()
     }
 
     /// Processes a monitor event.
-    pub(super) fn note(&mut self, change: Change) {
+    pub(super) fn on_event(&mut self, change: MonitorEvent) {
         match change {
-            Change::Accepted(descriptor) => {
-                self.connections.push(Connection { descriptor, publisher: false });
+            MonitorEvent::Accepted(descriptor) => {
+                self.connections.push(OpenConnection { descriptor, publisher: false });
             }
-            Change::Connected(descriptor) => {
-                self.connections = vec![Connection { descriptor, publisher: false }];
+            MonitorEvent::Connected(descriptor) => {
+                self.connections = vec![OpenConnection { descriptor, publisher: false }];
             }
-            Change::Connecting => self.connections.clear(),
-            Change::Welcomed => self.welcome(),
-            Change::Refused => self.refused = true,
-            Change::Closed(descriptor) => self.close(descriptor),
+            MonitorEvent::Connecting => self.connections.clear(),
+            MonitorEvent::HandshakeSucceeded => self.mark_publisher(),
+            MonitorEvent::HandshakeFailed => self.handshake_failed = true,
+            MonitorEvent::Closed(descriptor) => self.close(descriptor),
         }
     }
 
     /// Marks the newest connection with an open handshake as a publisher. Handshakes are short, so it is the most
     /// likely one.
-    fn welcome(&mut self) {
+    fn mark_publisher(&mut self) {
         let waiting = self.connections.iter_mut().rev().find(|connection| !connection.publisher);
         if let Some(connection) = waiting {
             connection.publisher = true;
@@ -65,62 +65,62 @@ impl Peers {
     }
 
     fn close(&mut self, descriptor: u32) {
-        let refused = std::mem::take(&mut self.refused);
+        let handshake_failed = std::mem::take(&mut self.handshake_failed);
         let Some(at) = self.connections.iter().position(|c| c.descriptor == descriptor) else {
             return;
         };
         let closed = self.connections.remove(at);
-        if refused && closed.publisher {
+        if handshake_failed && closed.publisher {
             // The closed peer was not a publisher: the successful handshake belonged to another connection.
-            self.welcome();
+            self.mark_publisher();
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Change::{Accepted, Closed, Connected, Connecting, Refused, Welcomed};
+    use super::MonitorEvent::{Accepted, Closed, Connected, Connecting, HandshakeFailed, HandshakeSucceeded};
     use super::*;
 
-    fn after(changes: &[Change]) -> usize {
-        let mut peers = Peers::default();
-        changes.iter().for_each(|change| peers.note(*change));
+    fn after(changes: &[MonitorEvent]) -> usize {
+        let mut peers = PublisherTracker::default();
+        changes.iter().for_each(|change| peers.on_event(*change));
         peers.publishers()
     }
 
     #[test]
     fn publishers_are_counted_until_they_disconnect() {
         assert_eq!(after(&[Accepted(7)]), 0);
-        assert_eq!(after(&[Accepted(7), Welcomed]), 1);
-        assert_eq!(after(&[Accepted(7), Welcomed, Closed(7)]), 0);
-        assert_eq!(after(&[Accepted(7), Welcomed, Accepted(8), Welcomed]), 2);
-        assert_eq!(after(&[Accepted(7), Welcomed, Accepted(8), Welcomed, Closed(7)]), 1);
+        assert_eq!(after(&[Accepted(7), HandshakeSucceeded]), 1);
+        assert_eq!(after(&[Accepted(7), HandshakeSucceeded, Closed(7)]), 0);
+        assert_eq!(after(&[Accepted(7), HandshakeSucceeded, Accepted(8), HandshakeSucceeded]), 2);
+        assert_eq!(after(&[Accepted(7), HandshakeSucceeded, Accepted(8), HandshakeSucceeded, Closed(7)]), 1);
     }
 
     #[test]
     fn connecting_socket_has_at_most_one_publisher() {
-        let first = [Connected(7), Welcomed];
+        let first = [Connected(7), HandshakeSucceeded];
         assert_eq!(after(&first), 1);
         assert_eq!(after(&[&first[..], &[Connected(8)]].concat()), 0);
-        assert_eq!(after(&[&first[..], &[Connected(8), Welcomed]].concat()), 1);
+        assert_eq!(after(&[&first[..], &[Connected(8), HandshakeSucceeded]].concat()), 1);
         assert_eq!(after(&[&first[..], &[Connecting]].concat()), 0);
     }
 
     #[test]
     fn refused_peer_does_not_change_the_publisher_count() {
-        assert_eq!(after(&[Accepted(7), Welcomed, Accepted(8), Refused, Closed(8)]), 1);
+        assert_eq!(after(&[Accepted(7), HandshakeSucceeded, Accepted(8), HandshakeFailed, Closed(8)]), 1);
         // A socket of the wrong type is disconnected without a handshake event.
-        assert_eq!(after(&[Accepted(7), Welcomed, Accepted(8), Closed(8)]), 1);
+        assert_eq!(after(&[Accepted(7), HandshakeSucceeded, Accepted(8), Closed(8)]), 1);
     }
 
     #[test]
     fn silent_peer_is_not_counted_as_a_publisher() {
-        let both = [Accepted(7), Accepted(8), Welcomed];
+        let both = [Accepted(7), Accepted(8), HandshakeSucceeded];
         assert_eq!(after(&both), 1);
-        assert_eq!(after(&[&both[..], &[Refused, Closed(7)]].concat()), 1);
+        assert_eq!(after(&[&both[..], &[HandshakeFailed, Closed(7)]].concat()), 1);
         assert_eq!(after(&[&both[..], &[Closed(8)]].concat()), 0);
         // In the opposite order the guess is wrong, until the other connection is closed.
-        let other = [Accepted(8), Accepted(7), Welcomed, Refused, Closed(7)];
+        let other = [Accepted(8), Accepted(7), HandshakeSucceeded, HandshakeFailed, Closed(7)];
         assert_eq!(after(&other), 1);
         assert_eq!(after(&[&other[..], &[Closed(8)]].concat()), 0);
     }

@@ -9,41 +9,41 @@ use crate::ingest::warnings::Warning;
 
 /// The rank that a stream follows: the first one received, until the stream's own rank is received.
 #[derive(Debug)]
-pub(super) struct Ranks {
+pub(super) struct RankFilter {
     own: DpRank,
     followed: Option<DpRank>,
 }
 
 /// The rank that a batch comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum BatchOrigin {
     /// The followed rank.
     Followed,
     /// The stream's own rank, after another one was followed until now.
-    OwnAtLast,
+    SwitchedToOwn,
     /// A rank that is not followed.
     Other(DpRank),
 }
 
 impl Stream {
     /// Returns true if a batch comes from the followed rank. Batches of other ranks are counted and must be skipped.
-    pub(super) fn is_followed(&mut self, payload: &[u8], turn: &PollRound<'_>) -> bool {
+    pub(super) fn is_followed(&mut self, payload: &[u8], round: &PollRound<'_>) -> bool {
         let origin = self.ranks.origin(payload);
         let (stream, endpoint) = (&self.source.stream, &self.source.endpoint);
-        if let Origin::Other(rank) = origin {
-            turn.counters.another_rank.add(1);
+        if let BatchOrigin::Other(rank) = origin {
+            round.counters.another_rank.add(1);
             if self.status.warnings.add(Warning::SeveralRanks) {
                 tracing::warn!(%stream, endpoint, rank = rank.0, "several dp ranks publish on one port; skipping this one");
             }
             return false;
         }
         if let Some(rank) = self.ranks.substitute() {
-            turn.counters.another_rank.add(1);
+            round.counters.another_rank.add(1);
             if self.status.warnings.add(Warning::AnotherRank) {
                 tracing::warn!(%stream, endpoint, rank = rank.0, "the engine publishes another dp rank; following it");
             }
         }
-        if origin == Origin::OwnAtLast {
+        if origin == BatchOrigin::SwitchedToOwn {
             self.status.warnings.clear();
             self.follower.replaced();
         }
@@ -51,29 +51,29 @@ impl Stream {
     }
 }
 
-impl Ranks {
+impl RankFilter {
     pub(super) fn new(own: DpRank) -> Self {
         Self { own, followed: None }
     }
 
     /// Returns the rank that a batch comes from. A payload without a rank, or one that cannot be read, counts as the
     /// followed rank's.
-    pub(super) fn origin(&mut self, payload: &[u8]) -> Origin {
+    pub(super) fn origin(&mut self, payload: &[u8]) -> BatchOrigin {
         // Fast path without skipping the events: the rank is the last field, and a rank below 256 is the last byte.
         // 0xcd starts a longer one.
         if let (Some(DpRank(followed)), [.., marker, _, last]) = (self.followed, payload)
             && followed == u32::from(*last)
             && *marker != 0xcd
         {
-            return Origin::Followed;
+            return BatchOrigin::Followed;
         }
-        let Some(named) = rank_of(payload) else { return Origin::Followed };
+        let Some(named) = rank_of(payload) else { return BatchOrigin::Followed };
         match self.followed {
-            Some(followed) if followed == named => Origin::Followed,
-            Some(_) if named != self.own => Origin::Other(named),
+            Some(followed) if followed == named => BatchOrigin::Followed,
+            Some(_) if named != self.own => BatchOrigin::Other(named),
             before => {
                 self.followed = Some(named);
-                if before.is_some() { Origin::OwnAtLast } else { Origin::Followed }
+                if before.is_some() { BatchOrigin::SwitchedToOwn } else { BatchOrigin::Followed }
             }
         }
     }
@@ -100,43 +100,43 @@ mod tests {
         rmp_serde::to_vec(&(0, [0; 0], rank)).unwrap()
     }
 
-    fn origins(ranks: &mut Ranks, named: &[u32]) -> Vec<Origin> {
+    fn origins(ranks: &mut RankFilter, named: &[u32]) -> Vec<BatchOrigin> {
         named.iter().map(|rank| ranks.origin(&batch(*rank))).collect()
     }
 
     #[test]
     fn own_rank_is_followed_if_several_share_a_port() {
-        use Origin::{Followed, Other, OwnAtLast};
+        use BatchOrigin::{Followed, Other, SwitchedToOwn};
         for own in [0, 1, 127, 128, 255, 256, 1000] {
             let (one, two) = (own + 1, own + 256);
-            let mut ranks = Ranks::new(DpRank(own));
+            let mut ranks = RankFilter::new(DpRank(own));
             let found = origins(&mut ranks, &[own, one, own, two, own]);
             assert_eq!(found, [Followed, Other(DpRank(one)), Followed, Other(DpRank(two)), Followed]);
             ranks.connection_changed();
             assert_eq!(origins(&mut ranks, &[one, own]), [Other(DpRank(one)), Followed]);
             // Until the stream's own rank is received, the first one is followed.
-            let mut late = Ranks::new(DpRank(own));
+            let mut late = RankFilter::new(DpRank(own));
             assert_eq!(origins(&mut late, &[one, two, one]), [Followed, Other(DpRank(two)), Followed]);
             assert_eq!(late.substitute(), Some(DpRank(one)));
-            assert_eq!(origins(&mut late, &[own, one]), [OwnAtLast, Other(DpRank(one))]);
+            assert_eq!(origins(&mut late, &[own, one]), [SwitchedToOwn, Other(DpRank(one))]);
             assert_eq!(late.substitute(), None);
         }
     }
 
     #[test]
     fn substitute_rank_may_change_after_a_reconnect() {
-        let mut ranks = Ranks::new(DpRank(0));
-        assert_eq!(origins(&mut ranks, &[3, 3]), [Origin::Followed; 2]);
+        let mut ranks = RankFilter::new(DpRank(0));
+        assert_eq!(origins(&mut ranks, &[3, 3]), [BatchOrigin::Followed; 2]);
         ranks.connection_changed();
-        assert_eq!(origins(&mut ranks, &[2, 2]), [Origin::Followed; 2]);
+        assert_eq!(origins(&mut ranks, &[2, 2]), [BatchOrigin::Followed; 2]);
     }
 
     #[test]
     fn batch_without_a_rank_belongs_to_the_followed_rank() {
-        let mut ranks = Ranks::new(DpRank(1));
+        let mut ranks = RankFilter::new(DpRank(1));
         let nameless: [&[u8]; 5] = [b"", b"\x92\x00\x90", b"\x93\x00\x90\xc0", b"\xc1", b"{\"rank\": 0}"];
-        assert!(nameless.iter().all(|payload| ranks.origin(payload) == Origin::Followed));
-        assert_eq!(origins(&mut ranks, &[1]), [Origin::Followed]);
-        assert!(nameless.iter().all(|payload| ranks.origin(payload) == Origin::Followed));
+        assert!(nameless.iter().all(|payload| ranks.origin(payload) == BatchOrigin::Followed));
+        assert_eq!(origins(&mut ranks, &[1]), [BatchOrigin::Followed]);
+        assert!(nameless.iter().all(|payload| ranks.origin(payload) == BatchOrigin::Followed));
     }
 }

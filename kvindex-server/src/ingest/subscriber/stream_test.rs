@@ -14,8 +14,9 @@ use crate::ingest::sequencer::{Arrival, SequencerConfig};
 use crate::ingest::service::Subscription;
 use crate::net::Endpoint;
 
-const LISTENS: Ready = Ready { monitor: false, subscription: false, replay: false, listens_only: true };
-const DECIDES: Ready = Ready { listens_only: false, ..LISTENS };
+const LISTENS: ReadySockets =
+    ReadySockets { monitor: false, subscription: false, replay: false, buffer_only: true };
+const DECIDES: ReadySockets = ReadySockets { buffer_only: false, ..LISTENS };
 
 /// A led stream that has just connected, and the engine's replay socket.
 struct Rig {
@@ -42,7 +43,7 @@ impl Rig {
             hash_profile: None,
             block_size: None,
         };
-        let link = Link::open(&context, &Endpoint::parse(&source.endpoint).unwrap(), "", 0).unwrap();
+        let link = EngineLink::open(&context, &Endpoint::parse(&source.endpoint).unwrap(), "", 0).unwrap();
         let mut follower = Follower::new(SequencerConfig { has_replay, idle_poll_ms: 1_000 });
         follower.lead(None);
         follower.link_changed(true, 0);
@@ -52,13 +53,13 @@ impl Rig {
         let waker = Arc::new(Mutex::new(context.socket(zmq::PAIR).unwrap()));
         let counters: Arc<IngestCounters> = Arc::default();
         let subscriber = Subscriber {
-            orders: receiver,
+            control: receiver,
             wake: context.socket(zmq::PAIR).unwrap(),
-            wiring: Wiring::to(|_| ()),
+            hooks: IngestHooks::from_fn(|_| ()),
             counters: Arc::clone(&counters),
             clock: Clock::start(),
             idle_poll: Duration::from_secs(1),
-            searches: Searches { lookups: tokio::sync::mpsc::channel(1).0, orders, waker },
+            resolver: ResolverChannels { lookups: tokio::sync::mpsc::channel(1).0, control: orders, waker },
             heartbeat: Arc::default(),
             failed: Arc::default(),
             budget: 1 << 20,
@@ -73,8 +74,8 @@ impl Rig {
         }
     }
 
-    fn serve(&mut self, now_ms: u64, ready: Ready) {
-        let times = Times { now_ms, waited_ms: 0, tick_ms: 250 };
+    fn serve(&mut self, now_ms: u64, ready: ReadySockets) {
+        let times = RoundTimes { now_ms, waited_ms: 0, tick_ms: 250 };
         let sinks = (&mut self.batcher, &mut self.budget);
         self.subscriber.serve(&mut self.stream, ready, times, sinks, &mut BlockHasher::new());
     }
@@ -101,8 +102,8 @@ fn unread_replay_does_not_count_as_failed() {
     let hashes = (0..MAX_ROUND_SIZE.0 as u64).map(EngineBlockHash).collect();
     let changes = vec![Change::Removed { tier: Tier::Device, group: Group(0), hashes }].into();
     let batch = (Batch { seq: BatchSeq(0), changes }, 0);
-    rig.batcher.batch(rig.stream.source.followed(), Generation(0), batch, 0);
-    rig.serve(10_000, Ready { replay: true, ..DECIDES });
+    rig.batcher.batch(rig.stream.source.registered_stream(), Generation(0), batch, 0);
+    rig.serve(10_000, ReadySockets { replay: true, ..DECIDES });
     assert_eq!(rig.replays(), [1, 0, 0], "the poll round is full");
     rig.batcher.take();
     rig.serve(10_000, DECIDES);
@@ -117,12 +118,12 @@ fn idle_timers_due_on_a_busy_lane_run_later() {
     rig.serve(0, DECIDES);
     rig.serve(10_000, DECIDES);
     assert_eq!(rig.replays(), [1, 0, 1]);
-    rig.stream.owes_tick = true;
+    rig.stream.tick_due = true;
     rig.serve(20_000, LISTENS);
     assert_eq!(rig.replays(), [1, 0, 1]);
     rig.serve(20_001, DECIDES);
     assert_eq!(rig.replays(), [2, 0, 1]);
-    assert!(!rig.stream.owes_tick);
+    assert!(!rig.stream.tick_due);
 }
 
 #[test]

@@ -6,26 +6,26 @@ use std::io;
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError, InvalidMessage};
 
 /// Returns an explanation if `error` or one of its causes is a TLS error.
-pub(crate) fn explained(error: &(dyn Error + 'static)) -> Option<String> {
+pub(crate) fn explain_tls_error(error: &(dyn Error + 'static)) -> Option<String> {
     let (mut next, mut texts) = (Some(error), String::new());
     while let Some(error) = next {
         let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         let inner = inner.map(|inner| inner as &(dyn Error + 'static));
         let tls = error.downcast_ref().or_else(|| inner.and_then(|inner| inner.downcast_ref()));
         if let Some(tls) = tls {
-            return Some(words(tls));
+            return Some(describe(tls));
         }
         texts.push_str(&error.to_string());
         // `io::Error::source` skips the inner error itself.
         next = inner.or_else(|| error.source());
     }
-    by_text(&texts)
+    describe_from_text(&texts)
 }
 
-fn words(error: &rustls::Error) -> String {
+fn describe(error: &rustls::Error) -> String {
     use AlertDescription as Alert;
     match error {
-        rustls::Error::InvalidCertificate(error) => certificate(error),
+        rustls::Error::InvalidCertificate(error) => describe_certificate_error(error),
         rustls::Error::NoCertificatesPresented => "the peer sent no certificate, but one is required".into(),
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the peer does not use TLS".into()
@@ -50,7 +50,7 @@ fn words(error: &rustls::Error) -> String {
 }
 
 /// Finds the cause in the error text: HTTP/2 errors only keep the text of the error that broke the connection.
-fn by_text(texts: &str) -> Option<String> {
+fn describe_from_text(texts: &str) -> Option<String> {
     if texts.contains("minimum requirements") {
         return Some("the peer requires TLS: set tls.peer_cert, tls.peer_key and tls.peer_ca".into());
     }
@@ -61,10 +61,10 @@ fn by_text(texts: &str) -> Option<String> {
         ("BadCertificate", AlertDescription::BadCertificate),
     ];
     let found = alerts.iter().find(|(word, _)| texts.contains(&format!("fatal alert: {word}")));
-    found.map(|(_, alert)| words(&rustls::Error::AlertReceived(*alert)))
+    found.map(|(_, alert)| describe(&rustls::Error::AlertReceived(*alert)))
 }
 
-fn certificate(error: &CertificateError) -> String {
+fn describe_certificate_error(error: &CertificateError) -> String {
     use CertificateError as Bad;
     match error {
         Bad::UnknownIssuer => "the peer's certificate is not signed by the configured CA".into(),

@@ -10,7 +10,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 /// A file with the configuration key that sets its path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Named {
+pub struct TlsFile {
     /// The configuration key.
     pub key: &'static str,
     /// Path of the file.
@@ -31,117 +31,117 @@ pub struct TlsError {
 
 /// Files of a certificate, its private key, and the CA that verifies the other end.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Files {
+pub struct TlsFiles {
     /// The certificate, with intermediate certificates if there are any.
-    pub cert: Named,
+    pub cert: TlsFile,
     /// Private key of the certificate.
-    pub key: Named,
+    pub key: TlsFile,
     /// CA that signs the certificates of the other end.
-    pub ca: Option<Named>,
+    pub ca: Option<TlsFile>,
 }
 
 /// Contents of the files.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Contents {
-    cert: (Named, Vec<u8>),
-    key: (Named, Vec<u8>),
-    ca: Option<(Named, Vec<u8>)>,
+pub(super) struct PemContents {
+    cert: (TlsFile, Vec<u8>),
+    key: (TlsFile, Vec<u8>),
+    ca: Option<(TlsFile, Vec<u8>)>,
 }
 
 /// Parsed contents of the files.
 #[derive(Debug)]
-pub(super) struct Material {
+pub(super) struct KeyMaterial {
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) key: PrivateKeyDer<'static>,
     pub(super) roots: Option<RootCertStore>,
     /// Expiry of the certificate, in seconds since 1970.
-    pub(super) ends: i64,
+    pub(super) expires_at: i64,
 }
 
-impl Named {
+impl TlsFile {
     /// Creates a reference to a file.
     #[must_use]
     pub fn new(key: &'static str, path: impl AsRef<Path>) -> Self {
         Self { key, path: path.as_ref().to_owned() }
     }
 
-    pub(super) fn wrong(&self, reason: impl Into<String>) -> TlsError {
+    pub(super) fn error(&self, reason: impl Into<String>) -> TlsError {
         TlsError { key: self.key, path: self.path.clone(), reason: reason.into() }
     }
 
     fn read(&self) -> Result<(Self, Vec<u8>), TlsError> {
         let bytes =
-            std::fs::read(&self.path).map_err(|error| self.wrong(format!("cannot read it: {error}")))?;
+            std::fs::read(&self.path).map_err(|error| self.error(format!("cannot read it: {error}")))?;
         Ok((self.clone(), bytes))
     }
 }
 
-impl Files {
+impl TlsFiles {
     /// Reads all files.
-    pub(super) fn read(&self) -> Result<Contents, TlsError> {
-        Ok(Contents {
+    pub(super) fn read(&self) -> Result<PemContents, TlsError> {
+        Ok(PemContents {
             cert: self.cert.read()?,
             key: self.key.read()?,
-            ca: self.ca.as_ref().map(Named::read).transpose()?,
+            ca: self.ca.as_ref().map(TlsFile::read).transpose()?,
         })
     }
 }
 
-impl Contents {
-    pub(super) fn material(&self) -> Result<Material, TlsError> {
+impl PemContents {
+    pub(super) fn material(&self) -> Result<KeyMaterial, TlsError> {
         let (file, bytes) = &self.cert;
         let chain = certificates(file, bytes)?;
-        let ends = check_time(file, &chain)?;
+        let expires_at = check_validity(file, &chain)?;
         let (file, bytes) = &self.key;
         let key = PrivateKeyDer::from_pem_slice(bytes).map_err(|_| {
-            file.wrong("contains no private key in PEM (PKCS#8, PKCS#1 or SEC1, not encrypted)")
+            file.error("contains no private key in PEM (PKCS#8, PKCS#1 or SEC1, not encrypted)")
         })?;
         let roots = self.ca.as_ref().map(|(file, bytes)| roots(file, bytes)).transpose()?;
-        Ok(Material { chain, key, roots, ends })
+        Ok(KeyMaterial { chain, key, roots, expires_at })
     }
 
-    pub(super) fn cert_file(&self) -> &Named {
+    pub(super) fn cert_file(&self) -> &TlsFile {
         &self.cert.0
     }
 
-    pub(super) fn ca_file(&self) -> &Named {
+    pub(super) fn ca_file(&self) -> &TlsFile {
         self.ca.as_ref().map_or(&self.cert.0, |(file, _)| file)
     }
 }
 
-fn certificates(file: &Named, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn certificates(file: &TlsFile, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(file.wrong("contains no certificate in PEM")),
-        Err(error) => Err(file.wrong(format!("is not valid PEM: {error}"))),
+        Ok(_) => Err(file.error("contains no certificate in PEM")),
+        Err(error) => Err(file.error(format!("is not valid PEM: {error}"))),
     }
 }
 
 /// Returns the expiry of the certificate. Returns an error if it has expired or is not valid yet.
-fn check_time(file: &Named, chain: &[CertificateDer<'_>]) -> Result<i64, TlsError> {
+fn check_validity(file: &TlsFile, chain: &[CertificateDer<'_>]) -> Result<i64, TlsError> {
     let leaf = chain.first().map(AsRef::as_ref).unwrap_or_default();
     let (_, leaf) = x509_parser::parse_x509_certificate(leaf)
-        .map_err(|error| file.wrong(format!("contains no valid certificate: {error}")))?;
+        .map_err(|error| file.error(format!("contains no valid certificate: {error}")))?;
     let valid = leaf.validity();
-    let (begins, ends) = (valid.not_before, valid.not_after);
+    let (not_before, not_after) = (valid.not_before, valid.not_after);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-    if ends.timestamp() < now {
-        return Err(file.wrong(format!("the certificate expired on {ends}")));
+    if not_after.timestamp() < now {
+        return Err(file.error(format!("the certificate expired on {not_after}")));
     }
-    if begins.timestamp() > now {
-        return Err(file.wrong(format!("the certificate is not valid before {begins}; check the clock")));
+    if not_before.timestamp() > now {
+        return Err(file.error(format!("the certificate is not valid before {not_before}; check the clock")));
     }
-    Ok(ends.timestamp())
+    Ok(not_after.timestamp())
 }
 
-fn roots(file: &Named, bytes: &[u8]) -> Result<RootCertStore, TlsError> {
+fn roots(file: &TlsFile, bytes: &[u8]) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(file, bytes)? {
         roots
             .add(certificate)
-            .map_err(|error| file.wrong(format!("is not a valid CA certificate: {error}")))?;
+            .map_err(|error| file.error(format!("is not a valid CA certificate: {error}")))?;
     }
     Ok(roots)
 }

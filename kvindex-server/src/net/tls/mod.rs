@@ -20,10 +20,10 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 use super::address::HostPort;
 use super::metrics::NetMetrics;
-pub(crate) use explain::explained;
-use files::{Contents, Material};
-pub use files::{Files, Named, TlsError};
-use reload::Kept;
+pub(crate) use explain::explain_tls_error;
+use files::{KeyMaterial, PemContents};
+pub use files::{TlsError, TlsFile, TlsFiles};
+use reload::Reloadable;
 
 /// Whether clients need a certificate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -65,24 +65,24 @@ fn provider() -> Arc<CryptoProvider> {
 /// of each, with the name of its listener.
 #[must_use]
 pub fn examine_certificates(
-    public: Option<(&Files, ClientAuth)>,
-    peer: Option<&Files>,
+    public: Option<(&TlsFiles, ClientAuth)>,
+    peer: Option<&TlsFiles>,
 ) -> Vec<(&'static str, Result<SystemTime, TlsError>)> {
     let time = |seconds: i64| UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
     let public = public.map(|(files, client_auth)| {
-        let ends = files.read().and_then(|contents| listener_configs(&contents, client_auth));
-        ("public", ends.map(|(_, ends)| time(ends)))
+        let expiry = files.read().and_then(|contents| listener_configs(&contents, client_auth));
+        ("public", expiry.map(|(_, expiry)| time(expiry)))
     });
     let peer = peer.map(|files| {
-        let ends = files.read().and_then(|contents| ends(&contents));
-        ("peer", ends.map(|(_, ends)| time(ends)))
+        let expiry = files.read().and_then(|contents| peer_configs(&contents));
+        ("peer", expiry.map(|(_, expiry)| time(expiry)))
     });
     public.into_iter().chain(peer).collect()
 }
 
 /// TLS of the public and the metrics listener.
 #[derive(Debug, Clone)]
-pub(crate) struct PublicTls(Arc<Kept<ListenerConfigs>>);
+pub(crate) struct PublicTls(Arc<Reloadable<ListenerConfigs>>);
 
 #[derive(Debug)]
 struct ListenerConfigs {
@@ -93,13 +93,13 @@ struct ListenerConfigs {
 impl PublicTls {
     /// Loads the files, and reloads them when they change, until `stopping` is true.
     pub(crate) fn load(
-        files: &Files,
+        files: &TlsFiles,
         auth: ClientAuth,
         metrics: &NetMetrics,
         stopping: watch::Receiver<bool>,
     ) -> Result<Self, TlsError> {
-        let build = move |contents: &Contents| listener_configs(contents, auth);
-        Ok(Self(Kept::load("public", files, metrics, stopping, build)?))
+        let build = move |contents: &PemContents| listener_configs(contents, auth);
+        Ok(Self(Reloadable::load("public", files, metrics, stopping, build)?))
     }
 
     /// Returns the acceptor for the next connection to the public listener.
@@ -114,21 +114,21 @@ impl PublicTls {
     }
 }
 
-fn listener_configs(contents: &Contents, auth: ClientAuth) -> Result<(ListenerConfigs, i64), TlsError> {
+fn listener_configs(contents: &PemContents, auth: ClientAuth) -> Result<(ListenerConfigs, i64), TlsError> {
     let material = contents.material()?;
     let public = server_config(contents, &material, auth, &PUBLIC_ALPN)?;
     let metrics = server_config(contents, &material, ClientAuth::Optional, &PUBLIC_ALPN)?;
-    Ok((ListenerConfigs { public, metrics }, material.ends))
+    Ok((ListenerConfigs { public, metrics }, material.expires_at))
 }
 
 fn server_config(
-    contents: &Contents,
-    material: &Material,
+    contents: &PemContents,
+    material: &KeyMaterial,
     auth: ClientAuth,
     alpn: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| contents.cert_file().wrong(error.to_string()))?;
+    let builder = builder.map_err(|error| contents.cert_file().error(error.to_string()))?;
     let builder = match &material.roots {
         None => builder.with_no_client_auth(),
         Some(roots) => {
@@ -137,18 +137,18 @@ fn server_config(
                 ClientAuth::Require => verifier,
                 ClientAuth::Optional => verifier.allow_unauthenticated(),
             };
-            let verifier = verifier.build().map_err(|error| contents.ca_file().wrong(error.to_string()))?;
+            let verifier = verifier.build().map_err(|error| contents.ca_file().error(error.to_string()))?;
             builder.with_client_cert_verifier(verifier)
         }
     };
     let mut config = builder
         .with_single_cert(material.chain.clone(), material.key.clone_key())
-        .map_err(|error| contents.cert_file().wrong(bad_pair(&error)))?;
+        .map_err(|error| contents.cert_file().error(describe_key_error(&error)))?;
     config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
     Ok(Arc::new(config))
 }
 
-fn bad_pair(error: &rustls::Error) -> String {
+fn describe_key_error(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InconsistentKeys(_) => "the private key does not belong to this certificate".into(),
         other => format!("the certificate and its key cannot be used: {other}"),
@@ -158,13 +158,13 @@ fn bad_pair(error: &rustls::Error) -> String {
 /// TLS of links between nodes, for both ends.
 #[derive(Debug, Clone)]
 pub struct PeerTls {
-    kept: Arc<Kept<Ends>>,
+    configs: Arc<Reloadable<PeerConfigs>>,
     /// Name that every peer's certificate must contain, instead of its address.
     name: Option<ServerName<'static>>,
 }
 
 #[derive(Debug)]
-struct Ends {
+struct PeerConfigs {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
@@ -172,13 +172,13 @@ struct Ends {
 impl PeerTls {
     /// Loads the files, and reloads them when they change, until `stopping` is true.
     pub(crate) fn load(
-        files: &Files,
+        files: &TlsFiles,
         name: Option<&str>,
         metrics: &NetMetrics,
         stopping: watch::Receiver<bool>,
     ) -> Result<Self, TlsError> {
         let name = name.map(server_name).transpose()?;
-        Ok(Self { kept: Kept::load("peer", files, metrics, stopping, ends)?, name })
+        Ok(Self { configs: Reloadable::load("peer", files, metrics, stopping, peer_configs)?, name })
     }
 
     /// Starts TLS on an outgoing connection. Verifies that the certificate contains the host of `address`, or the name
@@ -193,53 +193,53 @@ impl PeerTls {
             None => name_of(address)
                 .ok_or_else(|| io::Error::other(format!("{address} has no host name to verify")))?,
         };
-        let connector = TlsConnector::from(Arc::clone(&self.kept.current().client));
+        let connector = TlsConnector::from(Arc::clone(&self.configs.current().client));
         connector.connect(name, stream).await
     }
 
     /// Starts TLS on an incoming connection and verifies the certificate of the other node.
     pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<server::TlsStream<TcpStream>> {
-        let acceptor = TlsAcceptor::from(Arc::clone(&self.kept.current().server));
+        let acceptor = TlsAcceptor::from(Arc::clone(&self.configs.current().server));
         let stream = acceptor.accept(stream).await?;
         if let Some(name) = &self.name {
-            let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-            check_name(shown, name).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+            let presented = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+            check_name(presented, name).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         }
         Ok(stream)
     }
 }
 
-fn ends(contents: &Contents) -> Result<(Ends, i64), TlsError> {
+fn peer_configs(contents: &PemContents) -> Result<(PeerConfigs, i64), TlsError> {
     let material = contents.material()?;
     let server = server_config(contents, &material, ClientAuth::Require, &PEER_ALPN)?;
     let roots = material.roots.clone().unwrap_or_else(rustls::RootCertStore::empty);
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| contents.cert_file().wrong(error.to_string()))?;
+    let builder = builder.map_err(|error| contents.cert_file().error(error.to_string()))?;
     let mut client = builder
         .with_root_certificates(roots)
         .with_client_auth_cert(material.chain.clone(), material.key.clone_key())
-        .map_err(|error| contents.cert_file().wrong(bad_pair(&error)))?;
+        .map_err(|error| contents.cert_file().error(describe_key_error(&error)))?;
     client.alpn_protocols = PEER_ALPN.iter().map(|protocol| protocol.to_vec()).collect();
-    Ok((Ends { server, client: Arc::new(client) }, material.ends))
+    Ok((PeerConfigs { server, client: Arc::new(client) }, material.expires_at))
 }
 
 /// Parses a name that certificates can contain. Unlike host names, it cannot have an underscore.
 fn server_name(name: &str) -> Result<ServerName<'static>, TlsError> {
-    let wrong = |error: InvalidDnsNameError| Named::new("tls.peer_name", name).wrong(error.to_string());
-    ServerName::try_from(name.to_owned()).map_err(wrong)
+    let invalid = |error: InvalidDnsNameError| TlsFile::new("tls.peer_name", name).error(error.to_string());
+    ServerName::try_from(name.to_owned()).map_err(invalid)
 }
 
 /// Returns the name that the certificate of `address` must contain: the host without brackets, interface and trailing
 /// dot.
 fn name_of(address: &str) -> Option<ServerName<'static>> {
     let host = HostPort::parse(address).ok()?.host;
-    let text = host.ip().map_or_else(|| host.to_look_up(), |ip| ip.to_string());
+    let text = host.ip().map_or_else(|| host.lookup_name(), |ip| ip.to_string());
     ServerName::try_from(text.trim_end_matches('.').to_owned()).ok()
 }
 
-fn check_name(shown: Option<&CertificateDer<'_>>, name: &ServerName<'_>) -> Result<(), rustls::Error> {
-    let shown = shown.ok_or(rustls::Error::NoCertificatesPresented)?;
-    verify_server_name(&ParsedCertificate::try_from(shown)?, name)
+fn check_name(presented: Option<&CertificateDer<'_>>, name: &ServerName<'_>) -> Result<(), rustls::Error> {
+    let presented = presented.ok_or(rustls::Error::NoCertificatesPresented)?;
+    verify_server_name(&ParsedCertificate::try_from(presented)?, name)
 }
 
 #[cfg(test)]

@@ -10,11 +10,11 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use super::*;
 use crate::net::certificates::{Authority, Files as Folder, Signed};
 
-fn files(folder: &Folder, with_ca: bool) -> Files {
-    Files {
-        cert: Named::new("tls.cert", folder.path("cert.pem")),
-        key: Named::new("tls.key", folder.path("key.pem")),
-        ca: with_ca.then(|| Named::new("tls.client_ca", folder.path("ca.pem"))),
+fn files(folder: &Folder, with_ca: bool) -> TlsFiles {
+    TlsFiles {
+        cert: TlsFile::new("tls.cert", folder.path("cert.pem")),
+        key: TlsFile::new("tls.key", folder.path("key.pem")),
+        ca: with_ca.then(|| TlsFile::new("tls.client_ca", folder.path("ca.pem"))),
     }
 }
 
@@ -58,7 +58,7 @@ async fn exchange(
 ) -> (Result<(), String>, Result<(), String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let explain = |error: io::Error| explained(&error).unwrap_or_else(|| error.to_string());
+    let explain = |error: io::Error| explain_tls_error(&error).unwrap_or_else(|| error.to_string());
     let serves = async {
         let (stream, _) = listener.accept().await?;
         let mut stream = acceptor.accept(stream).await?;
@@ -193,7 +193,7 @@ async fn between(
 ) -> (Result<(), String>, Result<(), String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let explain = |error: io::Error| explained(&error).unwrap_or_else(|| error.to_string());
+    let explain = |error: io::Error| explain_tls_error(&error).unwrap_or_else(|| error.to_string());
     let serves = async {
         let (stream, _) = listener.accept().await?;
         let mut stream = acceptor.accept(stream).await?;

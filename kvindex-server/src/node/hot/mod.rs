@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use kvindex_core::{HeldPrefix, Query};
 
 pub use sketch::HotPrefix;
-use sketch::{Asked, Sketch};
+use sketch::{SampledQuery, Sketch};
 
 /// Maximum number of tenants; each needs up to about 30 KiB. A tenant is only added once a worker holds a prefix of one
 /// of its prompts, so invented tenant names use no memory.
@@ -21,24 +21,24 @@ const MAX_TENANTS: usize = 1024;
 
 /// Time without queries after which a tenant may be replaced by another one. Its counts have decayed to nothing by
 /// then.
-const FORGOTTEN: Duration = Duration::from_secs(1800);
+const TENANT_IDLE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Interval between two attempts to find a free entry when all are in use.
-const FULL_FOR: Duration = Duration::from_secs(60);
+const FULL_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Hot prefixes of all tenants.
 #[derive(Debug)]
-pub(super) struct Hot {
-    began: Instant,
-    tenants: RwLock<BTreeMap<String, Arc<Tenant>>>,
+pub(super) struct HotPrefixTracker {
+    started: Instant,
+    tenants: RwLock<BTreeMap<String, Arc<TenantSketch>>>,
     /// No tenant is added before this time, in milliseconds since `started`.
     full_until_ms: AtomicU64,
 }
 
 #[derive(Debug)]
-struct Tenant {
+struct TenantSketch {
     /// Number of queries. One in `step` is sampled.
-    asked: AtomicU64,
+    queries: AtomicU64,
     step: AtomicU64,
     sketch: Mutex<Sketch>,
     /// Time of the last sampled query, in milliseconds since `started`.
@@ -48,7 +48,7 @@ struct Tenant {
 /// A query that is sampled once it is answered.
 #[derive(Debug)]
 pub(super) struct Sample {
-    tenant: Option<Arc<Tenant>>,
+    tenant: Option<Arc<TenantSketch>>,
     /// Number of queries that the sample stands for.
     weight: u64,
 }
@@ -64,54 +64,54 @@ pub struct HotTenant {
     pub prefixes: Vec<HotPrefix>,
 }
 
-impl Default for Hot {
+impl Default for HotPrefixTracker {
     fn default() -> Self {
-        Self { began: Instant::now(), tenants: RwLock::default(), full_until_ms: AtomicU64::new(0) }
+        Self { started: Instant::now(), tenants: RwLock::default(), full_until_ms: AtomicU64::new(0) }
     }
 }
 
-impl Hot {
+impl HotPrefixTracker {
     /// Counts a query of a tenant. Returns `Some` if it is to be sampled.
-    pub(super) fn next(&self, tenant: &str) -> Option<Sample> {
+    pub(super) fn sample(&self, tenant: &str) -> Option<Sample> {
         let Some(known) = self.tenants.try_read()?.get(tenant).cloned() else {
-            let full = self.full_until_ms.load(Ordering::Relaxed) > millis(self.began.elapsed());
+            let full = self.full_until_ms.load(Ordering::Relaxed) > millis(self.started.elapsed());
             return (!full).then_some(Sample { tenant: None, weight: 1 });
         };
-        let (asked, step) =
-            (known.asked.fetch_add(1, Ordering::Relaxed), known.step.load(Ordering::Relaxed).max(1));
+        let (count, step) =
+            (known.queries.fetch_add(1, Ordering::Relaxed), known.step.load(Ordering::Relaxed).max(1));
         // Pseudo-random, so that a periodic sequence of queries does not always give the same sample.
-        scatter(asked).is_multiple_of(step).then_some(Sample { tenant: Some(known), weight: step })
+        mix64(count).is_multiple_of(step).then_some(Sample { tenant: Some(known), weight: step })
     }
 
     /// Adds a sampled query to the statistics. `held` is the prefix of its prompt that a worker holds.
-    pub(super) fn note(&self, look: Sample, query: &Query<'_>, held: Option<HeldPrefix<'_>>) {
-        let asked = held.map(|held| Asked { model: query.model, lora: query.lora, held });
-        let now = self.began.elapsed();
-        let tenant = match look.tenant {
+    pub(super) fn record(&self, sample: Sample, query: &Query<'_>, held: Option<HeldPrefix<'_>>) {
+        let sampled = held.map(|held| SampledQuery { model: query.model, lora: query.lora, held });
+        let now = self.started.elapsed();
+        let tenant = match sample.tenant {
             Some(known) => known,
-            None if asked.is_none() => return,
+            None if sampled.is_none() => return,
             None => match self.get_or_insert(query.tenant, now) {
                 Some(new) => new,
                 None => return,
             },
         };
         if let Some(mut sketch) = tenant.sketch.try_lock() {
-            sketch.note(now, look.weight, asked.as_ref());
+            sketch.record(now, sample.weight, sampled.as_ref());
             tenant.step.store(sketch.step(), Ordering::Relaxed);
             tenant.last_ms.store(millis(now), Ordering::Relaxed);
         }
     }
 
     /// Returns the hot prefixes of each tenant whose name `is_visible` accepts.
-    pub(super) fn list(&self, sees: impl Fn(&str) -> bool) -> Vec<HotTenant> {
-        let tenants: Vec<(String, Arc<Tenant>)> = {
+    pub(super) fn list(&self, is_visible: impl Fn(&str) -> bool) -> Vec<HotTenant> {
+        let tenants: Vec<(String, Arc<TenantSketch>)> = {
             let tenants = self.tenants.read();
-            let seen = tenants.iter().filter(|(name, _)| sees(name));
+            let seen = tenants.iter().filter(|(name, _)| is_visible(name));
             seen.map(|(name, tenant)| (name.clone(), Arc::clone(tenant))).collect()
         };
         let listed = tenants.into_iter().map(|(name, tenant)| {
             let mut sketch = tenant.sketch.lock();
-            let (prefixes, per_s) = sketch.list(self.began.elapsed());
+            let (prefixes, per_s) = sketch.list(self.started.elapsed());
             tenant.step.store(sketch.step(), Ordering::Relaxed);
             HotTenant { tenant: name, per_s, prefixes }
         });
@@ -132,15 +132,15 @@ impl Hot {
     }
 
     /// Returns the entry of a tenant, creating it if necessary; `None` if there are too many tenants.
-    fn get_or_insert(&self, tenant: &str, now: Duration) -> Option<Arc<Tenant>> {
+    fn get_or_insert(&self, tenant: &str, now: Duration) -> Option<Arc<TenantSketch>> {
         let mut tenants = self.tenants.try_write()?;
         if tenants.len() >= MAX_TENANTS {
-            let kept = millis(now.saturating_sub(FORGOTTEN));
-            tenants.retain(|_, tenant| tenant.last_ms.load(Ordering::Relaxed) >= kept);
+            let cutoff_ms = millis(now.saturating_sub(TENANT_IDLE_TIMEOUT));
+            tenants.retain(|_, tenant| tenant.last_ms.load(Ordering::Relaxed) >= cutoff_ms);
         }
-        let room = tenants.len() < MAX_TENANTS;
-        let new = || Tenant {
-            asked: AtomicU64::new(1),
+        let has_capacity = tenants.len() < MAX_TENANTS;
+        let new = || TenantSketch {
+            queries: AtomicU64::new(1),
             step: AtomicU64::new(1),
             sketch: Mutex::new(Sketch::new(now)),
             last_ms: AtomicU64::new(millis(now)),
@@ -148,8 +148,8 @@ impl Hot {
         match tenants.get(tenant) {
             // Added by a concurrent query.
             Some(known) => Some(Arc::clone(known)),
-            None if !room => {
-                self.full_until_ms.store(millis(now + FULL_FOR), Ordering::Relaxed);
+            None if !has_capacity => {
+                self.full_until_ms.store(millis(now + FULL_RETRY_INTERVAL), Ordering::Relaxed);
                 None
             }
             None => Some(Arc::clone(tenants.entry(tenant.to_owned()).or_insert_with(|| Arc::new(new())))),
@@ -162,7 +162,7 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// Returns a well-distributed hash of `number`: the final mix of SplitMix64.
-fn scatter(number: u64) -> u64 {
+fn mix64(number: u64) -> u64 {
     let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
@@ -174,16 +174,16 @@ mod tests {
 
     #[test]
     fn idle_tenants_are_removed_at_the_tenant_limit() {
-        let (hot, begin) = (Hot::default(), Duration::ZERO);
+        let (hot, begin) = (HotPrefixTracker::default(), Duration::ZERO);
         for number in 0..MAX_TENANTS {
             assert!(hot.get_or_insert(&format!("tenant-{number}"), begin).is_some());
         }
         assert!(hot.get_or_insert("tenant-0", begin).is_some(), "existing tenant");
         assert!(hot.get_or_insert("another", begin).is_none());
-        assert!(hot.next("another").is_none(), "no immediate second attempt");
-        assert!(hot.next("tenant-0").is_some());
+        assert!(hot.sample("another").is_none(), "no immediate second attempt");
+        assert!(hot.sample("tenant-0").is_some());
         // All tenants but one have sent no queries for a long time.
-        let later = FORGOTTEN + Duration::from_secs(1);
+        let later = TENANT_IDLE_TIMEOUT + Duration::from_secs(1);
         let known = hot
             .get_or_insert("tenant-7", begin)
             .map(|tenant| tenant.last_ms.store(millis(later), Ordering::Relaxed));

@@ -11,34 +11,34 @@ use kvindex_core::{HeldPrefix, SequenceHash};
 const COUNTERS: usize = 256;
 
 /// Maximum number of new prefixes per query. Chains branch in few places, and the end of a prompt is mostly unique.
-const NEW_OF_ONE: usize = 4;
+const MAX_NEW_PER_QUERY: usize = 4;
 
 /// Time after which the weight of a query has halved.
 const HALF_LIFE: Duration = Duration::from_secs(60);
 
 /// Maximum number of queries sampled per second, approximately. At higher rates one in `step` is sampled with the
 /// weight `step`, so that the cost does not grow with the load.
-const LOOKS_PER_S: u64 = 256;
+const SAMPLES_PER_S: u64 = 256;
 
 /// Number of half-lives after which weights are scaled down, long before `f64` overflows.
 const RESCALE_AFTER: f64 = 64.0;
 
 /// Prefixes with a lower current count are not listed.
-const COLD: f64 = 0.05;
+const MIN_LISTED_COUNT: f64 = 0.05;
 
 /// A prefix is not listed if at least this share of its queries continues with the same longer prefix.
-const SAME: f64 = 0.9;
+const CONTINUATION_SHARE: f64 = 0.9;
 
 /// A sampled query.
 #[derive(Debug)]
-pub(super) struct Asked<'a> {
+pub(super) struct SampledQuery<'a> {
     pub(super) model: &'a str,
     pub(super) lora: Option<&'a str>,
     pub(super) held: HeldPrefix<'a>,
 }
 
 #[derive(Debug)]
-struct Counter {
+struct PrefixCounter {
     model: Arc<str>,
     lora: Option<Arc<str>>,
     block_size: u32,
@@ -50,7 +50,7 @@ struct Counter {
     error: f64,
     held_by: usize,
     /// Hash of the next shorter prefix that has a counter.
-    after: Option<SequenceHash>,
+    parent: Option<SequenceHash>,
 }
 
 /// A frequent prompt prefix.
@@ -76,14 +76,14 @@ pub struct HotPrefix {
 
 #[derive(Debug)]
 pub(super) struct Sketch {
-    counters: Vec<Counter>,
+    counters: Vec<PrefixCounter>,
     total: f64,
-    began: Duration,
+    started: Duration,
     /// Time at which a query has the weight 1. The weight doubles with each half-life after it.
     origin: Duration,
-    second: Duration,
-    looked_at: u64,
-    asked: u64,
+    window_start: Duration,
+    samples: u64,
+    queries: u64,
     step: u64,
 }
 
@@ -92,11 +92,11 @@ impl Sketch {
         Self {
             counters: Vec::new(),
             total: 0.0,
-            began: now,
+            started: now,
             origin: now,
-            second: now,
-            looked_at: 0,
-            asked: 0,
+            window_start: now,
+            samples: 0,
+            queries: 0,
             step: 1,
         }
     }
@@ -108,51 +108,51 @@ impl Sketch {
 
     /// Counts a sampled query that stands for `weight` queries. `query` is `None` if no worker holds a prefix of its
     /// prompt.
-    pub(super) fn note(&mut self, now: Duration, weight: u64, asked: Option<&Asked<'_>>) {
-        self.pace(now, weight);
+    pub(super) fn record(&mut self, now: Duration, weight: u64, query: Option<&SampledQuery<'_>>) {
+        self.adapt_step(now, weight);
         let weight = weight as f64 * self.half_lives(now).exp2();
         self.total += weight;
-        let Some(asked) = asked else { return };
-        let mut known = self.count_known(asked, weight);
-        let new = asked.held.partings().filter(|blocks| !known.iter().any(|(known, _)| known == blocks));
+        let Some(query) = query else { return };
+        let mut known = self.count_known(query, weight);
+        let new = query.held.branch_points().filter(|blocks| !known.iter().any(|(known, _)| known == blocks));
         let mut new: Vec<usize> = new.collect();
         // Always count the whole prefix: its length shows how much of the prompt is cached.
         let last = new.pop();
-        new.truncate(NEW_OF_ONE - 1);
+        new.truncate(MAX_NEW_PER_QUERY - 1);
         for blocks in new.into_iter().chain(last) {
-            if let Some(hash) = asked.held.hashes.get(blocks.wrapping_sub(1)) {
-                self.bring_in(asked, blocks, *hash, weight);
+            if let Some(hash) = query.held.hashes.get(blocks.wrapping_sub(1)) {
+                self.insert(query, blocks, *hash, weight);
                 known.push((blocks, *hash));
             }
         }
-        self.link(asked, &mut known);
+        self.link(query, &mut known);
     }
 
     /// Returns the hot prefixes, most frequent first, and the number of queries per second.
     pub(super) fn list(&mut self, now: Duration) -> (Vec<HotPrefix>, f64) {
-        self.pace(now, 0);
+        self.adapt_step(now, 0);
         let unit = self.half_lives(now).exp2();
-        let age = now.saturating_sub(self.began).max(Duration::from_secs(1));
-        let lives = age.as_secs_f64() / HALF_LIFE.as_secs_f64();
+        let age = now.saturating_sub(self.started).max(Duration::from_secs(1));
+        let half_lives = age.as_secs_f64() / HALF_LIFE.as_secs_f64();
         // Total weight that one query per second would have reached by now.
-        let steady = HALF_LIFE.as_secs_f64() / std::f64::consts::LN_2 * (1.0 - (-lives).exp2());
+        let steady = HALF_LIFE.as_secs_f64() / std::f64::consts::LN_2 * (1.0 - (-half_lives).exp2());
         let per_s = |weight: f64| weight / unit / steady;
-        let told = self.counters.iter().filter(|counter| counter.sure() / unit >= COLD);
-        let told = told.filter(|counter| !self.is_continued(counter)).map(|counter| HotPrefix {
+        let listed = self.counters.iter().filter(|counter| counter.lower_bound() / unit >= MIN_LISTED_COUNT);
+        let listed = listed.filter(|counter| !self.is_continued(counter)).map(|counter| HotPrefix {
             model: Arc::clone(&counter.model),
             lora: counter.lora.clone(),
             block_size: counter.block_size,
             blocks: counter.blocks,
             hash: counter.hash,
-            share: (counter.sure() / self.total).min(1.0),
-            per_s: per_s(counter.sure()),
+            share: (counter.lower_bound() / self.total).min(1.0),
+            per_s: per_s(counter.lower_bound()),
             held_by: counter.held_by,
         });
-        let mut told: Vec<HotPrefix> = told.collect();
-        told.sort_by(|a, b| {
+        let mut listed: Vec<HotPrefix> = listed.collect();
+        listed.sort_by(|a, b| {
             b.share.total_cmp(&a.share).then(b.blocks.cmp(&a.blocks)).then(a.hash.cmp(&b.hash))
         });
-        (told, per_s(self.total))
+        (listed, per_s(self.total))
     }
 
     /// Removes the counters of a model.
@@ -162,61 +162,61 @@ impl Sketch {
 
     /// Returns the number of half-lives since `origin`. Scales the weights down if there are too many.
     fn half_lives(&mut self, now: Duration) -> f64 {
-        let lives = now.saturating_sub(self.origin).as_secs_f64() / HALF_LIFE.as_secs_f64();
-        if lives < RESCALE_AFTER {
-            return lives;
+        let half_lives = now.saturating_sub(self.origin).as_secs_f64() / HALF_LIFE.as_secs_f64();
+        if half_lives < RESCALE_AFTER {
+            return half_lives;
         }
-        let smaller = (-lives).exp2();
+        let scale = (-half_lives).exp2();
         self.origin = now;
-        self.total *= smaller;
+        self.total *= scale;
         for counter in &mut self.counters {
-            counter.count *= smaller;
-            counter.error *= smaller;
+            counter.count *= scale;
+            counter.error *= scale;
         }
         0.0
     }
 
     /// Adapts `step` to the rate of queries, within a second and from one second to the next.
-    fn pace(&mut self, now: Duration, weight: u64) {
-        let passed = now.saturating_sub(self.second);
-        if passed >= Duration::from_secs(1) {
-            let seconds = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX).div_ceil(1000).max(1);
-            self.step = (self.asked / seconds / LOOKS_PER_S).max(1);
-            (self.second, self.asked, self.looked_at) = (now, 0, 0);
+    fn adapt_step(&mut self, now: Duration, weight: u64) {
+        let elapsed = now.saturating_sub(self.window_start);
+        if elapsed >= Duration::from_secs(1) {
+            let seconds = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).div_ceil(1000).max(1);
+            self.step = (self.queries / seconds / SAMPLES_PER_S).max(1);
+            (self.window_start, self.queries, self.samples) = (now, 0, 0);
         }
-        self.asked = self.asked.saturating_add(weight);
-        self.looked_at += u64::from(weight > 0);
-        if self.looked_at >= LOOKS_PER_S {
+        self.queries = self.queries.saturating_add(weight);
+        self.samples += u64::from(weight > 0);
+        if self.samples >= SAMPLES_PER_S {
             self.step = self.step.saturating_mul(2);
-            self.looked_at = 0;
+            self.samples = 0;
         }
     }
 
     /// Counts the query for every prefix that it begins with and that has a counter. Returns these prefixes.
-    fn count_known(&mut self, asked: &Asked<'_>, weight: f64) -> Vec<(usize, SequenceHash)> {
+    fn count_known(&mut self, query: &SampledQuery<'_>, weight: f64) -> Vec<(usize, SequenceHash)> {
         let mut known = Vec::new();
         for counter in &mut self.counters {
-            let here = asked.held.hashes.get(counter.blocks.wrapping_sub(1));
-            if here == Some(&counter.hash) && counter.is_of(asked) {
+            let here = query.held.hashes.get(counter.blocks.wrapping_sub(1));
+            if here == Some(&counter.hash) && counter.same_namespace(query) {
                 counter.count += weight;
-                counter.held_by = asked.held.held_by(counter.blocks);
+                counter.held_by = query.held.holder_count(counter.blocks);
                 known.push((counter.blocks, counter.hash));
             }
         }
         known
     }
 
-    fn bring_in(&mut self, asked: &Asked<'_>, blocks: usize, hash: SequenceHash, weight: f64) {
-        let mut counter = Counter {
-            model: asked.model.into(),
-            lora: asked.lora.map(Into::into),
-            block_size: asked.held.block_size,
+    fn insert(&mut self, query: &SampledQuery<'_>, blocks: usize, hash: SequenceHash, weight: f64) {
+        let mut counter = PrefixCounter {
+            model: query.model.into(),
+            lora: query.lora.map(Into::into),
+            block_size: query.held.block_size,
             blocks,
             hash,
             count: weight,
             error: 0.0,
-            held_by: asked.held.held_by(blocks),
-            after: None,
+            held_by: query.held.holder_count(blocks),
+            parent: None,
         };
         if self.counters.len() < COUNTERS {
             self.counters.push(counter);
@@ -231,38 +231,39 @@ impl Sketch {
     }
 
     /// Stores in each of the query's counters which shorter prefix it continues.
-    fn link(&mut self, asked: &Asked<'_>, known: &mut [(usize, SequenceHash)]) {
+    fn link(&mut self, query: &SampledQuery<'_>, known: &mut [(usize, SequenceHash)]) {
         known.sort_unstable();
         for pair in known.windows(2) {
             let [(_, before), (blocks, hash)] = pair else { continue };
-            let is_it = |c: &&mut Counter| c.hash == *hash && c.blocks == *blocks && c.is_of(asked);
-            if let Some(counter) = self.counters.iter_mut().find(is_it) {
-                counter.after = Some(*before);
+            let is_match =
+                |c: &&mut PrefixCounter| c.hash == *hash && c.blocks == *blocks && c.same_namespace(query);
+            if let Some(counter) = self.counters.iter_mut().find(is_match) {
+                counter.parent = Some(*before);
             }
         }
     }
 
     /// Returns true if nearly all queries of the prefix continue with the same longer one.
-    fn is_continued(&self, shorter: &Counter) -> bool {
+    fn is_continued(&self, shorter: &PrefixCounter) -> bool {
         self.counters.iter().any(|longer| {
-            longer.after == Some(shorter.hash)
+            longer.parent == Some(shorter.hash)
                 && longer.blocks > shorter.blocks
                 && longer.block_size == shorter.block_size
                 && (&longer.model, &longer.lora) == (&shorter.model, &shorter.lora)
-                && longer.sure() >= SAME * shorter.sure()
+                && longer.lower_bound() >= CONTINUATION_SHARE * shorter.lower_bound()
         })
     }
 }
 
-impl Counter {
-    fn is_of(&self, asked: &Asked<'_>) -> bool {
-        self.block_size == asked.held.block_size
-            && *self.model == *asked.model
-            && self.lora.as_deref() == asked.lora
+impl PrefixCounter {
+    fn same_namespace(&self, query: &SampledQuery<'_>) -> bool {
+        self.block_size == query.held.block_size
+            && *self.model == *query.model
+            && self.lora.as_deref() == query.lora
     }
 
     /// Returns the part of the count that certainly belongs to this prefix.
-    fn sure(&self) -> f64 {
+    fn lower_bound(&self) -> f64 {
         self.count - self.error
     }
 }

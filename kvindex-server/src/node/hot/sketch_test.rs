@@ -10,7 +10,7 @@ use kvindex_core::{
     WorkerId, WorkerSpec,
 };
 
-use super::{Asked, COUNTERS, HotPrefix, LOOKS_PER_S, Sketch};
+use super::{COUNTERS, HotPrefix, SAMPLES_PER_S, SampledQuery, Sketch};
 
 const BLOCK: usize = 4;
 
@@ -75,8 +75,8 @@ impl Rig {
         let mut prepared = PreparedQuery::new(&reader, &query).unwrap();
         let _ = prepared.find(&reader, &mut scratch);
         let held = prepared.held_prefix(&reader, &scratch);
-        let asked = held.map(|held| Asked { model: "llama", lora: None, held });
-        self.sketch.note(at(seconds), 1, asked.as_ref());
+        let asked = held.map(|held| SampledQuery { model: "llama", lora: None, held });
+        self.sketch.record(at(seconds), 1, asked.as_ref());
     }
 
     fn list(&mut self, seconds: u64) -> Vec<HotPrefix> {
@@ -166,15 +166,15 @@ fn frequent_queries_are_sampled() {
     let mut looks = 0;
     for number in 0..100_000_u64 {
         if number.is_multiple_of(sketch.step()) {
-            sketch.note(at(1), sketch.step(), None);
+            sketch.record(at(1), sketch.step(), None);
             looks += 1;
         }
     }
-    assert!(looks < 12 * LOOKS_PER_S, "{looks}");
+    assert!(looks < 12 * SAMPLES_PER_S, "{looks}");
     let per_s = sketch.list(at(1)).1;
     assert!((90_000.0..110_000.0).contains(&per_s), "{per_s}");
     // The next second starts with the rate of this one.
-    sketch.note(at(2), sketch.step(), None);
+    sketch.record(at(2), sketch.step(), None);
     assert!((300..=500).contains(&sketch.step()), "{}", sketch.step());
     // After a time without queries, every query is sampled again.
     sketch.list(at(60));

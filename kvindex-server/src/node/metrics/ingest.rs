@@ -18,15 +18,15 @@ struct ReasonLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StateLabels {
+struct HashCheckLabels {
     state: &'static str,
 }
 
 /// A histogram whose values were counted elsewhere.
 #[derive(Debug)]
-pub(crate) struct Counted(pub(crate) DurationCounts);
+pub(crate) struct HistogramSnapshot(pub(crate) DurationCounts);
 
-impl EncodeMetric for Counted {
+impl EncodeMetric for HistogramSnapshot {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), std::fmt::Error> {
         let DurationCounts { buckets, sum, count } = &self.0;
         // The library writes its largest number as "+Inf".
@@ -98,7 +98,7 @@ pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = H
         ),
     ];
     for (name, help, counter) in rows {
-        registry.register(name, help, fixed(counter.get()));
+        registry.register(name, help, counter_with(counter.get()));
     }
     let held = Gauge::<i64>::default();
     held.set(i64::try_from(counters.held_bytes.get()).unwrap_or(i64::MAX));
@@ -115,24 +115,24 @@ pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = H
         by_state(checks),
     );
     let help = "Time to apply the batches of one poll round, in a cluster including their commit";
-    registry.register("apply_seconds", help, Counted(counters.taken.counts()));
+    registry.register("apply_seconds", help, HistogramSnapshot(counters.sink_durations.counts()));
     let errors = by_reason(counters.decode_errors());
     registry.register("decode_errors", "Undecodable payloads by reason", errors);
     registry
 }
 
-fn by_state(checks: impl Iterator<Item = HashCheck>) -> Family<StateLabels, Gauge> {
-    let family = Family::<StateLabels, Gauge>::default();
+fn by_state(checks: impl Iterator<Item = HashCheck>) -> Family<HashCheckLabels, Gauge> {
+    let family = Family::<HashCheckLabels, Gauge>::default();
     for state in HashCheck::ALL {
-        family.get_or_create(&StateLabels { state: state.name() }).set(0);
+        family.get_or_create(&HashCheckLabels { state: state.name() }).set(0);
     }
     for state in checks {
-        family.get_or_create(&StateLabels { state: state.name() }).inc();
+        family.get_or_create(&HashCheckLabels { state: state.name() }).inc();
     }
     family
 }
 
-fn fixed(value: u64) -> Counter {
+fn counter_with(value: u64) -> Counter {
     let counter = Counter::default();
     counter.inc_by(value);
     counter

@@ -3,7 +3,7 @@
 
 mod ingest;
 pub(crate) mod process;
-mod questions;
+mod queries;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use prometheus_client::registry::Registry;
 use crate::ingest::{HashCheck, IngestCounters};
 use crate::net::NetMetrics;
 use crate::node::trust::{Trust, TrustState};
-pub(crate) use ingest::Counted;
-use questions::Questions;
+pub(crate) use ingest::HistogramSnapshot;
+use queries::QueryMetrics;
 
 /// Labels of a finished call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -43,7 +43,7 @@ struct EffectLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ResultLabels {
+struct ConfigReloadLabels {
     result: &'static str,
 }
 
@@ -59,7 +59,7 @@ struct StreamLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StateLabels {
+struct StreamStateLabels {
     worker: String,
     dp_rank: u32,
     state: &'static str,
@@ -79,14 +79,14 @@ type HistogramFamily = Family<MethodLabels, Histogram, fn() -> Histogram>;
 /// All metrics of a node. Clones share the values.
 #[derive(Debug, Clone)]
 pub struct Metrics {
-    inner: Arc<Inner>,
+    inner: Arc<MetricsInner>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct MetricsInner {
     registry: parking_lot::Mutex<Registry>,
     calls: Family<CallLabels, Counter>,
-    questions: Questions,
+    queries: QueryMetrics,
     call_seconds: HistogramFamily,
     open_streams: Gauge,
     watch_dropped: Counter,
@@ -102,14 +102,14 @@ struct Inner {
     tenant_bytes: Family<TenantLabels, Gauge>,
     tenant_evicted: Family<TenantLabels, Counter>,
     /// Tenants with their own series in `tenant_evicted`.
-    evicted_of: parking_lot::Mutex<BTreeSet<String>>,
+    eviction_tenants: parking_lot::Mutex<BTreeSet<String>>,
     snapshots: Counter,
     snapshot_failures: Counter,
-    config_reloads: Family<ResultLabels, Counter>,
+    config_reloads: Family<ConfigReloadLabels, Counter>,
     config_waiting: Gauge,
     stream_lag: Family<StreamLabels, Gauge>,
     stream_generation: Family<StreamLabels, Gauge>,
-    stream_state: Family<StateLabels, Gauge>,
+    stream_state: Family<StreamStateLabels, Gauge>,
     net: NetMetrics,
 }
 
@@ -130,10 +130,10 @@ impl Metrics {
     /// Creates all metrics with the value 0.
     #[must_use]
     pub fn new() -> Self {
-        let inner = Inner {
+        let inner = MetricsInner {
             registry: parking_lot::Mutex::new(Registry::with_prefix("kvindex")),
             calls: Family::default(),
-            questions: Questions::default(),
+            queries: QueryMetrics::default(),
             call_seconds: Family::new_with_constructor(|| Histogram::new(CALL_SECONDS)),
             open_streams: Gauge::default(),
             watch_dropped: Counter::default(),
@@ -148,7 +148,7 @@ impl Metrics {
             cap: Gauge::default(),
             tenant_bytes: Family::default(),
             tenant_evicted: Family::default(),
-            evicted_of: parking_lot::Mutex::default(),
+            eviction_tenants: parking_lot::Mutex::default(),
             snapshots: Counter::default(),
             snapshot_failures: Counter::default(),
             config_reloads: Family::default(),
@@ -158,7 +158,7 @@ impl Metrics {
             stream_state: Family::default(),
             net: NetMetrics::default(),
         };
-        inner.describe();
+        inner.register_all();
         Self { inner: Arc::new(inner) }
     }
 
@@ -172,7 +172,7 @@ impl Metrics {
         &self.inner.net
     }
 
-    pub(crate) fn called(&self, labels: CallLabels, took: Duration) {
+    pub(crate) fn record_call(&self, labels: CallLabels, took: Duration) {
         let (method, transport) = (labels.method, labels.transport);
         self.inner.calls.get_or_create(&labels).inc();
         let seconds = self.inner.call_seconds.get_or_create(&MethodLabels { method, transport });
@@ -180,9 +180,9 @@ impl Metrics {
     }
 
     /// Counts a reload of the configuration. `accepted` is false if it was rejected.
-    pub fn config_loaded(&self, taken: bool) {
-        let result = if taken { "taken" } else { "refused" };
-        self.inner.config_reloads.get_or_create(&ResultLabels { result }).inc();
+    pub fn config_loaded(&self, accepted: bool) {
+        let result = if accepted { "taken" } else { "refused" };
+        self.inner.config_reloads.get_or_create(&ConfigReloadLabels { result }).inc();
     }
 
     /// Sets the number of changed keys that need a restart.
@@ -191,8 +191,13 @@ impl Metrics {
     }
 
     /// Counts an answer: the tokens of its prompt, the tokens of its best match, and the trust state of each worker.
-    pub(crate) fn answered(&self, asked: u64, best: u64, states: impl Iterator<Item = TrustState>) {
-        self.inner.questions.count(asked, best, states);
+    pub(crate) fn record_answer(
+        &self,
+        prompt_tokens: u64,
+        matched_tokens: u64,
+        states: impl Iterator<Item = TrustState>,
+    ) {
+        self.inner.queries.record(prompt_tokens, matched_tokens, states);
     }
 
     pub(crate) fn stream_opened(&self) {
@@ -213,7 +218,7 @@ impl Metrics {
     }
 
     /// Counts the effects of a command on the index.
-    pub(crate) fn applied(&self, outcome: &Outcome) {
+    pub(crate) fn record_outcome(&self, outcome: &Outcome) {
         let effects = [
             ("batch", outcome.batches),
             ("duplicate_batch", outcome.duplicates),
@@ -238,8 +243,8 @@ impl Metrics {
     }
 
     /// Counts a tenant's evicted entries. The first tenants have their own series, all others share one.
-    pub(crate) fn evicted(&self, tenant: &str, entries: u64) {
-        let mut named = self.inner.evicted_of.lock();
+    pub(crate) fn record_eviction(&self, tenant: &str, entries: u64) {
+        let mut named = self.inner.eviction_tenants.lock();
         if !named.contains(tenant) && named.len() < MAX_TENANTS {
             named.insert(tenant.to_owned());
         }
@@ -249,14 +254,14 @@ impl Metrics {
 
     /// Removes a tenant's own series, so that another tenant can have one.
     pub(crate) fn forget_tenant(&self, tenant: &str) {
-        let mut named = self.inner.evicted_of.lock();
+        let mut named = self.inner.eviction_tenants.lock();
         if named.remove(tenant) {
             self.inner.tenant_evicted.remove(&TenantLabels { tenant: tenant.to_owned() });
         }
     }
 
     /// Sets the maximum memory of the index.
-    pub(crate) fn capped(&self, bytes: usize) {
+    pub(crate) fn set_index_cap(&self, bytes: usize) {
         self.inner.cap.set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
@@ -296,7 +301,7 @@ impl Metrics {
     }
 }
 
-impl Inner {
+impl MetricsInner {
     /// Sets the sizes of the largest tenants by name, and of all others together, because clients can create any number
     /// of tenants.
     fn fill_tenants(&self, tenants: &[TenantUsage]) {
@@ -322,13 +327,13 @@ impl Inner {
             self.stream_generation.get_or_create(&labels).set(clamp(stream.trust.generation.0));
             for state in TrustState::ALL {
                 let (worker, dp_rank) = (stream.worker.clone(), stream.dp_rank);
-                let labels = StateLabels { worker, dp_rank, state: state.name() };
+                let labels = StreamStateLabels { worker, dp_rank, state: state.name() };
                 self.stream_state.get_or_create(&labels).set(i64::from(state == stream.trust.state));
             }
         }
     }
 
-    fn describe(&self) {
+    fn register_all(&self) {
         let mut registry = self.registry.lock();
         let r = &mut *registry;
         self.net.register(r);
@@ -338,7 +343,7 @@ impl Inner {
             "Time from a call's headers to the response's headers, including the receipt of the request",
             self.call_seconds.clone(),
         );
-        self.questions.describe(r);
+        self.queries.register(r);
         r.register("api_open_streams", "Open match streams and watchers", self.open_streams.clone());
         r.register(
             "watch_dropped_events",

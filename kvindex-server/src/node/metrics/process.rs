@@ -8,7 +8,7 @@ use prometheus_client::registry::Registry;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 
-type Number = Gauge<f64, AtomicU64>;
+type FloatGauge = Gauge<f64, AtomicU64>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct VersionLabels {
@@ -16,22 +16,22 @@ struct VersionLabels {
 }
 
 /// Returns the current usage of resources. `data_dir` is the directory to which the node writes, if any.
-pub(crate) fn registry(data: Option<&Path>) -> Registry {
+pub(crate) fn registry(data_dir: Option<&Path>) -> Registry {
     let mut registry = Registry::default();
     let build = Family::<VersionLabels, Gauge>::default();
     build.get_or_create(&VersionLabels { version: env!("CARGO_PKG_VERSION") }).set(1);
     registry.register("kvindex_build", "Version of kvindex, as a label", build);
     // Values that cannot be read are omitted, for example on systems without /proc.
     let _ = usage(&mut registry);
-    if let Some(disk) = data.and_then(|path| rustix::fs::statvfs(path).ok()) {
+    if let Some(disk) = data_dir.and_then(|path| rustix::fs::statvfs(path).ok()) {
         let block = disk.f_frsize as f64;
-        put(
+        register_gauge(
             &mut registry,
             "kvindex_data_dir_free_bytes",
             "Free space on the disk of the data directory",
             disk.f_bavail as f64 * block,
         );
-        put(
+        register_gauge(
             &mut registry,
             "kvindex_data_dir_total_bytes",
             "Size of the disk of the data directory",
@@ -41,8 +41,8 @@ pub(crate) fn registry(data: Option<&Path>) -> Registry {
     registry
 }
 
-fn put(registry: &mut Registry, name: &str, help: &str, value: f64) {
-    let gauge = Number::default();
+fn register_gauge(registry: &mut Registry, name: &str, help: &str, value: f64) {
+    let gauge = FloatGauge::default();
     gauge.set(value);
     registry.register(name, help, gauge);
 }
@@ -52,21 +52,26 @@ fn usage(registry: &mut Registry) -> procfs::ProcResult<()> {
     use procfs::WithCurrentSystemInfo;
     use prometheus_client::metrics::counter::Counter;
 
-    let own = procfs::process::Process::myself()?;
-    let stat = own.stat()?;
-    put(registry, "process_resident_memory_bytes", "Resident memory", stat.rss_bytes().get() as f64);
+    let process = procfs::process::Process::myself()?;
+    let stat = process.stat()?;
+    register_gauge(
+        registry,
+        "process_resident_memory_bytes",
+        "Resident memory",
+        stat.rss_bytes().get() as f64,
+    );
     let ticks = procfs::ticks_per_second() as f64;
     let cpu = Counter::<f64, AtomicU64>::default();
     cpu.inc_by((stat.utime + stat.stime) as f64 / ticks);
     registry.register("process_cpu_seconds", "CPU time in user and system mode", cpu);
-    put(registry, "process_open_fds", "Open files and sockets", own.fd_count()? as f64);
-    if let procfs::process::LimitValue::Value(most) = own.limits()?.max_open_files.soft_limit {
-        put(registry, "process_max_fds", "Maximum open files and sockets", most as f64);
+    register_gauge(registry, "process_open_fds", "Open files and sockets", process.fd_count()? as f64);
+    if let procfs::process::LimitValue::Value(limit) = process.limits()?.max_open_files.soft_limit {
+        register_gauge(registry, "process_max_fds", "Maximum open files and sockets", limit as f64);
     }
     // The kernel reports the start relative to the boot time, which is constant. As no clock is read, the value is the
     // same at every scrape, and no change looks like a restart.
     let started = procfs::boot_time_secs()? as f64 + stat.starttime as f64 / ticks;
-    put(registry, "process_start_time_seconds", "Start time in seconds since 1970", started);
+    register_gauge(registry, "process_start_time_seconds", "Start time in seconds since 1970", started);
     Ok(())
 }
 

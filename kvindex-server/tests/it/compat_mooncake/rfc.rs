@@ -212,7 +212,7 @@ async fn dialects_are_off_by_default_and_have_limits() {
     for path in ["/services", "/global_view", "/workers", "/health"] {
         assert_eq!(off.http("GET", path, "").await.0, 404, "{path}");
     }
-    let misspelt = Config::of_text("compat.mooncake = \"rcf\"").unwrap_err().to_string();
+    let misspelt = Config::from_toml("compat.mooncake = \"rcf\"").unwrap_err().to_string();
     assert!(
         misspelt.contains("compat.mooncake = rcf") && misspelt.contains("off, rfc, conductor"),
         "{misspelt}"

@@ -2,7 +2,7 @@
 //! differences.
 
 use kvindex_core::{ClearPolicy, Doubt};
-use kvindex_recording::{Bar, Line};
+use kvindex_recording::{Baseline, BaselineCounts};
 
 use super::ask::View;
 use super::page::{self, Row};
@@ -13,7 +13,7 @@ use super::score::Score;
 /// Compares a case with the reference model, with its pinned differences (too high, too low; on the device, by tokens
 /// and by hashes), and with the documentation page. Every answer that differs must be marked.
 pub(super) fn check(case: &str, tokens: (usize, usize), hashes: (usize, usize)) {
-    let bar = Bar::of(case).unwrap();
+    let bar = Baseline::of(case).unwrap();
     for cleared in [ClearPolicy::Device, ClearPolicy::AllTiers] {
         // For engines with one tier, both policies have the same result.
         let line = match cleared {
@@ -56,8 +56,8 @@ fn check_device(
     name: &str,
     row: &Row,
     (tokens, hashes): ((usize, usize), (usize, usize)),
-    by_hash: Option<Line>,
-    by_tokens: Option<Line>,
+    by_hash: Option<BaselineCounts>,
+    by_tokens: Option<BaselineCounts>,
 ) {
     for (way, score, pinned, line) in
         [("tokens", Some(&row.tokens), tokens, by_tokens), ("hashes", row.hashes.as_ref(), hashes, by_hash)]
@@ -74,7 +74,7 @@ fn check_device(
 }
 
 /// On the host tier, only a clear without a tier may cause a difference.
-fn check_host(name: &str, row: &Row, by_hash: Option<Line>) {
+fn check_host(name: &str, row: &Row, by_hash: Option<BaselineCounts>) {
     let (score, line) = (row.hashes.as_ref().unwrap(), by_hash.unwrap());
     assert_eq!(score.answers as u64, line.answers, "{name}");
     assert!(score.differing() as u64 <= line.host_mismatches, "{name}: worse than {line:?}");

@@ -87,7 +87,7 @@ fn spec_of(header: &Header, engine: usize, setting: Setting) -> WorkerSpec {
     };
     spec.engine_version = Some(header.version.to_string());
     // The events of all other engines contain the groups, so the index must learn them from there.
-    if header.hides_group_kinds() || setting.register_groups {
+    if header.lacks_group_kinds() || setting.register_groups {
         spec.groups = (0..).zip(&recorded.groups).map(|(at, group)| group_of(at, group)).collect();
     }
     spec.cleared = setting.cleared;

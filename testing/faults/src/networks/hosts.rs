@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 
-use crate::wires::{Wires, v4, v6};
+use crate::wires::{NetNamespaces, v4, v6};
 
 /// Timeout of the bootstrap. Covers elections and names whose first address is unreachable.
-const PATIENCE: Duration = Duration::from_secs(40);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL: Duration = Duration::from_millis(20);
 const ENGINE_PORT: u16 = 5557;
 
 /// The nodes and other processes on the hosts. All are killed on drop.
 pub(crate) struct Hosts<'a> {
-    wires: &'a Wires,
+    wires: &'a NetNamespaces,
     program: PathBuf,
     folder: PathBuf,
     children: Vec<Child>,
@@ -25,7 +25,7 @@ pub(crate) struct Hosts<'a> {
 impl<'a> Hosts<'a> {
     /// Starts a node on each host. The nodes detect their own addresses unless they are to be reached by name.
     pub(crate) fn start(
-        wires: &'a Wires,
+        wires: &'a NetNamespaces,
         program: &Path,
         listen: &str,
         by_name: bool,
@@ -68,7 +68,7 @@ impl<'a> Hosts<'a> {
         Ok(String::from_utf8_lossy(&done.stdout).into_owned())
     }
 
-    fn last_words(&self) -> String {
+    fn log_tails(&self) -> String {
         let words = |host| {
             let text = std::fs::read_to_string(self.log(host)).unwrap_or_default();
             let last: Vec<&str> = text.lines().rev().take(3).collect();
@@ -78,7 +78,7 @@ impl<'a> Hosts<'a> {
     }
 
     /// Waits until both nodes report ready. Returns the time it took.
-    pub(crate) fn until_a_cluster(&mut self) -> anyhow::Result<Duration> {
+    pub(crate) fn until_bootstrapped(&mut self) -> anyhow::Result<Duration> {
         let began = Instant::now();
         for host in [1, 2] {
             let own = if self.wires.families.v4 { v4(host) } else { format!("[{}]", v6(host)) };
@@ -90,8 +90,8 @@ impl<'a> Hosts<'a> {
                 if members == 2 && self.is_ready(host)? {
                     break;
                 }
-                if began.elapsed() > PATIENCE {
-                    bail!("the nodes did not form a cluster: {status:?}; {}", self.last_words());
+                if began.elapsed() > BOOTSTRAP_TIMEOUT {
+                    bail!("the nodes did not form a cluster: {status:?}; {}", self.log_tails());
                 }
                 std::thread::sleep(POLL * 5);
             }
@@ -117,9 +117,9 @@ impl<'a> Hosts<'a> {
     }
 
     /// Queries the node on host 1 by name from host 2. Returns the time it took.
-    pub(crate) fn ask_by_name(&self) -> anyhow::Result<Duration> {
+    pub(crate) fn query_by_name(&self) -> anyhow::Result<Duration> {
         let began = Instant::now();
-        self.run(2, &["workers", "--server", "http://one.test:9590"]).with_context(|| self.last_words())?;
+        self.run(2, &["workers", "--server", "http://one.test:9590"]).with_context(|| self.log_tails())?;
         Ok(began.elapsed())
     }
 
@@ -151,8 +151,8 @@ impl<'a> Hosts<'a> {
         let registered = began.elapsed();
         // The engine only publishes once it has a subscriber.
         while self.state(1)?.contains("not connected to the engine") {
-            if began.elapsed() > PATIENCE {
-                bail!("the node did not connect to the engine: {}; {}", self.state(1)?, self.last_words());
+            if began.elapsed() > BOOTSTRAP_TIMEOUT {
+                bail!("the node did not connect to the engine: {}; {}", self.state(1)?, self.log_tails());
             }
             std::thread::sleep(POLL);
         }
@@ -183,7 +183,7 @@ impl<'a> Hosts<'a> {
                 return Ok(began.elapsed());
             }
             if began.elapsed() > within {
-                bail!("path states after {} s: {states:?}; {}", within.as_secs(), self.last_words());
+                bail!("path states after {} s: {states:?}; {}", within.as_secs(), self.log_tails());
             }
             std::thread::sleep(POLL * 5);
         }

@@ -14,7 +14,7 @@ use anyhow::ensure;
 use clap::Parser;
 
 use hosts::Hosts;
-use wires::{Families, SWALLOWED, Wires, v4, v6};
+use wires::{BLACKHOLED, Families, NetNamespaces, v4, v6};
 
 /// Test nodes, clients and engines on IPv4, IPv6 and dual-stack networks
 #[derive(Debug, Parser)]
@@ -28,10 +28,10 @@ struct Args {
 }
 
 /// Maximum time of a connection: the connect timeout plus some margin.
-const SOON: Duration = Duration::from_millis(2500);
+const MAX_CONNECT_TIME: Duration = Duration::from_millis(2500);
 
 /// A tested network.
-struct Network {
+struct NetworkCase {
     name: &'static str,
     families: Families,
     /// Record type (`A` or `AAAA`) whose first address is unreachable for each name.
@@ -42,26 +42,26 @@ struct Network {
 
 const BOTH: Families = Families { v4: true, v6: true };
 
-const NETWORKS: [Network; 6] = [
-    Network {
+const NETWORKS: [NetworkCase; 6] = [
+    NetworkCase {
         name: "IPv4 only",
         families: Families { v4: true, v6: false },
         swallowed: None,
         listen: "[::]",
     },
-    Network {
+    NetworkCase {
         name: "IPv6 only",
         families: Families { v4: false, v6: true },
         swallowed: None,
         listen: "[::]",
     },
-    Network { name: "both", families: BOTH, swallowed: None, listen: "[::]" },
-    Network { name: "both, nodes on IPv4 only", families: BOTH, swallowed: None, listen: "0.0.0.0" },
-    Network { name: "both, AAAA unreachable", families: BOTH, swallowed: Some("AAAA"), listen: "[::]" },
-    Network { name: "both, A unreachable", families: BOTH, swallowed: Some("A"), listen: "[::]" },
+    NetworkCase { name: "both", families: BOTH, swallowed: None, listen: "[::]" },
+    NetworkCase { name: "both, nodes on IPv4 only", families: BOTH, swallowed: None, listen: "0.0.0.0" },
+    NetworkCase { name: "both, AAAA unreachable", families: BOTH, swallowed: Some("AAAA"), listen: "[::]" },
+    NetworkCase { name: "both, A unreachable", families: BOTH, swallowed: Some("A"), listen: "[::]" },
 ];
 
-impl Network {
+impl NetworkCase {
     /// Returns names and addresses: host 1 is `one.test`, host 2 is `two.test`.
     fn names(&self) -> Vec<(String, String)> {
         let mut names = Vec::new();
@@ -70,10 +70,10 @@ impl Network {
                 if self.swallowed == Some(swallowed) { nowhere.to_owned() } else { own }
             };
             if self.families.v6 {
-                names.push((address("AAAA", v6(host), SWALLOWED[1]), name.to_owned()));
+                names.push((address("AAAA", v6(host), BLACKHOLED[1]), name.to_owned()));
             }
             if self.families.v4 {
-                names.push((address("A", v4(host), SWALLOWED[0]), name.to_owned()));
+                names.push((address("A", v4(host), BLACKHOLED[0]), name.to_owned()));
             }
         }
         names
@@ -85,19 +85,19 @@ impl Network {
         if prefers_v6 { format!("[{}]", v6(2)) } else { v4(2) }
     }
 
-    fn try_it(&self, program: &std::path::Path) -> anyhow::Result<Row> {
-        let wires = Wires::make(self.families, &self.names())?;
+    fn measure(&self, program: &std::path::Path) -> anyhow::Result<Timings> {
+        let wires = NetNamespaces::make(self.families, &self.names())?;
         let mut hosts = Hosts::start(&wires, program, self.listen, self.swallowed.is_some())?;
-        Ok(Row {
-            peers: hosts.until_a_cluster()?,
-            client: hosts.ask_by_name()?,
+        Ok(Timings {
+            peers: hosts.until_bootstrapped()?,
+            client: hosts.query_by_name()?,
             engine: hosts.engine_by_name(&self.engine())?,
         })
     }
 }
 
 /// Measured times.
-struct Row {
+struct Timings {
     peers: Duration,
     client: Duration,
     engine: Duration,
@@ -108,7 +108,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let beside = std::env::current_exe()?.with_file_name("kvindex");
     let program = args.program.unwrap_or(beside);
     ensure!(program.exists(), "{} not found; run `cargo build --bin kvindex`", program.display());
-    if let Err(why) = Wires::make(BOTH, &[]) {
+    if let Err(why) = NetNamespaces::make(BOTH, &[]) {
         println!("SKIPPED: cannot create network namespaces: {why:#}");
         return Ok(ExitCode::SUCCESS);
     }
@@ -117,9 +117,9 @@ fn main() -> anyhow::Result<ExitCode> {
     println!("| network | cluster formed after | client by name | engine by name |");
     println!("| --- | --- | --- | --- |");
     for network in NETWORKS.iter().filter(|network| wanted(network.name)) {
-        match network.try_it(&program) {
+        match network.measure(&program) {
             Ok(row) => {
-                let in_time = row.client <= SOON && row.engine <= SOON;
+                let in_time = row.client <= MAX_CONNECT_TIME && row.engine <= MAX_CONNECT_TIME;
                 good &= in_time;
                 let mark = if in_time { "" } else { " **too late**" };
                 println!(
@@ -152,9 +152,9 @@ fn main() -> anyhow::Result<ExitCode> {
 /// recover afterwards.
 fn one_way(program: &std::path::Path) -> anyhow::Result<String> {
     let network = &NETWORKS[2];
-    let wires = Wires::make(network.families, &network.names())?;
+    let wires = NetNamespaces::make(network.families, &network.names())?;
     let mut hosts = Hosts::start(&wires, program, network.listen, false)?;
-    hosts.until_a_cluster()?;
+    hosts.until_bootstrapped()?;
     wires.cut(true, 1, 2)?;
     let all_blocked = |states: &[u64]| !states.is_empty() && states.iter().all(|state| *state == 2);
     let blocked = hosts.until_paths(all_blocked, Duration::from_secs(30))?;

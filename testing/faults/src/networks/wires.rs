@@ -15,13 +15,13 @@ pub(crate) struct Families {
 
 /// Network namespaces, deleted on drop.
 #[derive(Debug)]
-pub(crate) struct Wires {
+pub(crate) struct NetNamespaces {
     prefix: String,
     pub(crate) families: Families,
 }
 
 /// Addresses that the router silently drops.
-pub(crate) const SWALLOWED: [&str; 2] = ["10.232.99.1", "2001:db8:dead::1"];
+pub(crate) const BLACKHOLED: [&str; 2] = ["10.232.99.1", "2001:db8:dead::1"];
 
 pub(crate) fn v4(host: usize) -> String {
     format!("10.232.{host}.1")
@@ -42,7 +42,7 @@ pub(crate) fn ip(arguments: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Wires {
+impl NetNamespaces {
     /// Creates two hosts with these address families. `names` becomes `/etc/hosts` on both.
     pub(crate) fn make(families: Families, names: &[(String, String)]) -> anyhow::Result<Self> {
         let wires = Self { prefix: format!("kvn{}", std::process::id() % 100_000), families };
@@ -124,7 +124,7 @@ impl Wires {
     }
 }
 
-impl Drop for Wires {
+impl Drop for NetNamespaces {
     fn drop(&mut self) {
         for name in [self.name(1), self.name(2), self.hub()] {
             // Delete what was created; parts may be missing.

@@ -10,12 +10,12 @@ use kvindex_client::v1::ingest_service_client::IngestServiceClient;
 use kvindex_faults::cluster::Channel;
 use kvindex_faults::progress;
 
-use super::Going;
+use super::RunFlag;
 use crate::engines::{Case, Engines};
 use crate::truth;
 
 /// Time in which all published batches must be applied on all nodes.
-const PATIENCE: Duration = Duration::from_secs(120);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One fleet.
 pub(crate) struct Fleet {
@@ -28,7 +28,7 @@ pub(crate) struct Fleet {
 
 /// Results of the fleets.
 #[derive(Debug, Default)]
-pub(crate) struct Played {
+pub(crate) struct FleetResults {
     lives: u64,
     batches: u64,
     answers: u64,
@@ -36,7 +36,7 @@ pub(crate) struct Played {
     notes: Vec<String>,
 }
 
-impl Played {
+impl FleetResults {
     /// Adds the results of another fleet.
     pub(crate) fn add(&mut self, other: Self) {
         self.lives += other.lives;
@@ -66,17 +66,17 @@ impl Played {
 
 impl Fleet {
     /// Runs rounds until the end of the test. The last round is completed.
-    pub(crate) async fn come_and_go(self, going: Going) -> anyhow::Result<Played> {
-        let mut played = Played::default();
-        while going.on() {
-            self.live(&mut played)
+    pub(crate) async fn run_rounds(self, going: RunFlag) -> anyhow::Result<FleetResults> {
+        let mut played = FleetResults::default();
+        while going.is_set() {
+            self.run_round(&mut played)
                 .await
                 .with_context(|| format!("round {} of fleet {}", played.lives + 1, self.slot))?;
         }
         Ok(played)
     }
 
-    async fn live(&self, played: &mut Played) -> anyhow::Result<()> {
+    async fn run_round(&self, played: &mut FleetResults) -> anyhow::Result<()> {
         let turn = self.slot + played.lives as usize;
         let checkpoints = &self.case.checkpoints;
         // Vary the position at which the round ends.
@@ -89,12 +89,12 @@ impl Fleet {
         let said = engines.play_until(checkpoint.pos);
         tokio::task::spawn_blocking(move || said.recv()).await?.context("the engines ended")??;
         let last = engines.last_batches(checkpoint.pos);
-        progress::until_applied(&self.nodes, &last, Instant::now(), PATIENCE).await?;
+        progress::until_applied(&self.nodes, &last, Instant::now(), APPLY_TIMEOUT).await?;
         for (number, node) in self.nodes.iter().enumerate() {
             let verdict = truth::compare(node.clone(), &self.case.recording.header, checkpoint).await?;
             played.answers += verdict.answers;
             if !verdict.is_good() || verdict.answers == 0 {
-                played.differ += verdict.wrong + verdict.beyond;
+                played.differ += verdict.wrong + verdict.excess;
                 played.notes.push(format!("fleet {}, node {}: {}", self.slot, number + 1, verdict.summary()));
             }
         }

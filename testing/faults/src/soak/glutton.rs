@@ -10,7 +10,7 @@ use kvindex_faults::cluster::Channel;
 use kvindex_faults::secrets::TENANT;
 use kvindex_recording::splitmix64;
 
-use super::Going;
+use super::RunFlag;
 
 /// Number of workers. Each pushes its events to a different node.
 const WORKERS: usize = 4;
@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// Attempts per batch; the leader may change meanwhile.
 const TRIES: usize = 20;
 
-pub(crate) struct Glutton {
+pub(crate) struct IndexFiller {
     nodes: Vec<Channel>,
     stored: u64,
 }
@@ -32,7 +32,7 @@ fn name(worker: usize) -> String {
     format!("{TENANT}/{worker}")
 }
 
-impl Glutton {
+impl IndexFiller {
     pub(crate) fn new(nodes: Vec<Channel>) -> Self {
         Self { nodes, stored: 0 }
     }
@@ -42,7 +42,7 @@ impl Glutton {
     }
 
     /// Stores blocks until the end of the test. Returns their number.
-    pub(crate) async fn store(mut self, going: Going) -> anyhow::Result<u64> {
+    pub(crate) async fn store(mut self, going: RunFlag) -> anyhow::Result<u64> {
         for worker in 0..WORKERS {
             let request = v1::RegisterRequest {
                 worker_id: name(worker),
@@ -57,7 +57,7 @@ impl Glutton {
         }
         for seq in 0.. {
             for worker in 0..WORKERS {
-                if !going.on() {
+                if !going.is_set() {
                     return Ok(self.stored);
                 }
                 self.push(worker, seq).await?;

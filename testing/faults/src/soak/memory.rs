@@ -11,20 +11,20 @@ use comfy_table::{Table, presets};
 use kvindex_faults::cluster::Cluster;
 
 /// Interval of the samples.
-pub(crate) const EVERY: Duration = Duration::from_secs(1);
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum deviation of resident memory from the first part's median, and the number of parts.
-const FLAT: f64 = 0.05;
+const MAX_RSS_DRIFT: f64 = 0.05;
 const PARTS: usize = 5;
 /// Maximum deviation of the index size between compared parts.
-const STEADY: f64 = 0.05;
+const MAX_INDEX_DRIFT: f64 = 0.05;
 /// Minimum number of samples per part, so that a single one cannot decide.
-const PART_LEAST: usize = 8;
+const MIN_PART_SAMPLES: usize = 8;
 /// Maximum ratio of index size to cap. An index may exceed its cap until the eviction is committed.
-const ABOVE: f64 = 1.10;
+const MAX_CAP_RATIO: f64 = 1.10;
 const MIB: f64 = 1_048_576.0;
 
 #[derive(Debug, Clone, Copy)]
-struct Look {
+struct Sample {
     at: Duration,
     resident: u64,
     index: u64,
@@ -33,11 +33,11 @@ struct Look {
 /// Samples of each node.
 pub(crate) struct Memory {
     pids: Vec<u32>,
-    looks: Vec<Vec<Look>>,
+    looks: Vec<Vec<Sample>>,
 }
 
 /// Result of the check.
-pub(crate) struct Flat {
+pub(crate) struct MemoryCheck {
     pub(crate) table: String,
     pub(crate) good: bool,
 }
@@ -49,7 +49,7 @@ fn resident(pid: u32) -> Option<u64> {
     Some(line.split_ascii_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
-fn median(looks: &[Look], of: fn(&Look) -> u64) -> f64 {
+fn median(looks: &[Sample], of: fn(&Sample) -> u64) -> f64 {
     let mut values: Vec<u64> = looks.iter().map(of).collect();
     values.sort_unstable();
     values.get(values.len() / 2).map_or(f64::NAN, |value| *value as f64)
@@ -71,7 +71,7 @@ struct Parts {
 }
 
 impl Parts {
-    fn of(warm: &[Look]) -> Self {
+    fn of(warm: &[Sample]) -> Self {
         let size = warm.len() / PARTS;
         let parts = || warm.chunks_exact(size.max(1)).take(PARTS);
         let time = |number| parts().nth(number).and_then(|part| part.get(part.len() / 2)).map(|look| look.at);
@@ -79,16 +79,16 @@ impl Parts {
             resident: parts().map(|part| median(part, |look| look.resident)).collect(),
             index: parts().map(|part| median(part, |look| look.index)).collect(),
             time: time(PARTS - 1).unwrap_or_default().saturating_sub(time(0).unwrap_or_default()),
-            enough: size >= PART_LEAST,
+            enough: size >= MIN_PART_SAMPLES,
         }
     }
 
     fn is_good(&self) -> bool {
-        self.enough && drift(&self.resident) <= FLAT && drift(&self.index) <= STEADY
+        self.enough && drift(&self.resident) <= MAX_RSS_DRIFT && drift(&self.index) <= MAX_INDEX_DRIFT
     }
 
     /// Returns the growth of resident memory in MiB per hour.
-    fn an_hour(&self) -> f64 {
+    fn growth_per_hour(&self) -> f64 {
         let (first, last) = (self.resident.first(), self.resident.last());
         let grown = last.copied().unwrap_or_default() - first.copied().unwrap_or_default();
         grown / MIB / self.time.as_secs_f64().max(1.0) * 3600.0
@@ -102,22 +102,22 @@ impl Memory {
         Ok(Self { looks: vec![Vec::new(); pids.len()], pids })
     }
 
-    pub(crate) fn look(&mut self, at: Duration, cluster: &Cluster) {
+    pub(crate) fn sample(&mut self, at: Duration, cluster: &Cluster) {
         for (number, (pid, looks)) in self.pids.iter().zip(&mut self.looks).enumerate() {
             let index = cluster.metric(number, "kvindex_index_bytes");
-            looks.extend(resident(*pid).zip(index).map(|(resident, index)| Look { at, resident, index }));
+            looks.extend(resident(*pid).zip(index).map(|(resident, index)| Sample { at, resident, index }));
         }
     }
 
     /// Returns the time when the first node's index reaches 90 % of its cap, but at least `warm_up`. From then on all
     /// nodes evict the same blocks; their index sizes differ, so some may never reach their cap.
     fn warm(&self, warm_up: Duration, cap: u64) -> Option<Duration> {
-        let full = |look: &&Look| look.index >= cap / 10 * 9;
+        let full = |look: &&Sample| look.index >= cap / 10 * 9;
         let first = self.looks.iter().filter_map(|looks| looks.iter().find(full)).map(|look| look.at).min();
         first.map(|at| at.max(warm_up))
     }
 
-    pub(crate) fn judge(&self, warm_up: Duration, cap: u64) -> Flat {
+    pub(crate) fn evaluate(&self, warm_up: Duration, cap: u64) -> MemoryCheck {
         let mut table = Table::new();
         table.load_preset(presets::ASCII_MARKDOWN);
         table.set_header([
@@ -136,7 +136,7 @@ impl Memory {
             let warm = looks.get(looks.partition_point(|look| look.at < from)..).unwrap_or_default();
             let parts = Parts::of(warm);
             let most = looks.iter().map(|look| look.index).max().unwrap_or(0) as f64;
-            good &= parts.is_good() && most <= cap as f64 * ABOVE;
+            good &= parts.is_good() && most <= cap as f64 * MAX_CAP_RATIO;
             let row = |medians: &[f64], digits: usize| {
                 let texts: Vec<String> = medians.iter().map(|b| format!("{:.digits$}", b / MIB)).collect();
                 texts.join(" ")
@@ -146,13 +146,13 @@ impl Memory {
                 warm.first().map_or_else(|| "never".to_owned(), |look| look.at.as_secs().to_string()),
                 row(&parts.resident, 0),
                 format!("{:.1}", drift(&parts.resident) * 100.0),
-                format!("{:+.0}", parts.an_hour()),
+                format!("{:+.0}", parts.growth_per_hour()),
                 row(&parts.index, 1),
                 format!("{:.1}", drift(&parts.index) * 100.0),
                 format!("{:.1}", most / MIB),
             ]);
         }
-        Flat { table: table.to_string(), good: good && !self.looks.is_empty() }
+        MemoryCheck { table: table.to_string(), good: good && !self.looks.is_empty() }
     }
 }
 
@@ -164,13 +164,13 @@ mod tests {
 
     /// Judges a node that is sampled every second for ten minutes.
     fn judged(resident: impl Fn(f64) -> f64, index: impl Fn(f64) -> f64, warm_up: u64) -> bool {
-        let look = |second: u64| Look {
+        let look = |second: u64| Sample {
             at: Duration::from_secs(second),
             resident: (resident(second as f64) * MIB) as u64,
             index: (index(second as f64) * MIB) as u64,
         };
         let memory = Memory { pids: vec![1], looks: vec![(0..600).map(look).collect()] };
-        memory.judge(Duration::from_secs(warm_up), CAP).good
+        memory.evaluate(Duration::from_secs(warm_up), CAP).good
     }
 
     #[test]

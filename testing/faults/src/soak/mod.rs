@@ -17,10 +17,10 @@ use kvindex_faults::secrets::{Role, Secrets};
 
 use crate::clients::Clients;
 use crate::engines::Case;
-use crate::stage::{NODES, Play, sample};
-use fleet::{Fleet, Played};
-use glutton::Glutton;
-use memory::{EVERY, Memory};
+use crate::stage::{NODES, TestSettings, sample};
+use fleet::{Fleet, FleetResults};
+use glutton::IndexFiller;
+use memory::{Memory, SAMPLE_INTERVAL};
 
 /// Number of fleets.
 const FLEETS: usize = 3;
@@ -29,15 +29,15 @@ const CAP_BYTES: u64 = 16 << 20;
 /// Minimum share of the run that is warm-up. It also takes at least three minutes, because the log store's tables grow
 /// for that long, but at most half of the run, so short runs are less meaningful.
 const WARM_UP: f64 = 0.25;
-const WARM_UP_LEAST: Duration = Duration::from_secs(180);
-const WARM_UP_MOST: f64 = 0.5;
+const MIN_WARM_UP: Duration = Duration::from_secs(180);
+const MAX_WARM_UP_SHARE: f64 = 0.5;
 
 /// Tells the tasks whether to continue.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Going(Arc<AtomicBool>);
+pub(crate) struct RunFlag(Arc<AtomicBool>);
 
-impl Going {
-    pub(crate) fn on(&self) -> bool {
+impl RunFlag {
+    pub(crate) fn is_set(&self) -> bool {
         !self.0.load(Ordering::SeqCst)
     }
 
@@ -47,10 +47,10 @@ impl Going {
 }
 
 /// Runs the soak test. Returns the report and whether the test passed.
-pub(crate) async fn run(play: &Play, minutes: f64, locked: bool) -> anyhow::Result<(String, bool)> {
+pub(crate) async fn run(play: &TestSettings, minutes: f64, locked: bool) -> anyhow::Result<(String, bool)> {
     let length = Duration::from_secs_f64(minutes * 60.0);
     let mut cluster = started(play, locked).await?;
-    let (going, begun) = (Going::default(), Instant::now());
+    let (going, begun) = (RunFlag::default(), Instant::now());
     let checkpoint = play.case.checkpoints.last().context("the recording has no checkpoint")?;
     let channels = |role| {
         let of = |number| cluster.channel_of(number, role);
@@ -66,14 +66,14 @@ pub(crate) async fn run(play: &Play, minutes: f64, locked: bool) -> anyhow::Resu
             let case = if slot == 0 { Arc::clone(&first) } else { case_of(slot) };
             Fleet { slot, case, host: host.clone(), nodes: operator.clone() }
         })
-        .map(|fleet| tokio::spawn(fleet.come_and_go(going.clone())))
+        .map(|fleet| tokio::spawn(fleet.run_rounds(going.clone())))
         .collect();
-    let glutton = tokio::spawn(Glutton::new(tenant).store(going.clone()));
+    let glutton = tokio::spawn(IndexFiller::new(tenant).store(going.clone()));
     let mut memory = Memory::new(&cluster)?;
     let mut renewed = false;
     while begun.elapsed() < length {
-        tokio::time::sleep(EVERY).await;
-        memory.look(begun.elapsed(), &cluster);
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        memory.sample(begun.elapsed(), &cluster);
         if !renewed && begun.elapsed() > length / 2 {
             renewed = true;
             cluster.secrets().map_or(Ok(()), Secrets::renew).context("cannot renew the certificates")?;
@@ -88,16 +88,16 @@ pub(crate) async fn run(play: &Play, minutes: f64, locked: bool) -> anyhow::Resu
         }
     }
     going.end();
-    let mut played = Played::default();
+    let mut played = FleetResults::default();
     for fleet in fleets {
         played.add(fleet.await.context("a fleet's task failed")??);
     }
     let stored = glutton.await.context("the storing tenant's task failed")??;
     let equal = cluster.until_equal().await;
     let seen = clients.stop().await;
-    let warm_up = WARM_UP_LEAST.max(length.mul_f64(WARM_UP)).min(length.mul_f64(WARM_UP_MOST));
-    let flat = memory.judge(warm_up, CAP_BYTES);
-    let (listeners, taken) = taken(&cluster);
+    let warm_up = MIN_WARM_UP.max(length.mul_f64(WARM_UP)).min(length.mul_f64(MAX_WARM_UP_SHARE));
+    let flat = memory.evaluate(warm_up, CAP_BYTES);
+    let (listeners, taken) = tls_status(&cluster);
     let evicted: Vec<u64> = cluster.all().map(|number| evicted(&cluster, number)).collect();
     let memory_good = if flat.good { "flat" } else { "NOT FLAT" };
     let good = flat.good
@@ -129,7 +129,7 @@ pub(crate) async fn run(play: &Play, minutes: f64, locked: bool) -> anyhow::Resu
 }
 
 /// Returns the security of the listeners as text, and whether all of them loaded the renewed certificates.
-fn taken(cluster: &Cluster) -> (String, bool) {
+fn tls_status(cluster: &Cluster) -> (String, bool) {
     if cluster.secrets().is_none() {
         return ("listeners: no TLS, no tokens".into(), true);
     }
@@ -146,10 +146,10 @@ fn taken(cluster: &Cluster) -> (String, bool) {
     (text, all)
 }
 
-async fn started(play: &Play, locked: bool) -> anyhow::Result<Cluster> {
+async fn started(play: &TestSettings, locked: bool) -> anyhow::Result<Cluster> {
     let mut flags = vec!["--max-index".to_owned(), format!("{CAP_BYTES}B")];
     flags.extend(play.options.flags.iter().cloned());
-    let start = if locked { Cluster::locked } else { Cluster::start };
+    let start = if locked { Cluster::start_secured } else { Cluster::start };
     let mut cluster = start(Options { flags, ..play.options.clone() }, "soak", NODES)?;
     cluster.keep = play.keep;
     for number in cluster.all() {

@@ -27,7 +27,7 @@ async fn interrupted_watch_resumes_without_a_new_list() {
     for half in [false, true] {
         let (mut rig, mut watch) = watching().await;
         if half {
-            rig.the_fake().cut_watches_in_a_line();
+            rig.the_fake().cut_watches_mid_line();
         } else {
             rig.the_fake().cut_watches();
         }

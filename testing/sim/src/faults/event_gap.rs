@@ -8,7 +8,7 @@ pub(super) async fn inject(mut fault: ActiveFault) {
     // Affects one node or all.
     let node = fault.any_node().map(|node| node.number).filter(|_| fault.rng.percent(50));
     fault.log(0, format!("dropping {lost}‰ of the batches of {} to node {node:?}", engine.plan.stream));
-    engine.lose(node, lost);
+    engine.set_loss(node, lost);
     fault.wait().await;
-    engine.lose(node, 0);
+    engine.set_loss(node, 0);
 }

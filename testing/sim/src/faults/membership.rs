@@ -33,7 +33,8 @@ async fn transfer_leadership(fault: &mut ActiveFault) {
         fault.log(target.process.node, format!("transfers leadership of {shard} to {to}"));
         let remote = Arc::clone(&target);
         // Transfers that make no sense are refused, which is fine.
-        let _ = target.process.spawn(async move { remote.cluster.hand_over(shard, to).await }).await;
+        let _ =
+            target.process.spawn(async move { remote.cluster.transfer_leadership(shard, to).await }).await;
     }
 }
 
@@ -80,7 +81,7 @@ async fn leave(fault: &mut ActiveFault) {
 
 async fn can_lose(target: &Arc<Running>, node: NodeId) -> bool {
     let remote = Arc::clone(target);
-    let can = target.process.spawn(async move { remote.cluster.can_lose(node).await.is_ok() });
+    let can = target.process.spawn(async move { remote.cluster.check_quorum_without(node).await.is_ok() });
     can.await.unwrap_or(false)
 }
 

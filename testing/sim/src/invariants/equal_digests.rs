@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{Applied, CheckResult, Invariant, Ledger, ShardReplica};
 
 /// Interval of the checked entries. Computing a digest walks the whole index.
-const EVERY: u64 = 5;
+const CHECK_INTERVAL: u64 = 5;
 
 #[derive(Debug)]
 pub(super) struct EqualDigests {
@@ -41,7 +41,7 @@ fn replica_digest(replica: &ShardReplica<'_>, shards: u16) -> u64 {
     for worker in reader.workers().filter(|worker| shard_of(&worker.worker.id, shards) == shard) {
         bytes.extend_from_slice(format!("{:?}", (&worker.worker, &worker.streams)).as_bytes());
     }
-    for (stream, tier, group, name, copies) in reader.names() {
+    for (stream, tier, group, name, copies) in reader.engine_hashes() {
         if shard_of(&stream.worker, shards) == shard {
             bytes.extend_from_slice(stream.worker.as_str().as_bytes());
             bytes.extend_from_slice(&stream.dp_rank.0.to_le_bytes());
@@ -67,7 +67,7 @@ impl Invariant for EqualDigests {
     }
 
     fn applied(&mut self, applied: &Applied<'_>, _: &Ledger) -> CheckResult {
-        match applied.at.index.is_multiple_of(EVERY) {
+        match applied.at.index.is_multiple_of(CHECK_INTERVAL) {
             true => self.check(applied.replica),
             false => Ok(()),
         }

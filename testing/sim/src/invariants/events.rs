@@ -1,6 +1,6 @@
 //! Events that the checker receives: applied entries, acknowledgements, queries, answers, and register operations.
 
-use kvindex_core::replication::{LogPosition, Machine, ReadLevel, ShardCommand, ShardId, shard_of};
+use kvindex_core::replication::{LogPosition, ReadLevel, ShardCommand, ShardId, StateMachine, shard_of};
 use kvindex_core::{BatchSeq, Command, Generation, Index, StreamId};
 use kvindex_server::cluster::HostCommand;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ pub(crate) struct ShardReplica<'a> {
     /// Last applied entry.
     pub progress: ShardProgress,
     /// State machine that the node's shards are applied to.
-    pub machine: &'a dyn Machine,
+    pub machine: &'a dyn StateMachine,
     /// The node's index, with the data of all shards.
     pub index: &'a Index,
 }

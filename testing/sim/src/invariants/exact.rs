@@ -7,7 +7,7 @@ use super::{Applied, CheckResult, Invariant, Ledger, ShardReplica, held};
 use crate::cache::Truth;
 
 /// Interval of the checked entries.
-const EVERY: u64 = 4;
+const CHECK_INTERVAL: u64 = 4;
 
 #[derive(Debug)]
 pub(super) struct EqualToEngine;
@@ -52,7 +52,7 @@ impl Invariant for EqualToEngine {
 
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
         let (replica, at) = (applied.replica, applied.at.index);
-        if at.is_multiple_of(EVERY) && ledger.is_latest(replica.shard, at) {
+        if at.is_multiple_of(CHECK_INTERVAL) && ledger.is_latest(replica.shard, at) {
             return check(replica, ledger);
         }
         Ok(())

@@ -8,7 +8,7 @@ use crate::cache::Truth;
 /// Returns the blocks of each stream, by engine hash.
 pub(super) fn by_stream(index: &Index) -> BTreeMap<StreamId, Truth> {
     let mut all: BTreeMap<StreamId, Truth> = BTreeMap::new();
-    for (stream, tier, _, name, copies) in index.reader().names() {
+    for (stream, tier, _, name, copies) in index.reader().engine_hashes() {
         all.entry(stream.clone()).or_default().insert((tier.clone(), name), copies);
     }
     all
@@ -18,7 +18,7 @@ pub(super) fn by_stream(index: &Index) -> BTreeMap<StreamId, Truth> {
 #[must_use]
 pub(crate) fn of(index: &Index, stream: &StreamId) -> Truth {
     let reader = index.reader();
-    let names = reader.names().filter(|(of, ..)| *of == stream);
+    let names = reader.engine_hashes().filter(|(of, ..)| *of == stream);
     names.map(|(_, tier, _, name, copies)| ((tier.clone(), name), copies)).collect()
 }
 

@@ -102,7 +102,7 @@ pub(crate) trait Invariant: Debug + Send {
 }
 
 #[derive(Debug)]
-struct State {
+struct CheckerState {
     ledger: Ledger,
     invariants: Vec<Box<dyn Invariant>>,
     violation: Option<Violation>,
@@ -112,7 +112,7 @@ struct State {
 #[derive(Debug)]
 pub(crate) struct Checker {
     trace: Arc<Trace>,
-    state: Mutex<State>,
+    state: Mutex<CheckerState>,
 }
 
 impl Checker {
@@ -136,7 +136,7 @@ impl Checker {
             Box::new(registers::Registers::default()),
             Box::new(index_oracle::IndexOracle::new(shards)),
         ];
-        let state = State { ledger: Ledger::of(shards, engines), invariants, violation: None };
+        let state = CheckerState { ledger: Ledger::of(shards, engines), invariants, violation: None };
         Arc::new(Self { trace, state: Mutex::new(state) })
     }
 
@@ -150,7 +150,7 @@ impl Checker {
         self.record_violation(&mut self.state.lock(), invariant, detail.into());
     }
 
-    fn record_violation(&self, state: &mut State, invariant: &'static str, detail: String) {
+    fn record_violation(&self, state: &mut CheckerState, invariant: &'static str, detail: String) {
         if state.violation.is_none() {
             self.trace.log("VIOLATION", 0, format!("{invariant}: {detail}"));
             state.violation = Some(Violation { invariant, detail, at_ms: self.trace.now_ms() });

@@ -3,7 +3,7 @@
 use super::{Applied, CheckResult, Invariant, Ledger, ShardReplica, held};
 
 /// Interval of the checked entries.
-const EVERY: u64 = 4;
+const CHECK_INTERVAL: u64 = 4;
 
 #[derive(Debug)]
 pub(super) struct NoPhantom;
@@ -34,7 +34,7 @@ impl Invariant for NoPhantom {
 
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
         let (replica, at) = (applied.replica, applied.at.index);
-        if at.is_multiple_of(EVERY) && ledger.is_latest(replica.shard, at) {
+        if at.is_multiple_of(CHECK_INTERVAL) && ledger.is_latest(replica.shard, at) {
             return check(replica, ledger);
         }
         Ok(())

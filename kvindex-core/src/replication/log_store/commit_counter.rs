@@ -20,41 +20,42 @@ const NAME: &str = "commits";
 
 /// Numbers the commits of a log.
 #[derive(Debug)]
-pub(super) struct Commits {
-    seal: Seal,
+pub(super) struct CommitCounter {
+    commit_file: CommitFile,
     last: u64,
     /// Number of the last commit known to be flushed.
     flushed: u64,
 }
 
-impl Commits {
+impl CommitCounter {
     /// Key under which the engine stores the number of the last commit. Differs from all keys of shards, which have 0
     /// or 1 as their third byte.
     pub(super) const KEY: &'static [u8] = b"commits";
 
     /// Starts with a new log.
-    pub(super) fn found(folder: &Path) -> Result<Self, String> {
-        let seal = Seal::create(&folder.join(NAME)).map_err(|error| error.to_string())?;
-        Ok(Self { seal, last: 0, flushed: 0 })
+    pub(super) fn create(folder: &Path) -> Result<Self, String> {
+        let commit_file = CommitFile::create(&folder.join(NAME)).map_err(|error| error.to_string())?;
+        Ok(Self { commit_file, last: 0, flushed: 0 })
     }
 
     /// Continues an existing log. `stored` is the last commit number that the engine found. The caller must flush the
     /// log before the next commit.
     pub(super) fn resume(folder: &Path, stored: Option<&[u8]>) -> Result<Self, String> {
         let path = folder.join(NAME);
-        let (seal, known) = Seal::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let (commit_file, known) =
+            CommitFile::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         let known = known.ok_or_else(|| format!("{} is damaged", path.display()))?;
         let last = stored.and_then(|bytes| bytes.try_into().ok().map(u64::from_be_bytes)).unwrap_or(0);
         if last < known {
             return Err(format!("the last {} flushed commits are missing", known - last));
         }
-        Ok(Self { seal, last, flushed: last })
+        Ok(Self { commit_file, last, flushed: last })
     }
 
     /// Writes the number of the last flushed commit to the file. Returns the number of the next commit, which must be
     /// stored under [`Self::KEY`] with it.
     pub(super) fn next(&mut self) -> io::Result<[u8; 8]> {
-        self.seal.write(self.flushed)?;
+        self.commit_file.write(self.flushed)?;
         self.last += 1;
         Ok(self.last.to_be_bytes())
     }
@@ -67,56 +68,56 @@ impl Commits {
     /// Writes the final number durably. Requires that all commits are flushed, and that none follows.
     pub(super) fn close(&mut self) -> io::Result<()> {
         self.all_flushed();
-        self.seal.write(self.last)?;
-        self.seal.file.sync_all()
+        self.commit_file.write(self.last)?;
+        self.commit_file.file.sync_all()
     }
 }
 
 /// The open file.
 #[derive(Debug)]
-struct Seal {
+struct CommitFile {
     file: File,
     /// Number in the file.
-    said: u64,
+    number: u64,
     /// Slot of the next write: 0 or 1.
-    place: u64,
+    slot: u64,
 }
 
-impl Seal {
+impl CommitFile {
     /// Creates the file with the number 0. Its name is durable only after the directory is synced.
     fn create(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
-        let mut seal = Self { file, said: u64::MAX, place: 0 };
-        seal.write(0)?;
-        seal.file.sync_all()?;
-        Ok(seal)
+        let mut commit_file = Self { file, number: u64::MAX, slot: 0 };
+        commit_file.write(0)?;
+        commit_file.file.sync_all()?;
+        Ok(commit_file)
     }
 
     /// Opens the file and reads the number, which is `None` if the file is damaged.
     fn open(path: &Path) -> io::Result<(Self, Option<u64>)> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let mut found = [None; 2];
-        for (place, found) in (0..).zip(&mut found) {
+        for (slot, found) in (0..).zip(&mut found) {
             let mut bytes = [0; 16];
-            match file.read_exact_at(&mut bytes, place * SLOT_DISTANCE) {
+            match file.read_exact_at(&mut bytes, slot * SLOT_DISTANCE) {
                 Ok(()) => *found = decode(bytes),
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
                 Err(error) => return Err(error),
             }
         }
         let [first, second] = found;
-        let said = first.max(second);
+        let number = first.max(second);
         // The next write replaces the older number.
-        let place = u64::from(first > second);
-        Ok((Self { file, said: said.unwrap_or(u64::MAX), place }, said))
+        let slot = u64::from(first > second);
+        Ok((Self { file, number: number.unwrap_or(u64::MAX), slot }, number))
     }
 
     /// Writes the number of the last flushed commit. It is durable after the next flush of the file system.
     fn write(&mut self, flushed: u64) -> io::Result<()> {
-        if self.said != flushed {
-            self.file.write_all_at(&encode(flushed), self.place * SLOT_DISTANCE)?;
-            self.said = flushed;
-            self.place = 1 - self.place;
+        if self.number != flushed {
+            self.file.write_all_at(&encode(flushed), self.slot * SLOT_DISTANCE)?;
+            self.number = flushed;
+            self.slot = 1 - self.slot;
         }
         Ok(())
     }

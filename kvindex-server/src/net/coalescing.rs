@@ -14,36 +14,36 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::yield_now;
 
 /// Number of buffered bytes above which a write waits until the buffer is sent.
-const MOST: usize = 64 << 10;
+const MAX_BUFFER_BYTES: usize = 64 << 10;
 
 /// Capacity in bytes that the buffer keeps after sending.
-const KEPT: usize = 4 << 10;
+const RETAINED_CAPACITY: usize = 4 << 10;
 
 /// A stream with buffered writes.
-pub(super) struct Gathered<S>(Arc<Mutex<Inner<S>>>);
+pub(super) struct CoalescingStream<S>(Arc<Mutex<WriteBuffer<S>>>);
 
 /// Sends the buffered bytes.
-pub(super) struct Sender<S> {
-    inner: Arc<Mutex<Inner<S>>>,
-    has_waited: bool,
+pub(super) struct Flusher<S> {
+    inner: Arc<Mutex<WriteBuffer<S>>>,
+    has_yielded: bool,
 }
 
-struct Inner<S> {
+struct WriteBuffer<S> {
     stream: S,
-    written: Vec<u8>,
+    buffer: Vec<u8>,
     /// Number of bytes of `buffer` that are sent.
     sent: usize,
     /// Error that ended sending.
-    broken: Option<io::ErrorKind>,
+    error: Option<io::ErrorKind>,
 }
 
 /// Splits a stream into its buffered side and the sender of the buffer.
-pub(super) fn gather<S>(stream: S) -> (Gathered<S>, Sender<S>) {
-    let inner = Arc::new(Mutex::new(Inner { stream, written: Vec::new(), sent: 0, broken: None }));
-    (Gathered(Arc::clone(&inner)), Sender { inner, has_waited: false })
+pub(super) fn coalesce_writes<S>(stream: S) -> (CoalescingStream<S>, Flusher<S>) {
+    let inner = Arc::new(Mutex::new(WriteBuffer { stream, buffer: Vec::new(), sent: 0, error: None }));
+    (CoalescingStream(Arc::clone(&inner)), Flusher { inner, has_yielded: false })
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> Flusher<S> {
     /// Polls the connection. Sends the buffer after all other tasks that are ready have run.
     pub(super) fn poll<C: Future>(
         &mut self,
@@ -55,22 +55,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
                 return Poll::Ready(ended);
             }
             let mut inner = self.inner.lock();
-            self.has_waited = !self.has_waited && inner.sent < inner.written.len();
-            if self.has_waited {
+            self.has_yielded = !self.has_yielded && inner.sent < inner.buffer.len();
+            if self.has_yielded {
                 // Wakes this task after the others.
                 let _ = pin!(yield_now()).poll(cx);
                 return Poll::Pending;
             }
             match inner.poll_send(cx) {
                 // The connection gets the error when it is polled again.
-                Poll::Ready(Err(error)) if inner.broken.is_none() => inner.broken = Some(error.kind()),
+                Poll::Ready(Err(error)) if inner.error.is_none() => inner.error = Some(error.kind()),
                 _ => return Poll::Pending,
             }
         }
     }
 }
 
-impl<S: AsyncWrite + Unpin> Sender<S> {
+impl<S: AsyncWrite + Unpin> Flusher<S> {
     /// Sends the rest and closes the stream. A connection may end without doing so itself, for example after a request
     /// with an `upgrade` header.
     pub(super) async fn finish(self) {
@@ -84,38 +84,38 @@ impl<S: AsyncWrite + Unpin> Sender<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> Inner<S> {
+impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
     fn check(&self) -> io::Result<()> {
-        self.broken.map_or(Ok(()), |kind| Err(kind.into()))
+        self.error.map_or(Ok(()), |kind| Err(kind.into()))
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check()?;
-        while let Some(unsent) = self.written.get(self.sent..).filter(|unsent| !unsent.is_empty()) {
+        while let Some(unsent) = self.buffer.get(self.sent..).filter(|unsent| !unsent.is_empty()) {
             match ready!(Pin::new(&mut self.stream).poll_write(cx, unsent))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 sent => self.sent += sent,
             }
         }
         self.sent = 0;
-        self.written.clear();
-        self.written.shrink_to(KEPT);
+        self.buffer.clear();
+        self.buffer.shrink_to(RETAINED_CAPACITY);
         // TLS has its own buffer.
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Gathered<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for CoalescingStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut inner = self.0.lock();
-        if let Some(kind) = inner.broken {
+        if let Some(kind) = inner.error {
             return Poll::Ready(Err(kind.into()));
         }
         Pin::new(&mut inner.stream).poll_read(cx, buf)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
@@ -127,22 +127,22 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
     ) -> Poll<io::Result<usize>> {
         let mut inner = self.0.lock();
         inner.check()?;
-        if inner.written.len() >= MOST {
+        if inner.buffer.len() >= MAX_BUFFER_BYTES {
             ready!(inner.poll_send(cx))?;
         }
-        let before = inner.written.len();
+        let before = inner.buffer.len();
         for buf in bufs {
-            let free = MOST - inner.written.len();
-            inner.written.extend_from_slice(&buf[..buf.len().min(free)]);
+            let free = MAX_BUFFER_BYTES - inner.buffer.len();
+            inner.buffer.extend_from_slice(&buf[..buf.len().min(free)]);
         }
-        Poll::Ready(Ok(inner.written.len() - before))
+        Poll::Ready(Ok(inner.buffer.len() - before))
     }
 
     fn is_write_vectored(&self) -> bool {
         true
     }
 
-    /// Does nothing: the [`Sender`] sends.
+    /// Does nothing: the [`Flusher`] sends.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(self.0.lock().check())
     }
@@ -164,7 +164,7 @@ mod tests {
     #[tokio::test]
     async fn consecutive_writes_are_sent_together() {
         let (mut client, server) = duplex(1 << 20);
-        let (mut stream, mut sender) = gather(server);
+        let (mut stream, mut sender) = coalesce_writes(server);
         let connection = async move {
             for part in [&b"head "[..], b"body ", b"trailers"] {
                 stream.write_all(part).await.unwrap();
@@ -186,7 +186,7 @@ mod tests {
     #[tokio::test]
     async fn writes_wait_for_a_slow_client_until_it_disconnects() {
         let (mut client, server) = duplex(1024);
-        let (mut stream, mut sender) = gather(server);
+        let (mut stream, mut sender) = coalesce_writes(server);
         let connection = async move {
             let mut written = 0usize;
             while stream.write_all(&[7; 1000]).await.is_ok() {
@@ -201,6 +201,6 @@ mod tests {
             assert!(taken.iter().all(|byte| *byte == 7));
         };
         let (written, ()) = tokio::join!(poll_fn(|cx| sender.poll(connection.as_mut(), cx)), client);
-        assert!((500_000..500_000 + MOST + 4000).contains(&written), "{written}");
+        assert!((500_000..500_000 + MAX_BUFFER_BYTES + 4000).contains(&written), "{written}");
     }
 }

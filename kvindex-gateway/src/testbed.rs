@@ -8,7 +8,7 @@ use hyper_util::rt::TokioExecutor;
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{Answer, Client, ClientConfig, PromptTokens};
 use kvindex_server::config::Config;
-use kvindex_server::{App, Running};
+use kvindex_server::{App, RunningApp};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,14 +19,14 @@ use crate::engine::{Engine, EngineOptions};
 use crate::{Router, RouterOptions};
 
 /// Time limit for each step on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An engine: its worker id, role and prefill-decode group.
-pub type Part = (&'static str, Option<&'static str>, Option<&'static str>);
+pub type EngineSpec = (&'static str, Option<&'static str>, Option<&'static str>);
 
 /// An index, engines and a router.
-pub struct Stage {
-    index: Option<Running>,
+pub struct Testbed {
+    index: Option<RunningApp>,
     client: Client,
     /// The engines with their worker ids, in the given order.
     pub engines: Vec<(&'static str, Engine)>,
@@ -44,14 +44,14 @@ pub struct Reply {
     /// Response headers.
     pub headers: HeaderMap,
     /// The chunks of the body, each with its time since the request.
-    pub pieces: Vec<(Duration, String)>,
+    pub chunks: Vec<(Duration, String)>,
 }
 
 impl Reply {
     /// Returns the whole body.
     #[must_use]
     pub fn text(&self) -> String {
-        self.pieces.iter().map(|(_, piece)| piece.as_str()).collect()
+        self.chunks.iter().map(|(_, chunk)| chunk.as_str()).collect()
     }
 
     /// Returns a header's value; empty if it is missing.
@@ -90,33 +90,33 @@ pub fn registration(id: &str, options: &EngineOptions, engine: &Engine) -> v1::R
     }
 }
 
-impl Stage {
+impl Testbed {
     /// Starts everything, and waits until the index is connected to every engine and the router knows them.
     ///
     /// # Errors
     /// If a component does not start in time.
-    pub async fn start(parts: &[Part], options: EngineOptions) -> anyhow::Result<Self> {
-        Self::with_router(parts, options, RouterOptions::default()).await
+    pub async fn start(specs: &[EngineSpec], options: EngineOptions) -> anyhow::Result<Self> {
+        Self::with_router(specs, options, RouterOptions::default()).await
     }
 
-    /// Like [`Stage::start`], with options for the router.
+    /// Like [`Testbed::start`], with options for the router.
     ///
     /// # Errors
     /// If a component does not start in time.
     pub async fn with_router(
-        parts: &[Part],
+        specs: &[EngineSpec],
         options: EngineOptions,
-        how: RouterOptions,
+        router_options: RouterOptions,
     ) -> anyhow::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let index = App::start(Config::defaults(), listener).await.context("cannot start the index")?;
         // Long timeouts: a busy machine must not change the routing.
         let config = ClientConfig::new(format!("http://{}", index.local_addr()));
-        let config = config.routing_timeout(Duration::from_secs(2)).admin_timeout(PATIENCE);
+        let config = config.routing_timeout(Duration::from_secs(2)).admin_timeout(STEP_TIMEOUT);
         // A separate client: the router's own counts its routed prompts as cached.
         let client = Client::connect(config.clone())?;
         let mut engines = Vec::new();
-        for (id, role, group) in parts {
+        for (id, role, group) in specs {
             let engine = Engine::start(options.clone()).await?;
             let worker = v1::RegisterRequest {
                 role: role.map(str::to_owned),
@@ -126,14 +126,14 @@ impl Stage {
             client.register(worker).await.with_context(|| format!("registering {id}"))?;
             engines.push((*id, engine));
         }
-        let router = Router::new(Client::connect(config)?, how);
+        let router = Router::new(Client::connect(config)?, router_options);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}", listener.local_addr()?);
         let routes = router.routes();
         tokio::spawn(async move { axum::serve(listener, routes).await });
-        let stage = Self { index: Some(index), client, engines, router, url, model: options.model };
-        stage.connected(parts.len()).await?;
-        Ok(stage)
+        let testbed = Self { index: Some(index), client, engines, router, url, model: options.model };
+        testbed.wait_connected(specs.len()).await?;
+        Ok(testbed)
     }
 
     /// Registers an external engine at `address`, without events.
@@ -148,25 +148,25 @@ impl Stage {
             ..v1::RegisterRequest::default()
         };
         self.client.register(worker).await.with_context(|| format!("registering {id}"))?;
-        self.connected(self.router.fleet().all().len() + 1).await
+        self.wait_connected(self.router.fleet().all().len() + 1).await
     }
 
-    async fn connected(&self, count: usize) -> anyhow::Result<()> {
+    async fn wait_connected(&self, count: usize) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
             let listed = self.client.list_workers(v1::ListWorkersRequest::default()).await?;
             let streams = listed.workers.iter().flat_map(|worker| &worker.streams);
             // A new engine is connected but has sent no events, so its stream is not live yet.
-            let waits = |stream: &&v1::WorkerStream| {
+            let is_connecting = |stream: &&v1::WorkerStream| {
                 stream.trust.as_ref().is_none_or(|trust| {
                     trust.state() != TrustState::Live && trust.reason.contains("not connected")
                 })
             };
             self.router.fleet().refresh().await;
-            if streams.filter(waits).count() == 0 && self.router.fleet().all().len() == count {
+            if streams.filter(is_connecting).count() == 0 && self.router.fleet().all().len() == count {
                 return Ok(());
             }
-            ensure!(began.elapsed() < PATIENCE, "engines not connected to the index: {listed:?}");
+            ensure!(began.elapsed() < STEP_TIMEOUT, "engines not connected to the index: {listed:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -191,7 +191,7 @@ impl Stage {
         self.post_with(path, &[], body).await
     }
 
-    /// Like [`Stage::post`], with headers.
+    /// Like [`Testbed::post`], with headers.
     ///
     /// # Errors
     /// If there is no response.
@@ -210,23 +210,23 @@ impl Stage {
         self.index.as_ref().map(|index| format!("http://{}", index.local_addr()))
     }
 
-    /// Waits until the index reports at least `least` cached tokens of a prompt for a worker, and returns the number.
+    /// Waits until the index reports at least `min_tokens` cached tokens of a prompt for a worker, and returns the number.
     ///
     /// # Errors
     /// If that does not happen in time.
-    pub async fn holds(&self, worker: &str, tokens: &[u32], least: u64) -> anyhow::Result<u64> {
+    pub async fn wait_cached(&self, worker: &str, tokens: &[u32], min_tokens: u64) -> anyhow::Result<u64> {
         let began = Instant::now();
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < STEP_TIMEOUT {
             let prompt = PromptTokens::new(self.model.as_str(), tokens);
             if let Answer::Known(answer) = self.client.match_tokens(&prompt).await {
                 let row = answer.workers.iter().find(|row| row.worker_id == worker);
-                if let Some(row) = row.filter(|row| row.matched_tokens >= least) {
+                if let Some(row) = row.filter(|row| row.matched_tokens >= min_tokens) {
                     return Ok(row.matched_tokens);
                 }
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        bail!("the index does not report {least} cached tokens for {worker}")
+        bail!("the index does not report {min_tokens} cached tokens for {worker}")
     }
 
     /// Returns the token ids of a chat's prompt, from an engine's `/tokenize`.
@@ -236,10 +236,10 @@ impl Stage {
     pub async fn tokens(&self, request: &Value) -> anyhow::Result<Vec<u32>> {
         let (_, engine) = self.engines.first().context("no engine")?;
         let client = HttpClient::builder(TokioExecutor::new()).build_http::<Body>();
-        let question =
+        let builder =
             Request::builder().method(Method::POST).header(header::CONTENT_TYPE, "application/json");
-        let question = question.uri(format!("http://{}/tokenize", engine.address()));
-        let answer = client.request(question.body(Body::from(request.to_string()))?).await?;
+        let builder = builder.uri(format!("http://{}/tokenize", engine.address()));
+        let answer = client.request(builder.body(Body::from(request.to_string()))?).await?;
         let bytes = axum::body::to_bytes(Body::new(answer.into_body()), usize::MAX).await?;
         let mut answer: Value = serde_json::from_slice(&bytes)?;
         Ok(serde_json::from_value(answer["tokens"].take())?)
@@ -271,10 +271,10 @@ pub async fn post(url: &str, headers: &[(&str, &str)], body: &Value) -> anyhow::
     let began = Instant::now();
     let answer = client.request(request.body(Body::from(body.to_string()))?).await?;
     let (head, body) = answer.into_parts();
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     let mut stream = Body::new(body).into_data_stream();
-    while let Some(piece) = stream.next().await {
-        pieces.push((began.elapsed(), String::from_utf8(piece?.to_vec())?));
+    while let Some(chunk) = stream.next().await {
+        chunks.push((began.elapsed(), String::from_utf8(chunk?.to_vec())?));
     }
-    Ok(Reply { status: head.status.as_u16(), headers: head.headers, pieces })
+    Ok(Reply { status: head.status.as_u16(), headers: head.headers, chunks })
 }

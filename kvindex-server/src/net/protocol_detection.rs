@@ -10,7 +10,7 @@ use super::tls;
 
 /// Protocol that a client starts with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum First {
+pub(crate) enum ClientProtocol {
     Tls,
     Http2,
     Http1,
@@ -20,47 +20,47 @@ pub(crate) enum First {
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Pause before an incomplete preface is checked again. Clients normally send it in one packet.
-const AGAIN: Duration = Duration::from_millis(10);
+const PEEK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Maximum time for a rejected client to read the error.
-const FAREWELL: Duration = Duration::from_secs(1);
+const REJECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Waits for the first bytes and returns their protocol. The caller sets the timeout.
-pub(crate) async fn look(stream: &TcpStream) -> io::Result<First> {
+pub(crate) async fn detect_protocol(stream: &TcpStream) -> io::Result<ClientProtocol> {
     let mut head = [0; PREFACE.len()];
     loop {
         let count = stream.peek(&mut head).await?;
-        match recognised(head.get(..count).unwrap_or_default()) {
-            Some(first) => return Ok(first),
+        match classify(head.get(..count).unwrap_or_default()) {
+            Some(protocol) => return Ok(protocol),
             None if count == 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            None => tokio::time::sleep(AGAIN).await,
+            None => tokio::time::sleep(PEEK_INTERVAL).await,
         }
     }
 }
 
 /// Returns the protocol; `None` if more bytes are needed to decide.
-fn recognised(head: &[u8]) -> Option<First> {
+fn classify(head: &[u8]) -> Option<ClientProtocol> {
     match head.first()? {
-        &tls::HANDSHAKE => Some(First::Tls),
-        _ if head == PREFACE => Some(First::Http2),
+        &tls::HANDSHAKE => Some(ClientProtocol::Tls),
+        _ if head == PREFACE => Some(ClientProtocol::Http2),
         _ if PREFACE.starts_with(head) => None,
-        _ => Some(First::Http1),
+        _ => Some(ClientProtocol::Http1),
     }
 }
 
 /// Sends `reason` to a client in its protocol, and closes the connection.
-pub(crate) async fn send_away(mut stream: TcpStream, speaks: First, why: &str) {
-    let words = match speaks {
-        First::Http2 => goaway(why),
+pub(crate) async fn reject_connection(mut stream: TcpStream, protocol: ClientProtocol, reason: &str) {
+    let response = match protocol {
+        ClientProtocol::Http2 => goaway(reason),
         // A TLS client reports that the response is not TLS, which is the reason.
-        First::Http1 | First::Tls => {
-            let length = why.len() + 1;
+        ClientProtocol::Http1 | ClientProtocol::Tls => {
+            let length = reason.len() + 1;
             let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n";
-            format!("{head}content-length: {length}\r\n\r\n{why}\n").into_bytes()
+            format!("{head}content-length: {length}\r\n\r\n{reason}\n").into_bytes()
         }
     };
-    let farewell = async {
-        stream.write_all(&words).await?;
+    let send_and_close = async {
+        stream.write_all(&response).await?;
         stream.shutdown().await?;
         // Read the rest: closing a socket with unread data resets the connection, and the client would lose the
         // message.
@@ -69,17 +69,17 @@ pub(crate) async fn send_away(mut stream: TcpStream, speaks: First, why: &str) {
         io::Result::Ok(())
     };
     // Best effort.
-    let _ = tokio::time::timeout(FAREWELL, farewell).await;
+    let _ = tokio::time::timeout(REJECT_TIMEOUT, send_and_close).await;
 }
 
 /// Encodes an empty SETTINGS frame, which must come first, and GOAWAY with the error INADEQUATE_SECURITY (12).
-fn goaway(why: &str) -> Vec<u8> {
+fn goaway(reason: &str) -> Vec<u8> {
     let mut frames = vec![0, 0, 0, 4, 0, 0, 0, 0, 0];
-    let length = u32::try_from(8 + why.len()).unwrap_or(8);
+    let length = u32::try_from(8 + reason.len()).unwrap_or(8);
     frames.extend(&length.to_be_bytes()[1..]);
     frames.extend([7, 0, 0, 0, 0, 0]);
     frames.extend([0, 0, 0, 0, 0, 0, 0, 12]);
-    frames.extend(why.as_bytes());
+    frames.extend(reason.as_bytes());
     frames
 }
 
@@ -89,19 +89,19 @@ mod tests {
 
     #[test]
     fn protocol_is_recognised_from_the_first_bytes() {
-        let table: [(&[u8], Option<First>); 9] = [
+        let table: [(&[u8], Option<ClientProtocol>); 9] = [
             (b"", None),
             (b"P", None),
             (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r", None),
-            (PREFACE, Some(First::Http2)),
-            (b"PO", Some(First::Http1)),
-            (b"PRI * HTTP/1.1", Some(First::Http1)),
-            (b"GET / HTTP/1.1", Some(First::Http1)),
-            (&[0x16, 3, 1], Some(First::Tls)),
-            (&[0xff], Some(First::Http1)),
+            (PREFACE, Some(ClientProtocol::Http2)),
+            (b"PO", Some(ClientProtocol::Http1)),
+            (b"PRI * HTTP/1.1", Some(ClientProtocol::Http1)),
+            (b"GET / HTTP/1.1", Some(ClientProtocol::Http1)),
+            (&[0x16, 3, 1], Some(ClientProtocol::Tls)),
+            (&[0xff], Some(ClientProtocol::Http1)),
         ];
-        for (head, first) in table {
-            assert_eq!(recognised(head), first, "{head:?}");
+        for (head, protocol) in table {
+            assert_eq!(classify(head), protocol, "{head:?}");
         }
     }
 }

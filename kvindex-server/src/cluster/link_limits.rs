@@ -21,9 +21,9 @@ pub(super) const CONNECTION_WINDOW: u32 = 128 << 20;
 
 /// Maximum size of a frame in bytes. Calls are interleaved frame by frame: a heartbeat of three frames waits for three
 /// frames of each large call. Larger frames hardly improve throughput.
-pub(super) const FRAME: u32 = 16 << 10;
+pub(super) const MAX_FRAME: u32 = 16 << 10;
 
 /// A connection with or without TLS.
-pub(super) trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(super) trait PeerIo: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Wire for S {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> PeerIo for S {}

@@ -70,6 +70,6 @@ fn groups(header: &Header, recorded: &EngineHeader) -> Vec<v1::KvCacheGroup> {
         block_size: group.block_size,
         sliding_window: group.sliding_window.unwrap_or(0),
     };
-    let silent = header.hides_group_kinds();
-    (0..).zip(&recorded.groups).filter(|_| silent).map(group).collect()
+    let needs_groups = header.lacks_group_kinds();
+    (0..).zip(&recorded.groups).filter(|_| needs_groups).map(group).collect()
 }

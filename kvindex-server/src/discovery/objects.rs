@@ -6,12 +6,12 @@ use std::net::IpAddr;
 
 /// Namespace and name of an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Name {
+pub(crate) struct ObjectName {
     pub(crate) namespace: String,
     pub(crate) name: String,
 }
 
-impl std::fmt::Display for Name {
+impl std::fmt::Display for ObjectName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/{}", self.namespace, self.name)
     }
@@ -21,7 +21,7 @@ impl std::fmt::Display for Name {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Pod {
     /// StatefulSets reuse it for later pods.
-    pub(crate) name: Name,
+    pub(crate) name: ObjectName,
     /// Unique for all time.
     pub(crate) uid: String,
     pub(crate) labels: BTreeMap<String, String>,
@@ -49,9 +49,9 @@ pub(crate) struct Container {
     /// Declared TCP ports.
     pub(crate) ports: Vec<Port>,
     /// The current run; `None` if the container is not running.
-    pub(crate) life: Option<ContainerRun>,
+    pub(crate) run: Option<ContainerRun>,
     /// Reason why the container is not running, such as `CrashLoopBackOff`.
-    pub(crate) waits_for: String,
+    pub(crate) waiting_reason: String,
 }
 
 /// One run of a container. It differs from the previous run in the same pod.
@@ -75,29 +75,29 @@ pub(crate) struct Port {
 
 /// A Service that matches the service selector.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Service {
-    pub(crate) name: Name,
+pub(crate) struct KubeService {
+    pub(crate) name: ObjectName,
 }
 
 /// An EndpointSlice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Slice {
-    pub(crate) name: Name,
+    pub(crate) name: ObjectName,
     /// Name of the Service that owns the slice.
     pub(crate) service: String,
     /// UIDs of the pods behind the Service.
     pub(crate) pods: Vec<String>,
     /// Number of endpoints that are not pods.
-    pub(crate) others: usize,
+    pub(crate) other_endpoints: usize,
 }
 
 /// All watched objects, in no particular order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct KubeObjects {
     /// All pods of the namespace, or only those that match the pod selector.
     pub(crate) pods: Vec<std::sync::Arc<Pod>>,
     /// Services that match the service selector.
-    pub(crate) services: Vec<std::sync::Arc<Service>>,
+    pub(crate) services: Vec<std::sync::Arc<KubeService>>,
     /// EndpointSlices of all Services of the namespace.
     pub(crate) slices: Vec<std::sync::Arc<Slice>>,
 }

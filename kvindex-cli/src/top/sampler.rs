@@ -5,7 +5,7 @@ use kvindex_client::v1;
 use kvindex_client::{CallError, Client};
 use std::time::{Duration, Instant};
 
-use super::page::Page;
+use super::page::MetricsPage;
 use crate::args::ServerArgs;
 use crate::{connect, failure};
 
@@ -16,7 +16,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_PAGE_BYTES: u64 = 64 << 20;
 
 /// Number of hot prefixes to request. The screen shows fewer.
-const HOT: u32 = 20;
+const HOT_PREFIX_LIMIT: u32 = 20;
 
 /// A sample of the node's state.
 #[derive(Debug, Clone)]
@@ -25,7 +25,7 @@ pub(super) struct Sample {
     pub(super) workers: Vec<v1::Worker>,
     /// The cluster's status, or why it is missing.
     pub(super) cluster: Result<v1::ClusterStatusResponse, String>,
-    pub(super) page: Result<Page, String>,
+    pub(super) page: Result<MetricsPage, String>,
     /// `None` if the node is too old to support the call.
     pub(super) hot: Option<v1::HotPrefixesResponse>,
 }
@@ -39,7 +39,7 @@ pub(super) struct Sampler {
     /// Token for the metrics page.
     token: Option<String>,
     /// Whether there is a token that must not be sent to the host of the metrics page.
-    is_kept_back: bool,
+    token_withheld: bool,
 }
 
 impl Sampler {
@@ -48,7 +48,7 @@ impl Sampler {
             Some(url) => url.to_owned(),
             None => format!("{}/metrics", server.server.trim_end_matches('/')),
         };
-        let is_own = is_of_node(&url, &server.server);
+        let same_host = is_same_host(&url, &server.server);
         let page = if url.starts_with("http://") {
             // Calls to the node do not use a proxy from the environment either, and the token must not reach one.
             let config = ureq::Agent::config_builder().timeout_global(Some(PAGE_TIMEOUT)).proxy(None).build();
@@ -59,9 +59,9 @@ impl Sampler {
             Err("no metrics: they are not read over TLS; set --metrics to an http:// address".to_owned())
         };
         let token = connect::token(server.token_file.as_deref())?.map(|token| token.trim().to_owned());
-        let is_kept_back = token.is_some() && !is_own;
-        let token = token.filter(|_| is_own);
-        Ok(Self { client, server: server.server.clone(), page, token, is_kept_back })
+        let token_withheld = token.is_some() && !same_host;
+        let token = token.filter(|_| same_host);
+        Ok(Self { client, server: server.server.clone(), page, token, token_withheld })
     }
 
     pub(super) fn server(&self) -> &str {
@@ -69,12 +69,13 @@ impl Sampler {
     }
 
     /// Takes a sample. Returns an error if the list of workers cannot be read.
-    pub(super) async fn look(&self) -> anyhow::Result<Sample> {
-        self.try_look().await.map_err(|error| failure::of_call(&self.server, error))
+    pub(super) async fn sample(&self) -> anyhow::Result<Sample> {
+        self.try_sample().await.map_err(|error| failure::from_call(&self.server, error))
     }
 
-    pub(super) async fn try_look(&self) -> Result<Sample, CallError> {
-        let hot = v1::HotPrefixesRequest { limit: Some(HOT), ..v1::HotPrefixesRequest::default() };
+    pub(super) async fn try_sample(&self) -> Result<Sample, CallError> {
+        let hot =
+            v1::HotPrefixesRequest { limit: Some(HOT_PREFIX_LIMIT), ..v1::HotPrefixesRequest::default() };
         let (workers, cluster, hot, page) = tokio::join!(
             self.client.list_workers(v1::ListWorkersRequest::default()),
             self.client.cluster_status(false),
@@ -87,17 +88,17 @@ impl Sampler {
         Ok(Sample { at, workers: workers?.workers, cluster, page, hot: hot.ok() })
     }
 
-    async fn page(&self) -> Result<Page, String> {
+    async fn page(&self) -> Result<MetricsPage, String> {
         let (agent, url) = self.page.clone()?;
-        let (token, is_kept_back) = (self.token.clone(), self.is_kept_back);
+        let (token, token_withheld) = (self.token.clone(), self.token_withheld);
         let read = tokio::task::spawn_blocking(move || {
             let mut request = agent.get(&url);
             if let Some(token) = token {
                 request = request.header("authorization", format!("Bearer {token}"));
             }
-            let mut answer = request.call().map_err(|error| why_not(&error, is_kept_back))?;
+            let mut answer = request.call().map_err(|error| metrics_error(&error, token_withheld))?;
             let text = answer.body_mut().with_config().limit(MAX_PAGE_BYTES).read_to_string();
-            text.map(|text| Page::read(&text)).map_err(|error| why_not(&error, is_kept_back))
+            text.map(|text| MetricsPage::parse(&text)).map_err(|error| metrics_error(&error, token_withheld))
         });
         read.await.unwrap_or_else(|error| Err(error.to_string()))
     }
@@ -105,7 +106,7 @@ impl Sampler {
 
 /// Returns true if the metrics page is at the node's host, at any port, and both use plain HTTP. Only then may the
 /// token be sent with the request for the page.
-fn is_of_node(page: &str, server: &str) -> bool {
+fn is_same_host(page: &str, server: &str) -> bool {
     let host = |url: &str| {
         let uri: ureq::http::Uri = url.parse().ok()?;
         (uri.scheme_str() == Some("http")).then(|| uri.host().map(str::to_ascii_lowercase))?
@@ -113,9 +114,9 @@ fn is_of_node(page: &str, server: &str) -> bool {
     host(page).is_some_and(|page| host(server) == Some(page))
 }
 
-fn why_not(error: &ureq::Error, is_kept_back: bool) -> String {
+fn metrics_error(error: &ureq::Error, token_withheld: bool) -> String {
     match error {
-        ureq::Error::StatusCode(401 | 403) if is_kept_back => {
+        ureq::Error::StatusCode(401 | 403) if token_withheld => {
             "no metrics: the token is sent only to the host of --server, and only if that is http".into()
         }
         ureq::Error::StatusCode(401 | 403) => {
@@ -128,11 +129,11 @@ fn why_not(error: &ureq::Error, is_kept_back: bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::is_of_node;
+    use super::is_same_host;
 
     #[test]
     fn token_is_sent_only_to_the_nodes_host() {
-        for (page, server, is_own) in [
+        for (page, server, same_host) in [
             ("http://127.0.0.1:9591/metrics", "http://127.0.0.1:9590", true),
             ("http://Index:9591/metrics", "http://index:9590/", true),
             ("http://[::1]:9591/metrics", "http://[::1]:9590", true),
@@ -142,7 +143,7 @@ mod tests {
             ("http://index:9591/metrics", "https://index:9590", false),
             ("index:9591/metrics", "http://index:9590", false),
         ] {
-            assert_eq!(is_of_node(page, server), is_own, "{page} {server}");
+            assert_eq!(is_same_host(page, server), same_host, "{page} {server}");
         }
     }
 }

@@ -5,49 +5,49 @@ use kvindex_core::{Import, SnapshotError, WorkerId};
 use parking_lot::RwLockWriteGuard;
 
 use super::Node;
-use super::registry::KnownWorker;
+use super::registry::RegisteredWorker;
 
 impl Node {
     /// Returns exports of the index, each for a few of `workers`. Each one is created when the iterator reaches it.
     /// Meanwhile changes of the index wait, queries do not.
-    pub(crate) fn shares(
+    pub(crate) fn export_parts(
         &self,
         workers: Vec<WorkerId>,
-        piece_entries: usize,
+        part_entries: usize,
     ) -> impl Iterator<Item = Vec<u8>> + Send + '_ {
         let mut left = workers.into_iter().peekable();
         std::iter::from_fn(move || {
             left.peek()?;
-            Some(self.look(|index| {
+            Some(self.with_index(|index| {
                 let reader = index.reader();
-                let (mut some, mut entries) = (Vec::new(), 0);
-                while entries < piece_entries
+                let (mut part_workers, mut entries) = (Vec::new(), 0);
+                while entries < part_entries
                     && let Some(worker) = left.next()
                 {
                     entries += reader.entries_of(&worker);
-                    some.push(worker);
+                    part_workers.push(worker);
                 }
-                reader.export(&some)
+                reader.export(&part_workers)
             }))
         })
     }
 
     /// Replaces the workers of a shard and their blocks: removes the workers in `before`, adds `workers` and imports
     /// `parts`.
-    pub(crate) fn take_shares(
+    pub(crate) fn import_parts(
         &self,
         before: &[WorkerId],
-        workers: Vec<KnownWorker>,
-        shares: &[Bytes],
+        workers: Vec<RegisteredWorker>,
+        parts: &[Bytes],
     ) -> Result<(), String> {
         let gone = before.iter().filter(|id| !workers.iter().any(|known| known.definition.spec.id == **id));
         for worker in gone {
             self.remove_worker(worker);
         }
-        for share in shares {
-            self.take_share(share).map_err(|error| error.to_string())?;
+        for part in parts {
+            self.import_part(part).map_err(|error| error.to_string())?;
         }
-        let replaced: Vec<KnownWorker> = {
+        let replaced: Vec<RegisteredWorker> = {
             let mut registry = self.registry.write();
             workers.into_iter().filter_map(|worker| registry.insert(worker)).collect()
         };
@@ -55,8 +55,8 @@ impl Node {
         Ok(())
     }
 
-    fn take_share(&self, share: &[u8]) -> Result<(), SnapshotError> {
-        let mut import = Import::read(share)?;
+    fn import_part(&self, part: &[u8]) -> Result<(), SnapshotError> {
+        let mut import = Import::read(part)?;
         let _changes = self.lock_changes();
         let mut index = self.index.write();
         while !index.import_step(&mut import)? {
@@ -66,8 +66,8 @@ impl Node {
     }
 
     /// Removes all workers and their blocks.
-    pub(crate) fn forget_all(&self) -> Result<(), String> {
-        let all = self.known_workers().into_iter().map(|worker| worker.definition.spec.id);
-        self.take_shares(&all.collect::<Vec<_>>(), Vec::new(), &[])
+    pub(crate) fn remove_all_workers(&self) -> Result<(), String> {
+        let all = self.registered_workers().into_iter().map(|worker| worker.definition.spec.id);
+        self.import_parts(&all.collect::<Vec<_>>(), Vec::new(), &[])
     }
 }

@@ -4,7 +4,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
-use super::address::{HostPort, Reach};
+use super::address::{AddressScope, HostPort};
 
 /// IP version of the announced address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl IpFamily {
 
     /// Returns true if the address belongs to the family.
     #[must_use]
-    pub fn has(self, ip: &IpAddr) -> bool {
+    pub fn contains(self, ip: &IpAddr) -> bool {
         match self {
             Self::Any => true,
             Self::Ipv4 => ip.is_ipv4(),
@@ -45,7 +45,7 @@ impl IpFamily {
 }
 
 /// Addresses reserved for documentation. No packet is sent to them; the kernel only selects the source address.
-const FAR: [SocketAddr; 2] = [
+const ROUTE_PROBE_TARGETS: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)), 9),
     SocketAddr::new(IpAddr::V6(std::net::Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9),
 ];
@@ -55,7 +55,7 @@ const FAR: [SocketAddr; 2] = [
 /// # Errors
 /// Returns an error if the machine has no such address of the family. The text lists its addresses.
 pub fn own_address(bound: IpAddr, family: IpFamily) -> Result<IpAddr, String> {
-    let routed: Vec<IpAddr> = FAR.into_iter().filter_map(sends_from).collect();
+    let routed: Vec<IpAddr> = ROUTE_PROBE_TARGETS.into_iter().filter_map(source_address_for).collect();
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let up: Vec<IpAddr> = interfaces.into_iter().map(|interface| interface.ip()).collect();
     choose(&routed, &up, bound, family)
@@ -76,20 +76,20 @@ pub fn advertised_address(
     }
     let bound = HostPort::from(bound);
     let Some(ip) = bound.host.ip() else { return Ok(bound) };
-    let reach = Reach::of(ip);
-    if reach == Reach::Unspecified {
+    let scope = AddressScope::of(ip);
+    if scope == AddressScope::Unspecified {
         return Ok(SocketAddr::new(own_address(ip, family)?, bound.port).into());
     }
-    match reach.why_not_advertisable(reach == Reach::Loopback) {
+    match scope.why_not_advertisable(scope == AddressScope::Loopback) {
         None => Ok(bound),
         Some(reason) => Err(format!("the listen address {bound} {reason}")),
     }
 }
 
-fn sends_from(far: SocketAddr) -> Option<IpAddr> {
-    let any: SocketAddr = if far.is_ipv4() { ([0; 4], 0).into() } else { ([0; 16], 0).into() };
+fn source_address_for(target: SocketAddr) -> Option<IpAddr> {
+    let any: SocketAddr = if target.is_ipv4() { ([0; 4], 0).into() } else { ([0; 16], 0).into() };
     let socket = UdpSocket::bind(any).ok()?;
-    socket.connect(far).ok()?;
+    socket.connect(target).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
@@ -102,7 +102,8 @@ fn choose(
     family: IpFamily,
 ) -> Result<IpAddr, String> {
     let served = |ip: &IpAddr| bound.is_ipv6() || ip.is_ipv4();
-    let reachable = |ip: &&IpAddr| Reach::of(**ip) == Reach::Others && family.has(ip) && served(ip);
+    let reachable =
+        |ip: &&IpAddr| AddressScope::of(**ip) == AddressScope::Routable && family.contains(ip) && served(ip);
     let first =
         |all: &[IpAddr], v4: bool| all.iter().filter(reachable).find(|ip| ip.is_ipv4() == v4).copied();
     let found = first(routed, true).or_else(|| first(routed, false));
@@ -115,8 +116,11 @@ fn choose(
             (IpFamily::Any, _) => "no interface has an address that others can reach".to_owned(),
             (family, _) => format!("no interface has an {} address that others can reach", family.name()),
         };
-        let has: Vec<String> = interfaces.iter().map(ToString::to_string).collect();
-        format!("{wanted} (found: {})", if has.is_empty() { "none".to_owned() } else { has.join(", ") })
+        let addresses: Vec<String> = interfaces.iter().map(ToString::to_string).collect();
+        format!(
+            "{wanted} (found: {})",
+            if addresses.is_empty() { "none".to_owned() } else { addresses.join(", ") }
+        )
     })
 }
 

@@ -14,43 +14,43 @@ struct KindLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StateLabels {
+struct TrustLabels {
     state: &'static str,
 }
 
 /// Metrics of queries.
 #[derive(Debug)]
-pub(super) struct Questions {
+pub(super) struct QueryMetrics {
     tokens: Family<KindLabels, Counter>,
-    answers: Family<StateLabels, Counter>,
+    answers: Family<TrustLabels, Counter>,
     /// Members of the families, stored here so that a query needs no lock to find them.
-    asked: Counter,
+    queried: Counter,
     matched: Counter,
     by_state: [Counter; TrustState::ALL.len()],
 }
 
-impl Default for Questions {
+impl Default for QueryMetrics {
     fn default() -> Self {
         let (tokens, answers) =
-            (Family::<KindLabels, Counter>::default(), Family::<StateLabels, Counter>::default());
-        let (asked, matched) = (
+            (Family::<KindLabels, Counter>::default(), Family::<TrustLabels, Counter>::default());
+        let (queried, matched) = (
             tokens.get_or_create_owned(&KindLabels { kind: "asked" }),
             tokens.get_or_create_owned(&KindLabels { kind: "matched" }),
         );
         let by_state =
-            TrustState::ALL.map(|state| answers.get_or_create_owned(&StateLabels { state: state.name() }));
-        Self { tokens, answers, asked, matched, by_state }
+            TrustState::ALL.map(|state| answers.get_or_create_owned(&TrustLabels { state: state.name() }));
+        Self { tokens, answers, queried, matched, by_state }
     }
 }
 
-impl Questions {
-    pub(super) fn count(&self, asked: u64, best: u64, states: impl Iterator<Item = TrustState>) {
-        self.asked.inc_by(asked);
+impl QueryMetrics {
+    pub(super) fn record(&self, queried: u64, best: u64, states: impl Iterator<Item = TrustState>) {
+        self.queried.inc_by(queried);
         self.matched.inc_by(best);
         let mut counts = [0; TrustState::ALL.len()];
         for state in states {
-            let place = TrustState::ALL.iter().zip(&mut counts).find(|(known, _)| **known == state);
-            if let Some((_, count)) = place {
+            let entry = TrustState::ALL.iter().zip(&mut counts).find(|(known, _)| **known == state);
+            if let Some((_, count)) = entry {
                 *count += 1;
             }
         }
@@ -59,7 +59,7 @@ impl Questions {
         }
     }
 
-    pub(super) fn describe(&self, registry: &mut Registry) {
+    pub(super) fn register(&self, registry: &mut Registry) {
         registry.register(
             "query_tokens",
             "Tokens of queried prompts (asked), and those cached by the best worker of each answer (matched)",

@@ -7,7 +7,7 @@ use kvindex_core::{EngineBlockHash, Filter, Prompt, PromptItem, Query, SequenceH
 use kvindex_proto::v1;
 
 use crate::access::{Caller, Right};
-use crate::api::error::{ApiError, Kind};
+use crate::api::error::{ApiError, ApiErrorKind};
 use crate::config::ApiLimits;
 
 /// Maximum number of multimodal items in a prompt. Real prompts contain some hundred images at most.
@@ -15,7 +15,7 @@ pub(crate) const MAX_ITEMS: usize = 4096;
 
 /// Maximum total length of the items, as a multiple of the prompt's length. Items do not normally overlap, so 1 is the
 /// usual maximum.
-const MAX_COVER: u64 = 4;
+const MAX_ITEM_COVERAGE: u64 = 4;
 
 /// A validated query.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(crate) struct ValidatedQuery<'a> {
     prompt: &'a v1::Prompt,
     /// Tenant whose workers are matched.
     pub(crate) tenant: &'a str,
-    form: Form<'a>,
+    form: PromptForm<'a>,
     items: Vec<PromptItem<'a>>,
     candidates: Vec<&'a str>,
     labels: Vec<(&'a str, &'a str)>,
@@ -39,7 +39,7 @@ pub(crate) struct ValidatedQuery<'a> {
 }
 
 #[derive(Debug)]
-enum Form<'a> {
+enum PromptForm<'a> {
     Ids(&'a [u32]),
     LeBytes(&'a [u8]),
     Sequence(Vec<SequenceHash>),
@@ -47,34 +47,34 @@ enum Form<'a> {
 }
 
 impl<'a> ValidatedQuery<'a> {
-    pub(crate) fn of_match(
+    pub(crate) fn from_match(
         request: &'a v1::MatchRequest,
         limits: &ApiLimits,
         caller: &'a Caller,
     ) -> Result<Self, ApiError> {
         let prompt = request.prompt.as_ref();
-        let mut question = Self::new(prompt, &request.candidates, &request.labels, limits, caller)?;
-        question.role = named("role", request.role.as_deref())?;
-        question.pd_group = named("pd_group", request.pd_group.as_deref())?;
-        question.tier = named("tier", request.tier.as_deref())?;
-        question.top_k = count(request.top_k);
-        question.min_blocks = request.min_matched_blocks as usize;
-        question.group_rollup = request.group_rollup;
-        Ok(question)
+        let mut validated = Self::new(prompt, &request.candidates, &request.labels, limits, caller)?;
+        validated.role = checked_name("role", request.role.as_deref())?;
+        validated.pd_group = checked_name("pd_group", request.pd_group.as_deref())?;
+        validated.tier = checked_name("tier", request.tier.as_deref())?;
+        validated.top_k = count(request.top_k);
+        validated.min_blocks = request.min_matched_blocks as usize;
+        validated.group_rollup = request.group_rollup;
+        Ok(validated)
     }
 
-    pub(crate) fn of_explain(
+    pub(crate) fn from_explain(
         request: &'a v1::ExplainRequest,
         limits: &ApiLimits,
         caller: &'a Caller,
     ) -> Result<Self, ApiError> {
         let prompt = request.prompt.as_ref();
-        let mut question = Self::new(prompt, &request.candidates, &request.labels, limits, caller)?;
-        question.role = named("role", request.role.as_deref())?;
-        question.pd_group = named("pd_group", request.pd_group.as_deref())?;
-        question.tier = named("tier", request.tier.as_deref())?;
-        question.top_k = count(request.top_k);
-        Ok(question)
+        let mut validated = Self::new(prompt, &request.candidates, &request.labels, limits, caller)?;
+        validated.role = checked_name("role", request.role.as_deref())?;
+        validated.pd_group = checked_name("pd_group", request.pd_group.as_deref())?;
+        validated.tier = checked_name("tier", request.tier.as_deref())?;
+        validated.top_k = count(request.top_k);
+        Ok(validated)
     }
 
     fn new(
@@ -114,10 +114,10 @@ impl<'a> ValidatedQuery<'a> {
     /// Returns the query for the index.
     pub(crate) fn query(&self) -> Query<'_> {
         let prompt = match &self.form {
-            Form::Ids(ids) => self.tokens(Tokens::Ids(ids)),
-            Form::LeBytes(bytes) => self.tokens(Tokens::LeBytes(bytes)),
-            Form::Sequence(hashes) => Prompt::SequenceHashes(hashes),
-            Form::Engine(hashes) => Prompt::EngineHashes(hashes),
+            PromptForm::Ids(ids) => self.tokens(Tokens::Ids(ids)),
+            PromptForm::LeBytes(bytes) => self.tokens(Tokens::LeBytes(bytes)),
+            PromptForm::Sequence(hashes) => Prompt::SequenceHashes(hashes),
+            PromptForm::Engine(hashes) => Prompt::EngineHashes(hashes),
         };
         Query {
             tenant: self.tenant,
@@ -146,7 +146,7 @@ impl<'a> ValidatedQuery<'a> {
 ///
 /// # Errors
 /// Returns an error unless exactly one form is given, within its limits.
-fn form_of<'a>(prompt: &'a v1::Prompt, limits: &ApiLimits) -> Result<Form<'a>, ApiError> {
+fn form_of<'a>(prompt: &'a v1::Prompt, limits: &ApiLimits) -> Result<PromptForm<'a>, ApiError> {
     if prompt.model.is_empty() {
         return Err(ApiError::invalid("model", "is required"));
     }
@@ -154,8 +154,8 @@ fn form_of<'a>(prompt: &'a v1::Prompt, limits: &ApiLimits) -> Result<Form<'a>, A
         let message = format!("is {}, the limit is {MAX_BLOCK_SIZE}", prompt.block_size);
         return Err(ApiError::invalid("block_size", message));
     }
-    named("lora_name", prompt.lora_name.as_deref())?;
-    short("cache_salt", prompt.cache_salt.as_deref(), MAX_SALT_BYTES)?;
+    checked_name("lora_name", prompt.lora_name.as_deref())?;
+    checked_text("cache_salt", prompt.cache_salt.as_deref(), MAX_SALT_BYTES)?;
     let forms = [
         ("token_ids", prompt.token_ids.len()),
         ("token_ids_le", prompt.token_ids_le.len()),
@@ -167,7 +167,7 @@ fn form_of<'a>(prompt: &'a v1::Prompt, limits: &ApiLimits) -> Result<Form<'a>, A
         (Some(form), None) => *form,
         (None, _) => {
             let message = "give one of token_ids, token_ids_le, sequence_hashes, engine_block_hashes";
-            return Err(ApiError::new(Kind::Invalid, message));
+            return Err(ApiError::new(ApiErrorKind::Invalid, message));
         }
         (Some((first, _)), Some((second, _))) => {
             let message = format!("give one form of the prompt, not both {first} and {second}");
@@ -175,24 +175,24 @@ fn form_of<'a>(prompt: &'a v1::Prompt, limits: &ApiLimits) -> Result<Form<'a>, A
         }
     };
     let form = match field {
-        "token_ids" => Form::Ids(&prompt.token_ids),
-        "token_ids_le" => Form::LeBytes(&prompt.token_ids_le),
+        "token_ids" => PromptForm::Ids(&prompt.token_ids),
+        "token_ids_le" => PromptForm::LeBytes(&prompt.token_ids_le),
         "sequence_hashes" => {
-            Form::Sequence(prompt.sequence_hashes.iter().map(|h| SequenceHash(*h)).collect())
+            PromptForm::Sequence(prompt.sequence_hashes.iter().map(|h| SequenceHash(*h)).collect())
         }
-        _ => Form::Engine(prompt.engine_block_hashes.iter().map(|h| EngineBlockHash(*h)).collect()),
+        _ => PromptForm::Engine(prompt.engine_block_hashes.iter().map(|h| EngineBlockHash(*h)).collect()),
     };
     let tokens = match &form {
-        Form::Ids(_) => len,
-        Form::LeBytes(_) if len % 4 != 0 => {
+        PromptForm::Ids(_) => len,
+        PromptForm::LeBytes(_) if len % 4 != 0 => {
             let message = format!("{len} bytes is not a multiple of 4; each token is a little-endian u32");
             return Err(ApiError::invalid(field, message));
         }
-        Form::LeBytes(_) => len / 4,
-        Form::Sequence(_) | Form::Engine(_) if prompt.block_size == 0 => {
+        PromptForm::LeBytes(_) => len / 4,
+        PromptForm::Sequence(_) | PromptForm::Engine(_) if prompt.block_size == 0 => {
             return Err(ApiError::invalid("block_size", format!("is required with {field}")));
         }
-        Form::Sequence(_) | Form::Engine(_) => len.saturating_mul(prompt.block_size as usize),
+        PromptForm::Sequence(_) | PromptForm::Engine(_) => len.saturating_mul(prompt.block_size as usize),
     };
     if tokens > limits.prompt_tokens {
         return Err(ApiError::over_limit(field, "tokens", tokens, limits.prompt_tokens));
@@ -200,8 +200,8 @@ fn form_of<'a>(prompt: &'a v1::Prompt, limits: &ApiLimits) -> Result<Form<'a>, A
     Ok(form)
 }
 
-fn items_of<'a>(prompt: &'a v1::Prompt, form: &Form<'_>) -> Result<Vec<PromptItem<'a>>, ApiError> {
-    if matches!(form, Form::Sequence(_) | Form::Engine(_)) {
+fn items_of<'a>(prompt: &'a v1::Prompt, form: &PromptForm<'_>) -> Result<Vec<PromptItem<'a>>, ApiError> {
+    if matches!(form, PromptForm::Sequence(_) | PromptForm::Engine(_)) {
         if !prompt.items.is_empty() {
             return Err(ApiError::invalid(
                 "items",
@@ -231,7 +231,7 @@ fn items_of<'a>(prompt: &'a v1::Prompt, form: &Form<'_>) -> Result<Vec<PromptIte
             return Err(ApiError::invalid(format!("items[{i}].length"), message));
         }
     }
-    covered(prompt, form)?;
+    check_item_coverage(prompt, form)?;
     let item = |item: &'a v1::PromptItem| PromptItem {
         identifier: &item.identifier,
         offset: item.offset,
@@ -241,18 +241,18 @@ fn items_of<'a>(prompt: &'a v1::Prompt, form: &Form<'_>) -> Result<Vec<PromptIte
 }
 
 /// Limits the total length of the items, because each block is hashed with every item that overlaps it.
-fn covered(prompt: &v1::Prompt, form: &Form<'_>) -> Result<(), ApiError> {
+fn check_item_coverage(prompt: &v1::Prompt, form: &PromptForm<'_>) -> Result<(), ApiError> {
     let tokens = match form {
-        Form::Ids(ids) => ids.len() as u64,
-        Form::LeBytes(bytes) => bytes.len() as u64 / 4,
-        Form::Sequence(_) | Form::Engine(_) => return Ok(()),
+        PromptForm::Ids(ids) => ids.len() as u64,
+        PromptForm::LeBytes(bytes) => bytes.len() as u64 / 4,
+        PromptForm::Sequence(_) | PromptForm::Engine(_) => return Ok(()),
     };
     let within = |item: &v1::PromptItem| {
         let end = item.offset.saturating_add(item.length).min(tokens);
         end.saturating_sub(item.offset)
     };
     let covered = prompt.items.iter().map(within).fold(0, u64::saturating_add);
-    let limit = tokens.saturating_mul(MAX_COVER);
+    let limit = tokens.saturating_mul(MAX_ITEM_COVERAGE);
     if covered > limit {
         let to_usize = |value: u64| usize::try_from(value).unwrap_or(usize::MAX);
         return Err(ApiError::over_limit("items", "tokens covered", to_usize(covered), to_usize(limit)));
@@ -260,11 +260,11 @@ fn covered(prompt: &v1::Prompt, form: &Form<'_>) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn named<'a>(field: &str, name: Option<&'a str>) -> Result<Option<&'a str>, ApiError> {
-    short(field, name, MAX_NAME_BYTES)
+fn checked_name<'a>(field: &str, name: Option<&'a str>) -> Result<Option<&'a str>, ApiError> {
+    checked_text(field, name, MAX_NAME_BYTES)
 }
 
-fn short<'a>(field: &str, text: Option<&'a str>, limit: usize) -> Result<Option<&'a str>, ApiError> {
+fn checked_text<'a>(field: &str, text: Option<&'a str>, limit: usize) -> Result<Option<&'a str>, ApiError> {
     match not_empty(text) {
         Some(text) if text.len() > limit => Err(ApiError::over_limit(field, "bytes", text.len(), limit)),
         text => Ok(text),

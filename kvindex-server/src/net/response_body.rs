@@ -17,27 +17,27 @@ use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 
 /// Maximum size of a piece: the default frame size of HTTP/2.
-const PIECE: usize = 16 << 10;
+const MAX_PIECE_BYTES: usize = 16 << 10;
 
 /// The rest of a chunk is passed whole if it is not larger than this. On HTTP/2 it may then wait undetected behind a
 /// window of one byte; the limit of streams per connection bounds this memory. More single-byte frames would not be
 /// better: some clients close a connection with many small frames.
-const SMALL: usize = 4 << 10;
+const MAX_UNSPLIT_BYTES: usize = 4 << 10;
 
 /// Number of counters of waiting responses. Responses are counted by the round in which they began to wait.
 const ROUNDS: usize = 4;
 
 /// Rounds per timeout. A response may wait for the timeout and at most half of it more.
-const CUT: u32 = 2;
+const ROUNDS_PER_TIMEOUT: u32 = 2;
 
 /// Number of waiting responses of a connection, by the round in which they began to wait.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(super) struct StallDetector {
     round: AtomicUsize,
     since: [AtomicUsize; ROUNDS],
 }
 
-impl Waiting {
+impl StallDetector {
     fn count(&self, round: usize) -> Option<&AtomicUsize> {
         self.since.get(round % ROUNDS)
     }
@@ -57,8 +57,8 @@ impl Waiting {
     }
 
     /// Returns when a response has waited for longer than `timeout`.
-    pub(super) async fn too_long(&self, patience: Duration) {
-        let mut rounds = interval(patience / CUT);
+    pub(super) async fn stalled(&self, timeout: Duration) {
+        let mut rounds = interval(timeout / ROUNDS_PER_TIMEOUT);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The first tick is immediate.
         rounds.tick().await;
@@ -67,7 +67,7 @@ impl Waiting {
             let round = self.round.fetch_add(1, Ordering::Relaxed) + 1;
             // Responses that began to wait before the last `ROUNDS_PER_TIMEOUT` whole rounds. Their counter is
             // reused in the next round.
-            let old = round.wrapping_sub(CUT as usize + 1);
+            let old = round.wrapping_sub(ROUNDS_PER_TIMEOUT as usize + 1);
             if self.count(old).is_some_and(|count| count.load(Ordering::Relaxed) > 0) {
                 return;
             }
@@ -76,42 +76,42 @@ impl Waiting {
 }
 
 /// The body of a response.
-pub(super) struct Answer {
+pub(super) struct ResponseBody {
     body: Body,
     /// Rest of the current chunk.
     rest: Bytes,
     /// The chunk is so large that its last piece must not keep it in memory.
     large: bool,
     http2: bool,
-    waiting: Arc<Waiting>,
+    stalls: Arc<StallDetector>,
     since: Option<usize>,
 }
 
-impl Answer {
-    pub(super) fn new(body: Body, http2: bool, waiting: Arc<Waiting>) -> Self {
-        Self { body, rest: Bytes::new(), large: false, http2, waiting, since: None }
+impl ResponseBody {
+    pub(super) fn new(body: Body, http2: bool, stalls: Arc<StallDetector>) -> Self {
+        Self { body, rest: Bytes::new(), large: false, http2, stalls, since: None }
     }
 
     fn end_wait(&mut self) {
         if let Some(round) = self.since.take() {
-            self.waiting.end(round);
+            self.stalls.end(round);
         }
     }
 
-    fn piece(&mut self) -> Bytes {
+    fn next_piece(&mut self) -> Bytes {
         let length = match self.rest.len() {
-            more if more > PIECE => PIECE,
-            some if self.http2 && some > SMALL => some - 1,
+            more if more > MAX_PIECE_BYTES => MAX_PIECE_BYTES,
+            some if self.http2 && some > MAX_UNSPLIT_BYTES => some - 1,
             all => all,
         };
         let piece = self.rest.split_to(length);
-        self.since = Some(self.waiting.begin());
+        self.since = Some(self.stalls.begin());
         // A piece keeps the whole chunk in memory for as long as it exists.
         if self.large && self.rest.len() <= 1 { Bytes::copy_from_slice(&piece) } else { piece }
     }
 }
 
-impl HttpBody for Answer {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -128,10 +128,10 @@ impl HttpBody for Answer {
                 Ok(chunk) => chunk,
                 Err(other) => return Poll::Ready(Some(Ok(other))),
             };
-            this.large = chunk.len() > PIECE;
+            this.large = chunk.len() > MAX_PIECE_BYTES;
             this.rest = chunk;
         }
-        Poll::Ready(Some(Ok(Frame::data(this.piece()))))
+        Poll::Ready(Some(Ok(Frame::data(this.next_piece()))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -153,7 +153,7 @@ pub(crate) fn size_hint_with(body: &SizeHint, taken: usize) -> SizeHint {
     hint
 }
 
-impl Drop for Answer {
+impl Drop for ResponseBody {
     fn drop(&mut self) {
         self.end_wait();
     }

@@ -7,19 +7,19 @@ const VERIFICATION: &str = include_str!("../verification.txt");
 
 /// Results of the reference model for one case, counting copies, by kind of query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Bar {
+pub struct Baseline {
     /// Queries by engine block hashes; `None` if the truth has none (SGLang).
-    pub by_hash: Option<Line>,
+    pub by_hash: Option<BaselineCounts>,
     /// Queries by tokens alone; `None` for hybrid models, where the reference model has no such lookup.
-    pub by_tokens: Option<Line>,
+    pub by_tokens: Option<BaselineCounts>,
     /// Queries by engine block hashes, with `AllBlocksCleared` applied to all tiers instead of only the device. `None`
     /// for cases without a CPU tier.
-    pub clearing_all: Option<Line>,
+    pub clearing_all: Option<BaselineCounts>,
 }
 
 /// Number of compared and of wrong answers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Line {
+pub struct BaselineCounts {
     /// Answers compared.
     pub answers: u64,
     /// Answers that differ.
@@ -32,19 +32,19 @@ pub struct Line {
     pub host_mismatches: u64,
 }
 
-impl Bar {
+impl Baseline {
     /// Returns the results for a case, or `None` if `verification.txt` does not contain it.
     pub fn of(case: &str) -> Option<Self> {
         let find = |by: &str, clear: Option<&str>| {
             let mut entries = VERIFICATION.lines().filter_map(parse);
             entries.find(|e| e.case == case && e.by == by && e.clear == clear).map(|e| e.line)
         };
-        let bar = Self {
+        let baseline = Self {
             by_hash: find("hash", None),
             by_tokens: find("tokens", None),
             clearing_all: find("hash", Some("all")),
         };
-        (bar.by_hash.is_some() || bar.by_tokens.is_some()).then_some(bar)
+        (baseline.by_hash.is_some() || baseline.by_tokens.is_some()).then_some(baseline)
     }
 }
 
@@ -53,7 +53,7 @@ struct Entry<'a> {
     case: &'a str,
     by: &'a str,
     clear: Option<&'a str>,
-    line: Line,
+    line: BaselineCounts,
 }
 
 /// Parses a `mode=count` line; `None` for any other line.
@@ -78,7 +78,7 @@ fn parse(line: &str) -> Option<Entry<'_>> {
         None => 0,
         Some((_, rest)) => rest.split(['}', ',']).next()?.parse().ok()?,
     };
-    let numbers = Line {
+    let numbers = BaselineCounts {
         answers: value("answers")?.parse().ok()?,
         mismatches: value("hit_mismatch")?.parse().ok()?,
         too_high,
@@ -92,20 +92,26 @@ fn parse(line: &str) -> Option<Entry<'_>> {
 mod tests {
     use super::*;
 
-    fn line(answers: u64, too_high: u64, too_low: u64) -> Option<Line> {
-        Some(Line { answers, mismatches: too_high + too_low, too_high, too_low, host_mismatches: 0 })
+    fn line(answers: u64, too_high: u64, too_low: u64) -> Option<BaselineCounts> {
+        Some(BaselineCounts {
+            answers,
+            mismatches: too_high + too_low,
+            too_high,
+            too_low,
+            host_mismatches: 0,
+        })
     }
 
     #[test]
     fn results_of_known_cases_are_found() {
-        let bar = |case| Bar::of(case).map(|b| (b.by_hash, b.by_tokens));
-        assert_eq!(bar("basic"), Some((line(1940, 0, 0), line(1940, 2, 0))));
-        assert_eq!(bar("basic-v0.11.0"), Some((line(1740, 0, 0), line(1740, 57, 37))));
-        assert_eq!(bar("conv-a"), Some((line(15688, 0, 0), line(15688, 0, 0))));
-        assert_eq!(bar("sglang-v0.5.4"), Some((None, line(2052, 65, 621))));
-        assert_eq!(bar("hybrid-report"), Some((line(344, 96, 0), None)));
-        assert_eq!(bar("full-report"), Some((line(290, 49, 0), line(290, 49, 0))));
-        assert_eq!(bar("conv"), None);
+        let baseline = |case| Baseline::of(case).map(|b| (b.by_hash, b.by_tokens));
+        assert_eq!(baseline("basic"), Some((line(1940, 0, 0), line(1940, 2, 0))));
+        assert_eq!(baseline("basic-v0.11.0"), Some((line(1740, 0, 0), line(1740, 57, 37))));
+        assert_eq!(baseline("conv-a"), Some((line(15688, 0, 0), line(15688, 0, 0))));
+        assert_eq!(baseline("sglang-v0.5.4"), Some((None, line(2052, 65, 621))));
+        assert_eq!(baseline("hybrid-report"), Some((line(344, 96, 0), None)));
+        assert_eq!(baseline("full-report"), Some((line(290, 49, 0), line(290, 49, 0))));
+        assert_eq!(baseline("conv"), None);
     }
 
     #[test]
@@ -113,12 +119,12 @@ mod tests {
         for (case, device, all) in
             [("offload-cpu", 14, 18), ("offload-cpu-chunk4", 24, 28), ("offload-cpu-legacy", 14, 18)]
         {
-            let bar = Bar::of(case);
-            let host = |line: Option<Line>| line.map(|line| (line.answers, line.host_mismatches));
-            assert_eq!(bar.and_then(|b| host(b.by_hash)), Some((156, device)), "{case}");
-            assert_eq!(bar.and_then(|b| host(b.clearing_all)), Some((156, all)), "{case}");
+            let baseline = Baseline::of(case);
+            let host = |line: Option<BaselineCounts>| line.map(|line| (line.answers, line.host_mismatches));
+            assert_eq!(baseline.and_then(|b| host(b.by_hash)), Some((156, device)), "{case}");
+            assert_eq!(baseline.and_then(|b| host(b.clearing_all)), Some((156, all)), "{case}");
         }
-        assert_eq!(Bar::of("basic").and_then(|b| b.clearing_all), None);
+        assert_eq!(Baseline::of("basic").and_then(|b| b.clearing_all), None);
     }
 
     #[test]
