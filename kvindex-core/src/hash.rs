@@ -137,6 +137,7 @@ impl BlockHasher {
 }
 
 /// Returns the hash of one block whose tokens are little-endian bytes. Does not copy them.
+#[inline]
 #[must_use]
 pub fn local_hash_of_le_bytes(tokens: &[u8]) -> LocalBlockHash {
     LocalBlockHash(xxh3_64_with_seed(tokens, HASH_SEED))
@@ -144,6 +145,7 @@ pub fn local_hash_of_le_bytes(tokens: &[u8]) -> LocalBlockHash {
 
 impl SequenceHash {
     /// Returns the sequence hash of a block after `parent`, or of a first block.
+    #[inline]
     #[must_use]
     pub fn chain(parent: Option<Self>, local: LocalBlockHash) -> Self {
         let Some(parent) = parent else {

@@ -12,7 +12,7 @@ type Sample = (f64, f64);
 
 /// Summary of a figure's samples.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Kept {
+pub(crate) struct SampleSummary {
     pub(crate) median: f64,
     pub(crate) least: f64,
     pub(crate) greatest: f64,
@@ -31,7 +31,7 @@ impl Samples {
         self.taken.entry((figure.to_owned(), which)).or_default().push((value, others));
     }
 
-    pub(crate) fn kept(&self, figure: &str, which: Implementation) -> Option<Kept> {
+    pub(crate) fn kept(&self, figure: &str, which: Implementation) -> Option<SampleSummary> {
         let mut samples = self.taken.get(&(figure.to_owned(), which))?.clone();
         samples.sort_by(|a, b| a.1.total_cmp(&b.1));
         samples.truncate(KEEP);
@@ -40,7 +40,7 @@ impl Samples {
         values.sort_by(f64::total_cmp);
         let (least, greatest) = (*values.first()?, *values.last()?);
         let median = *values.get(values.len() / 2)?;
-        Some(Kept { median, least, greatest, disturbed })
+        Some(SampleSummary { median, least, greatest, disturbed })
     }
 
     /// Returns the names of all figures in alphabetical order.
@@ -62,7 +62,7 @@ mod tests {
             samples.add("figure", Implementation::Kvindex, value, others);
         }
         let kept = samples.kept("figure", Implementation::Kvindex);
-        assert_eq!(kept, Some(Kept { median: 3.0, least: 1.0, greatest: 5.0, disturbed: 0.2 }));
+        assert_eq!(kept, Some(SampleSummary { median: 3.0, least: 1.0, greatest: 5.0, disturbed: 0.2 }));
         assert_eq!(samples.kept("figure", Implementation::Crtc), None);
     }
 }

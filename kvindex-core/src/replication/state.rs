@@ -231,9 +231,9 @@ mod tests {
 
     /// Accepts only pieces that begin with `+`.
     #[derive(Debug, Default)]
-    struct Picky;
+    struct RejectingMachine;
 
-    impl StateMachine for Picky {
+    impl StateMachine for RejectingMachine {
         fn apply(&self, _: ShardId, _: LogPosition, _: Vec<ShardCommand>) -> Result<Bytes, String> {
             Ok(Bytes::new())
         }
@@ -256,7 +256,9 @@ mod tests {
 
     async fn open(snapshots: &Arc<MemorySnapshotStore>) -> ShardState {
         let (snapshots, progress) = (Arc::clone(snapshots) as _, Arc::default());
-        ShardState::open(SHARD, Arc::new(Picky), snapshots, progress, Addresses::default()).await.unwrap()
+        ShardState::open(SHARD, Arc::new(RejectingMachine), snapshots, progress, Addresses::default())
+            .await
+            .unwrap()
     }
 
     #[tokio::test]

@@ -1,9 +1,8 @@
 //! The gRPC services.
 
-use axum::Router;
-use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
+use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -13,13 +12,13 @@ use kvindex_proto::servers::v1::ingest_service_server::{IngestService, IngestSer
 use kvindex_proto::servers::v1::query_service_server::{QueryService, QueryServiceServer};
 use kvindex_proto::{Encoded, v1};
 use tokio_stream::StreamExt;
+use tonic::codegen::{BoxFuture, Service};
 use tonic::{Request, Response as Reply, Status, Streaming};
 
 use super::Api;
 use super::arrived::Arrived;
 use super::error::{ApiError, ApiErrorKind};
 use super::message_limits::MessageLimits;
-use super::observe::Method;
 use super::wire_scanner::ScannedBody;
 use crate::access::Caller;
 use crate::config::ApiLimits;
@@ -32,29 +31,34 @@ struct Grpc {
     api: Arc<Api>,
 }
 
-/// Returns the routes of all services, and the answer to unknown paths.
-pub(super) fn router(api: &Arc<Api>) -> Router {
-    let limit = api.limits.body_bytes;
-    let query = QueryServiceServer::new(Grpc { api: Arc::clone(api) })
-        .max_decoding_message_size(limit)
-        .max_encoding_message_size(usize::MAX);
-    let ingest = IngestServiceServer::new(Grpc { api: Arc::clone(api) }).max_decoding_message_size(limit);
-    let cluster = ClusterServiceServer::new(Grpc { api: Arc::clone(api) }).max_decoding_message_size(limit);
-    tonic::service::Routes::new(query)
-        .add_service(ingest)
-        .add_service(cluster)
-        .into_axum_router()
-        .layer(axum::middleware::map_request_with_state(api.limits, scan_request))
-        .fallback(no_route)
+/// All gRPC services of the native API.
+pub(super) struct GrpcServices {
+    query: QueryServiceServer<Grpc>,
+    ingest: IngestServiceServer<Grpc>,
+    cluster: ClusterServiceServer<Grpc>,
 }
 
-/// Checks messages against the limits before they are decoded.
-async fn scan_request(
-    State(limits): State<ApiLimits>,
-    request: axum::extract::Request,
-) -> axum::extract::Request {
-    let call = Method::native(&request).name();
-    with_message_limits(request, call, &limits)
+impl GrpcServices {
+    pub(super) fn new(api: &Arc<Api>) -> Self {
+        let (grpc, limit) = (|| Grpc { api: Arc::clone(api) }, api.limits.body_bytes);
+        Self {
+            query: QueryServiceServer::new(grpc()).max_decoding_message_size(limit),
+            ingest: IngestServiceServer::new(grpc()).max_decoding_message_size(limit),
+            cluster: ClusterServiceServer::new(grpc()).max_decoding_message_size(limit),
+        }
+    }
+
+    /// Passes a call to its service.
+    pub(super) fn call(
+        &self,
+        request: axum::extract::Request,
+    ) -> BoxFuture<Response<tonic::body::Body>, Infallible> {
+        match request.uri().path() {
+            path if path.starts_with("/kvindex.v1.QueryService/") => self.query.clone().call(request),
+            path if path.starts_with("/kvindex.v1.IngestService/") => self.ingest.clone().call(request),
+            _ => self.cluster.clone().call(request),
+        }
+    }
 }
 
 /// Makes the body of a request check its messages against the limits of the named call before they are decoded.
@@ -67,7 +71,8 @@ pub(crate) fn with_message_limits(
     request.map(|body| ScannedBody::wrap(body, bounds))
 }
 
-async fn no_route(headers: HeaderMap, uri: axum::http::Uri) -> Response {
+/// Answers a request for an unknown path or method.
+pub(super) async fn no_route(headers: HeaderMap, uri: axum::http::Uri) -> Response {
     let content_type = headers.get("content-type").map(|value| value.as_bytes());
     if content_type.is_some_and(|value| value.starts_with(b"application/grpc")) {
         return Status::unimplemented(format!("no method {}", uri.path())).into_http::<axum::body::Body>();

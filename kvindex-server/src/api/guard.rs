@@ -1,9 +1,8 @@
 //! Middleware that checks every call before its body is read: authentication, rights, rate limits and overload.
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{HeaderMap, header};
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use std::sync::Arc;
 use tonic::Status;
@@ -16,8 +15,12 @@ use super::observe::Method;
 use crate::access::{Caller, NotAdmitted, RateLimited, units};
 
 /// Adds the caller to the request and passes it on, or refuses the call.
-pub(super) async fn guard(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
-    let method = Method::of(&request, &api.dialect_calls);
+pub(super) async fn guard<F: Future<Output = Response>>(
+    api: &Api,
+    method: Method,
+    mut request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
     let grpc = method.is_grpc();
     let refuse = |error: ApiError| {
         if grpc { Status::from(error).into_http::<Body>() } else { error.into_response() }
@@ -28,12 +31,12 @@ pub(super) async fn guard(State(api): State<Arc<Api>>, mut request: Request, nex
     }
     // Health checks are answered without a token and under any load.
     if method.is_health() {
-        return next.run(request).await;
+        return next(request).await;
     }
     if method.is_page() {
         let budget = api.admit_page();
         return match budget {
-            Ok(budget) => budget.wrap_response(next.run(request).await).unwrap_or_else(refuse),
+            Ok(budget) => budget.wrap_response(next(request).await).unwrap_or_else(refuse),
             Err(full) => refuse(full),
         };
     }
@@ -70,7 +73,7 @@ pub(super) async fn guard(State(api): State<Arc<Api>>, mut request: Request, nex
     request.extensions_mut().insert(caller.clone());
     let limiter = BodyLimiter::new(Arc::clone(&budget), method.is_stream(), &api.body_limits);
     let request = request.map(|body| limiter.wrap(body));
-    let response = next.run(request).await;
+    let response = next(request).await;
     let response = if method.is_stream() {
         // Streams have their own limit, and their buffered bytes belong to the request's body.
         response

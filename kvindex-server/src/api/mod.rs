@@ -14,11 +14,11 @@ mod http;
 mod message_limits;
 mod observe;
 mod openapi;
+mod routes;
 mod stream;
 mod trace;
 mod wire_scanner;
 
-use axum::Router;
 use kvindex_core::WorkerId;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,6 +38,7 @@ pub(crate) use error::{ApiError, ApiErrorKind};
 pub(crate) use grpc::{caller_and_arrival, with_message_limits};
 pub(crate) use message_limits::check_json;
 pub(crate) use observe::{CallName, CallSpec, DialectCall};
+pub(crate) use routes::Routes;
 pub use trace::CALL_TARGET;
 pub(crate) use wire_scanner::walk as walk_message;
 
@@ -152,27 +153,4 @@ fn data_dir_of(config: &Config) -> Option<PathBuf> {
     let folder = config.cluster.as_ref().map(|cluster| cluster.data_dir.clone());
     let snapshot_dir = || config.snapshot.as_ref()?.path.parent().map(Path::to_path_buf);
     folder.filter(|folder| !folder.as_os_str().is_empty()).or_else(snapshot_dir)
-}
-
-/// Returns the routes of the public port: the native ones and those of `dialects`. `with_metrics` is false if metrics
-/// have a port of their own.
-pub(crate) fn router(api: &Arc<Api>, dialects: Router, with_metrics: bool) -> Router {
-    let metrics = if with_metrics { http::metrics_router(api) } else { Router::new() };
-    let page = if api.serves_ui { http::page_router() } else { Router::new() };
-    let native = grpc::router(api).merge(http::router(api));
-    guarded(api, native.merge(dialects).merge(metrics).merge(page))
-}
-
-/// Returns the routes of the metrics port: metrics, health and readiness.
-pub(crate) fn metrics_router(api: &Arc<Api>) -> Router {
-    guarded(api, http::metrics_router(api).merge(http::probes_router(api)))
-}
-
-/// Wraps routes in the middleware that authenticates and observes calls. Routes without it have no caller and refuse
-/// all calls.
-fn guarded(api: &Arc<Api>, routes: Router) -> Router {
-    let guard = axum::middleware::from_fn_with_state(Arc::clone(api), guard::guard);
-    let observe = axum::middleware::from_fn_with_state(Arc::clone(api), observe::observe);
-    // The layer added last runs first.
-    routes.layer(guard).layer(observe)
 }

@@ -1,10 +1,8 @@
 //! Middleware that records the arrival, duration and outcome of every call.
 
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::HeaderValue;
-use axum::middleware::Next;
 use axum::response::Response;
-use std::sync::Arc;
 
 use tracing::Instrument;
 
@@ -21,13 +19,17 @@ const GRPC_PREFIX: &str = "/kvindex.v1.";
 const OTHER: &str = "other";
 
 /// Records when the request's headers arrived, and counts the call when the headers of its answer are ready.
-pub(super) async fn observe(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
+pub(super) async fn observe<F: Future<Output = Response>>(
+    api: &Api,
+    method: Method,
+    mut request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
     let arrived = Arrived::now(request.headers());
-    let method = Method::of(&request, &api.dialect_calls);
     let is_grpc = method.is_grpc();
     request.extensions_mut().insert(arrived);
     let span = trace::span_of(method.name, is_grpc, request.headers());
-    let mut response = next.run(request).instrument(span.clone()).await;
+    let mut response = next(request).instrument(span.clone()).await;
     let (transport, code) = if is_grpc {
         ("grpc", grpc_code(&mut response, method.dialect.is_none()))
     } else {
@@ -129,7 +131,7 @@ impl Method {
     }
 
     /// Identifies a native call.
-    pub(super) fn native(request: &Request) -> Self {
+    fn native(request: &Request) -> Self {
         let path = request.uri().path();
         Self { name: name(verb(request), path), dialect: None, is_grpc: path.starts_with(GRPC_PREFIX) }
     }
@@ -137,6 +139,11 @@ impl Method {
     /// Returns whether the answer must be in gRPC format.
     pub(super) fn is_grpc(self) -> bool {
         self.is_grpc
+    }
+
+    /// Returns whether it is a known method of kvindex's own gRPC services.
+    pub(super) fn is_native_grpc(self) -> bool {
+        self.is_grpc && self.dialect.is_none() && self.name != OTHER
     }
 
     pub(super) fn is_metrics(self) -> bool {

@@ -93,11 +93,11 @@ pub(crate) fn serve(
         tls_mode: tls_mode(TlsMode::Public),
         timeouts,
     };
-    let public = net::serve(public, api::router(api, dialects, !separate_metrics), stopping.clone());
+    let public = net::serve(public, api::Routes::public(api, dialects, !separate_metrics), stopping.clone());
     let for_metrics = listeners.metrics.map(|listener| {
         let limiter = limiter("metrics", METRICS_CONNECTIONS);
         let server = Server { listener, limiter, tls_mode: tls_mode(TlsMode::Metrics), timeouts };
-        net::serve(server, api::metrics_router(api), stopping.clone())
+        net::serve(server, api::Routes::metrics(api), stopping.clone())
     });
     tokio::spawn(async move {
         let for_metrics = async {

@@ -1,9 +1,8 @@
 //! Serves HTTP/1 and HTTP/2 on a listener. Limits the number of connections, the time until the first request, and the
-//! time that clients take to read a response. The router is passed by the caller.
+//! time that clients take to read a response.
 
-use axum::Router;
 use axum::body::Body;
-use axum::http::{Extensions, Request};
+use axum::http::{Extensions, Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -19,7 +18,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
-use tonic::codegen::Service;
 
 use super::coalescing::coalesce_writes;
 use super::limiter::{ConnectionLimiter, ConnectionPermit};
@@ -73,6 +71,11 @@ pub(crate) fn mark_authorized(request: &Extensions) {
     }
 }
 
+/// Answers the requests of a listener.
+pub(crate) trait RequestHandler: Send + Sync + 'static {
+    fn handle(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + Send;
+}
+
 /// A listener with its limits.
 #[derive(Debug)]
 pub(crate) struct Server {
@@ -120,9 +123,10 @@ impl TlsMode {
     }
 }
 
-/// Serves `router` until `stopping` is true or its sender is dropped, then waits until open calls have ended. Dropping
+/// Serves requests until `stopping` is true or its sender is dropped, then waits until open calls have ended. Dropping
 /// the future aborts them.
-pub(crate) async fn serve(server: Server, router: Router, mut stopping: watch::Receiver<bool>) {
+pub(crate) async fn serve(server: Server, handler: impl RequestHandler, mut stopping: watch::Receiver<bool>) {
+    let handler = Arc::new(handler);
     let Server { listener, limiter, tls_mode, timeouts } = server;
     let mut connections = JoinSet::new();
     loop {
@@ -130,7 +134,7 @@ pub(crate) async fn serve(server: Server, router: Router, mut stopping: watch::R
             () = stopped(&mut stopping) => break,
             Some(ended) = connections.join_next() => log_panic(ended),
             (stream, from, permit) = limiter.accept(&listener) => {
-                let client = ClientConnection { from, router: router.clone(), timeouts, _permit: permit };
+                let client = ClientConnection { from, handler: Arc::clone(&handler), timeouts, _permit: permit };
                 connections.spawn(client.serve(stream, tls_mode.clone(), stopping.clone()));
             }
         }
@@ -152,14 +156,14 @@ async fn stopped(stopping: &mut watch::Receiver<bool>) {
 }
 
 /// One connection.
-struct ClientConnection {
+struct ClientConnection<H> {
     from: SocketAddr,
-    router: Router,
+    handler: Arc<H>,
     timeouts: Timeouts,
     _permit: ConnectionPermit,
 }
 
-impl ClientConnection {
+impl<H: RequestHandler> ClientConnection<H> {
     async fn serve(self, stream: TcpStream, tls_mode: TlsMode, mut stopping: watch::Receiver<bool>) {
         if socket::tune_client(&stream).is_err() {
             return; // already closed
@@ -233,19 +237,18 @@ impl ClientConnection {
         let info = ConnectionInfo { from, tls, client_certificate };
         let has_request = Arc::new(AtomicBool::new(http2));
         let (authorized, stalls) = (Authorized::default(), Arc::new(StallDetector::default()));
-        let (router, service_has_request, service_authorized, service_stalls) =
-            (self.router.clone(), Arc::clone(&has_request), authorized.clone(), Arc::clone(&stalls));
+        let (handler, service_has_request, service_authorized, service_stalls) =
+            (Arc::clone(&self.handler), Arc::clone(&has_request), authorized.clone(), Arc::clone(&stalls));
         let service = service_fn(move |mut request: Request<Incoming>| {
             service_has_request.store(true, Ordering::Relaxed);
             request.extensions_mut().insert(info);
             request.extensions_mut().insert(service_authorized.clone());
-            let (response, service_stalls) = (router.clone().call(request), Arc::clone(&service_stalls));
-            async move {
-                let response = response.await?;
-                Ok::<_, Infallible>(
-                    response.map(|body| Body::new(ResponseBody::new(body, http2, service_stalls))),
-                )
-            }
+            let (handler, stalls) = (Arc::clone(&handler), Arc::clone(&service_stalls));
+            // Boxed, because hyper and tokio move the future several times.
+            Box::pin(async move {
+                let response = handler.handle(request.map(Body::new)).await;
+                Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, http2, stalls)))
+            })
         });
         let http = http(http2, self.timeouts.idle);
         let (stream, mut flusher) = coalesce_writes(stream);

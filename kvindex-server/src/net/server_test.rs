@@ -16,6 +16,13 @@ use crate::net::tls::{ClientAuth, TlsFile, TlsFiles};
 const LARGE: usize = 100_000;
 const GET: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
 
+impl RequestHandler for axum::Router {
+    async fn handle(&self, request: Request<Body>) -> Response<Body> {
+        let Ok(response) = tonic::codegen::Service::call(&mut self.clone(), request).await;
+        response
+    }
+}
+
 struct Served {
     address: SocketAddr,
     metrics: NetMetrics,
@@ -55,7 +62,7 @@ fn open(listen: &str, limit: usize, tls: bool) -> Served {
         mark_authorized(request.extensions());
         "known"
     };
-    let router = Router::new()
+    let router = axum::Router::new()
         .route("/", get(show))
         .route("/slow", get(slow))
         .route("/known", get(known))

@@ -160,6 +160,14 @@ impl Rig {
 
     pub(crate) async fn stop(&mut self, slot: usize) {
         self.slots[slot].node.take().unwrap().running.shutdown().await.unwrap();
+        self.wait_unlocked(slot).await;
+    }
+
+    /// Waits until a stopped node's last task has dropped the log. A process would release the lock when it exits.
+    async fn wait_unlocked(&self, slot: usize) {
+        let Ok(lock) = std::fs::File::open(self.slots[slot].data.path().join("log/lock")) else { return };
+        self.wait("the log's lock", |_| lock.try_lock().is_ok()).await;
+        lock.unlock().unwrap();
     }
 
     /// Deletes the data of a slot without a running node.
@@ -173,6 +181,9 @@ impl Rig {
         let nodes = self.slots.iter_mut().filter_map(|slot| slot.node.take());
         let stopped = join_all(nodes.map(|node| node.running.shutdown())).await;
         assert!(stopped.iter().all(Result::is_ok), "{stopped:?}");
+        for slot in 0..self.slots.len() {
+            self.wait_unlocked(slot).await;
+        }
     }
 
     pub(crate) fn node(&mut self, slot: usize) -> &mut Server {

@@ -20,9 +20,9 @@ fn invariants_hold_for_24_seeds() {
 #[test]
 fn same_seed_gives_the_same_trace() {
     for seed in [1, 2, 3, 5, 8, 13] {
-        let [first, second] = [(); 2].map(|()| Run { seed, ..Run::default() }.go());
+        let [first, second] = [(); 2].map(|()| Run { seed, ..Run::default() }.execute());
         assert_eq!(first.trace, second.trace, "seed {seed}: {}", first.plan);
     }
-    let [one, other] = [21, 22].map(|seed| Run { seed, ..Run::default() }.go());
+    let [one, other] = [21, 22].map(|seed| Run { seed, ..Run::default() }.execute());
     assert_ne!(one.trace, other.trace);
 }

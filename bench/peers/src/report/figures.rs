@@ -1,7 +1,7 @@
 //! Figures of the report, with their targets, which were set before measuring.
 
 use crate::indexes::Implementation;
-use crate::samples::{Kept, Samples};
+use crate::samples::{SampleSummary, Samples};
 
 /// Target of a figure.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -32,7 +32,7 @@ pub(crate) struct Figure {
 /// Result of a figure.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Outcome {
-    pub(crate) ours: Kept,
+    pub(crate) ours: SampleSummary,
     pub(crate) best: Option<(Implementation, f64)>,
     /// kvindex's value divided by the best peer's; inverted if more is better. Below 1 means that kvindex is better.
     pub(crate) ratio: Option<f64>,

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::figures::{Bar, Figure, Outcome};
 use crate::indexes::Implementation;
-use crate::samples::{Kept, Samples};
+use crate::samples::{SampleSummary, Samples};
 
 /// CPU share of other processes from which a figure is marked as disturbed. Multi-threaded figures suffer most.
 const DISTURBED: f64 = 0.25;
@@ -79,7 +79,7 @@ pub(crate) fn spreads(figures: &[Figure], samples: &Samples) -> String {
     table
 }
 
-fn spread(kept: &Kept) -> String {
+fn spread(kept: &SampleSummary) -> String {
     format!("{} – {}", number(kept.least), number(kept.greatest))
 }
 

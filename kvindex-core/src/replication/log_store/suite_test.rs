@@ -26,12 +26,13 @@ impl From<u64> for NodeId {
 struct Machine(Arc<Mutex<(Applied, Option<SnapshotMeta>)>>);
 
 type Applied = (Option<LogId>, StoredMembership);
-type Kept = Snapshot<openraft::type_config::alias::CommittedLeaderIdOf<Raft>, NodeId, NodeAddress, ()>;
+type StoredSnapshot =
+    Snapshot<openraft::type_config::alias::CommittedLeaderIdOf<Raft>, NodeId, NodeAddress, ()>;
 
 impl RaftSnapshotBuilder<Raft> for Machine {
     type SnapshotData = ();
 
-    async fn build_snapshot(&mut self) -> Result<Kept, io::Error> {
+    async fn build_snapshot(&mut self) -> Result<StoredSnapshot, io::Error> {
         let mut machine = self.0.lock().unwrap();
         let (last_log_id, last_membership) = machine.0.clone();
         let meta = SnapshotMeta { last_log_id, last_membership };
@@ -76,7 +77,7 @@ impl RaftStateMachine<Raft> for Machine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Kept>, io::Error> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<StoredSnapshot>, io::Error> {
         let meta = self.0.lock().unwrap().1.clone();
         Ok(meta.map(|meta| Snapshot { meta, snapshot: () }))
     }

@@ -38,7 +38,7 @@ impl MatchAnswer {
         for worker in workers {
             // Fields may have any order, and concatenated messages are merged into one.
             response.message(1, |fields| {
-                fields.0.extend_from_slice(&descriptions.get_or_encode(&worker.matched.worker));
+                descriptions.write(&worker.matched.worker, fields.0);
                 write_match_fields(fields, worker, tokens);
             });
         }

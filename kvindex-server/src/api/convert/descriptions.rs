@@ -4,7 +4,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use kvindex_core::WorkerSpec;
 use parking_lot::RwLock;
 use prost::Message;
@@ -18,25 +17,25 @@ pub(crate) struct DescriptionCache(RwLock<CachedDescriptions>);
 
 #[derive(Debug, Default)]
 struct CachedDescriptions {
-    workers: HashMap<usize, (Arc<WorkerSpec>, Bytes), foldhash::fast::FixedState>,
+    workers: HashMap<usize, (Arc<WorkerSpec>, Vec<u8>), foldhash::fast::FixedState>,
     /// Number of entries at which those of removed workers are dropped.
     limit: usize,
 }
 
 impl DescriptionCache {
-    /// Returns a worker's description: an encoded `WorkerMatch` with only these fields set.
-    pub(super) fn get_or_encode(&self, worker: &Arc<WorkerSpec>) -> Bytes {
+    /// Appends a worker's description: an encoded `WorkerMatch` with only these fields set.
+    pub(super) fn write(&self, worker: &Arc<WorkerSpec>, out: &mut Vec<u8>) {
         let address = Arc::as_ptr(worker).addr();
         if let Some((_, encoded)) = self.0.read().workers.get(&address) {
-            return encoded.clone();
+            return out.extend_from_slice(encoded);
         }
-        let encoded = Bytes::from(description(worker).encode_to_vec());
+        let encoded = description(worker).encode_to_vec();
+        out.extend_from_slice(&encoded);
         let mut cache = self.0.write();
         if cache.workers.len() >= cache.limit {
             cache.workers.retain(|_, (worker, _)| Arc::strong_count(worker) > 1);
             cache.limit = 2 * cache.workers.len() + 64;
         }
-        cache.workers.insert(address, (Arc::clone(worker), encoded.clone()));
-        encoded
+        cache.workers.insert(address, (Arc::clone(worker), encoded));
     }
 }

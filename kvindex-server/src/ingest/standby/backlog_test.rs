@@ -355,7 +355,7 @@ fn batches_of_an_earlier_connection_do_not_verify_the_engine() {
     first.standing(1, Phase::Live, None);
 }
 
-/// Replayed batches are in no backlog. If a leader's commands were not taken, it knows of batches that the index lacks.
+/// Replayed batches are in no backlog. If a leader's commands were rejected, it knows of batches that the index lacks.
 #[test]
 fn former_leader_is_behind_until_rejected_batches_are_resolved() {
     let led = || {

@@ -434,12 +434,12 @@ class HotPrefixesRequest(_message.Message):
     def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
 
 class HotPrefixesResponse(_message.Message):
-    __slots__ = ("prefixes", "questions_per_s")
+    __slots__ = ("prefixes", "queries_per_s")
     PREFIXES_FIELD_NUMBER: _ClassVar[int]
-    QUESTIONS_PER_S_FIELD_NUMBER: _ClassVar[int]
+    QUERIES_PER_S_FIELD_NUMBER: _ClassVar[int]
     prefixes: _containers.RepeatedCompositeFieldContainer[HotPrefix]
-    questions_per_s: float
-    def __init__(self, prefixes: _Optional[_Iterable[_Union[HotPrefix, _Mapping]]] = ..., questions_per_s: _Optional[float] = ...) -> None: ...
+    queries_per_s: float
+    def __init__(self, prefixes: _Optional[_Iterable[_Union[HotPrefix, _Mapping]]] = ..., queries_per_s: _Optional[float] = ...) -> None: ...
 
 class HotPrefix(_message.Message):
     __slots__ = ("tenant", "model", "lora_name", "block_size", "blocks", "tokens", "sequence_hash", "share", "per_s", "held_by")
