@@ -1,5 +1,5 @@
-//! One HTTP/2 connection of an asker that costs as little as one can: the same framed bytes each time, answers thrown
-//! away unread but for their status. What a node can bear is looked for, not what its client can.
+//! A minimal gRPC client for load tests. It sends the same encoded message each time and reads only the status of each
+//! answer, so that the server is the bottleneck.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use tonic::codegen::http::{HeaderMap, Method, Request, Version};
 /// RESOURCE_EXHAUSTED, as gRPC writes it.
 const EXHAUSTED: &str = "8";
 
-/// What became of a call.
+/// Outcome of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Answered,
@@ -24,7 +24,7 @@ pub(crate) enum Outcome {
     Lost,
 }
 
-/// Asks one question again and again.
+/// Sends one query repeatedly.
 #[derive(Clone)]
 pub(crate) struct QueryClient {
     sender: SendRequest<Bytes>,
@@ -32,7 +32,7 @@ pub(crate) struct QueryClient {
     question: Bytes,
 }
 
-/// A message as gRPC frames it.
+/// Returns a message with its gRPC header.
 pub(crate) fn framed(message: &impl Message) -> Bytes {
     let mut bytes = BytesMut::with_capacity(message.encoded_len() + 5);
     bytes.put_u8(0);
@@ -95,7 +95,7 @@ impl QueryClient {
     }
 }
 
-/// What a status among these headers means.
+/// Returns the outcome that the status in these headers stands for.
 fn outcome(headers: &HeaderMap) -> Option<Outcome> {
     match headers.get("grpc-status")?.to_str().ok()? {
         "0" => Some(Outcome::Answered),

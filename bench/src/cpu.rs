@@ -1,4 +1,4 @@
-//! CPU time that a question costs a node, in user space and in the kernel, as a multiple of an empty gRPC call. Real
+//! CPU time that a query costs a node, in user space and in the kernel, as a multiple of an empty gRPC call. Real
 //! `kvindex serve` processes and the empty server run on one core and are asked in turn from another one. A last table
 //! compares a node on two cores with one on one core, while both receive events.
 
@@ -24,14 +24,14 @@ use crate::prompt::{BLOCK, MODEL, some_tokens};
 
 /// Workers that hold the whole prompt, and so are in each answer.
 const WORKERS: usize = 16;
-/// Tokens of the longest question.
+/// Tokens of the longest query.
 const TOKENS: usize = 32_000;
-/// Blocks of the questions by hashes.
+/// Blocks of the queries by hashes.
 const BLOCKS: usize = 118;
 /// Events that a node receives each second while its two cores are compared with one.
 const EVENTS: u32 = 200;
 const CONNECTIONS: usize = 4;
-/// Questions that are open at a time on each connection.
+/// Queries that are open at a time on each connection.
 const IN_FLIGHT: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -54,7 +54,7 @@ pub(crate) struct CpuArgs {
     pub(crate) out: Option<PathBuf>,
 }
 
-/// A question, and at most how many empty calls it is to cost.
+/// A query, and at most how many empty calls it is to cost.
 pub(crate) struct QueryCase {
     name: String,
     target: f64,
@@ -118,7 +118,7 @@ pub(crate) async fn run(args: &CpuArgs) -> anyhow::Result<String> {
     Ok(page + &two_cores(args, &program, &tokens).await?)
 }
 
-/// Compares a question's CPU time on a node that has two cores with that on a node that has one.
+/// Compares a query's CPU time on a node that has two cores with that on a node that has one.
 async fn two_cores(args: &CpuArgs, program: &Path, tokens: &[u32]) -> anyhow::Result<String> {
     let time = Duration::from_secs_f64(args.seconds);
     let mut page = format!(
@@ -190,8 +190,8 @@ fn page_head(servers: &[Server]) -> String {
         "# CPU time per query\n\n\
          Written by `kvindex-bench cpu --out docs/benchmarks/cpu.md` (profile `dist`). The *empty call* is answered by \
          a `tonic` service with empty messages and without kvindex. All servers run on one core and are queried from \
-         another one. Most of kvindex's time is spent in the kernel and in the HTTP/2 and gRPC layers; matching takes \
-         less than 1 µs.\n\n\
+         another one. The profile of a short query is flat: a quarter is the kernel, and no function of kvindex has \
+         more than 2 %. With 32,000 tokens, hashing takes 22 % and copying the 128 kB another 15 %.\n\n\
          CPU time per query, as a multiple of an empty call. {WORKERS} workers, all in the answer; {CONNECTIONS} \
          connections with {IN_FLIGHT} concurrent queries each.\n\n\
          | query | empty call, µs |{others} target |\n\
@@ -324,7 +324,7 @@ fn stored(tokens: &[u32]) -> v1::PublishEvent {
     }
 }
 
-/// Fails unless every worker holds all of every question.
+/// Fails unless every worker holds all of every query.
 async fn check(channel: Channel, questions: &[QueryCase]) -> anyhow::Result<()> {
     let mut client = QueryServiceClient::new(channel);
     for question in questions {

@@ -1,4 +1,4 @@
-//! The least that a gRPC server can do: empty messages, no middleware. What a question costs is compared with it.
+//! The least that a gRPC server can do: empty messages, no middleware. What a query costs is compared with it.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};

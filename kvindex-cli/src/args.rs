@@ -30,8 +30,8 @@ pub(crate) enum Command {
     /// Run a node: index the KV events of engines and answer queries of routers
     ///
     /// Each key can be set in the configuration file, in the environment and as a flag. `--discovery-namespace` is
-    /// KVINDEX_DISCOVERY_NAMESPACE, and `namespace` in the file's section `[discovery]`. `--listen` is KVINDEX_LISTEN, and
-    /// `listen` in `[server]`. Flags override the environment, which overrides the file.
+    /// KVINDEX_DISCOVERY_NAMESPACE, and `namespace` in the file's section `[discovery]`. `--listen` is KVINDEX_LISTEN,
+    /// and `listen` in `[server]`. Flags override the environment, which overrides the file.
     Serve(Box<serve::ServeArgs>),
     /// Play a recording of real engines into a node and compare its answers with the engines' own
     Demo(demo::DemoArgs),

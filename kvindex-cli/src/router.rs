@@ -77,7 +77,7 @@ pub(crate) fn run(args: RouterArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         RouterCommand::Serve(args) => runtime.block_on(serve(args))?,
         RouterCommand::Engine(args) => runtime.block_on(engine(args))?,
-        RouterCommand::Try => print!("{}", runtime.block_on(try_out::run())?),
+        RouterCommand::Try => crate::output::line(runtime.block_on(try_out::run())?.trim_end())?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -210,7 +210,8 @@ impl Testbed {
         self.index.as_ref().map(|index| format!("http://{}", index.local_addr()))
     }
 
-    /// Waits until the index reports at least `min_tokens` cached tokens of a prompt for a worker, and returns the number.
+    /// Waits until the index reports at least `min_tokens` cached tokens of a prompt for a worker, and returns the
+    /// number.
     ///
     /// # Errors
     /// If that does not happen in time.

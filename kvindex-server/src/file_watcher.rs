@@ -1,8 +1,8 @@
 //! Detects changes of files that a running node reloads: configuration, access file, certificates.
 //!
-//! The files are read every two seconds and their contents compared. Modification times do not suffice, because a changed
-//! file can have the same one. Neither do notifications of the operating system: network file systems send none, and
-//! Kubernetes replaces a symbolic link in the path of a mounted file instead of the file.
+//! The files are read every two seconds and their contents compared. Modification times do not suffice, because a
+//! changed file can have the same one. Neither do notifications of the operating system: network file systems send
+//! none, and Kubernetes replaces a symbolic link in the path of a mounted file instead of the file.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -68,7 +68,7 @@ async fn check_endpoint(field: &str, endpoint: &str, subject: &str) -> Finding {
                 reason = error.to_string();
             }
             Err(_) => {
-                (reason, next) = (format!("no connection within {} s", TIMEOUT.as_secs()), UNREACHABLE_HINT)
+                (reason, next) = (format!("no connection within {} s", TIMEOUT.as_secs()), UNREACHABLE_HINT);
             }
         }
     }

@@ -96,7 +96,7 @@ impl Breaker {
             BreakerState::Closed
                 if self.consecutive_failures >= MAX_CONSECUTIVE_FAILURES || self.mostly_fails() =>
             {
-                self.open(now)
+                self.open(now);
             }
             BreakerState::Trial { .. } => {
                 self.pause = (self.pause * 2).min(MAX_PAUSE);

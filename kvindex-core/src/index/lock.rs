@@ -165,13 +165,13 @@ impl<T: Default> Default for WriteHandle<T> {
 
 impl<T: std::fmt::Debug> std::fmt::Debug for WriteHandle<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Writer").field(&**self).finish()
+        f.debug_tuple("WriteHandle").field(&**self).finish()
     }
 }
 
 impl<T> std::fmt::Debug for ReadHandle<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Reader").finish_non_exhaustive()
+        f.debug_struct("ReadHandle").finish_non_exhaustive()
     }
 }
 

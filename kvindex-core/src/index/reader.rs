@@ -106,8 +106,8 @@ impl<'a> IndexReader<'a> {
         self.registry().worker(worker).map(|w| Arc::clone(&w.spec))
     }
 
-    /// Returns the number of a worker's registration, see [`Command::Register`](crate::Command::Register), or `None` if it is not
-    /// registered.
+    /// Returns the number of a worker's registration, see [`Command::Register`](crate::Command::Register), or `None` if
+    /// it is not registered.
     #[must_use]
     pub fn registration(&self, worker: &WorkerId) -> Option<Registration> {
         self.registry().worker(worker).map(|worker| worker.registration)

@@ -101,8 +101,8 @@ impl RemainingOwners {
     }
 }
 
-/// Records the owners that are in `words` but not in `stay`, and removes them from `words`. `i` is the index of the first
-/// word. Always inlined: called once per segment, with a word count known at compile time.
+/// Records the owners that are in `words` but not in `stay`, and removes them from `words`. `i` is the index of the
+/// first word. Always inlined: called once per segment, with a word count known at compile time.
 #[inline(always)]
 fn end_prefixes(i: usize, words: &mut [u64], stay: &[u64], blocks: u32, lengths: &mut impl LengthSink) {
     for (i, (word, stay)) in (i..).zip(words.iter_mut().zip(stay)) {

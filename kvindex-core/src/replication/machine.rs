@@ -27,8 +27,8 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
     /// the entry would make its state differ from that of the other nodes.
     fn apply(&self, shard: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String>;
 
-    /// Returns the shard's state in pieces for [`StateMachine::import`]. The shard applies no entries until the last piece
-    /// is taken; other shards continue.
+    /// Returns the shard's state in pieces for [`StateMachine::import`]. The shard applies no entries until the last
+    /// piece is taken; other shards continue.
     fn export(&self, shard: ShardId) -> Box<dyn Iterator<Item = Vec<u8>> + Send + '_>;
 
     /// Replaces the shard's state with exported pieces. `at` is the position of the last entry that they include.

@@ -27,7 +27,7 @@ struct ProgressState {
     committed: Option<u64>,
     /// When the leader's commit index was last received.
     commit_received_at: Option<Instant>,
-    /// The latest value of `record_commit` for which all committed entries have been applied.
+    /// The latest value of `commit_received_at` for which all committed entries have been applied.
     caught_up_at: Option<Instant>,
 }
 

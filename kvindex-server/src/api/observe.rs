@@ -203,6 +203,7 @@ fn verb(request: &Request) -> &str {
     if request.method() == axum::http::Method::HEAD { "GET" } else { request.method().as_str() }
 }
 
+/// Returns the name of a native call. A gRPC method that is missing here is not served.
 fn name(method: &str, path: &str) -> &'static str {
     if method == "POST"
         && let Some(rest) = path.strip_prefix(GRPC_PREFIX)

@@ -1,4 +1,4 @@
-//! The way of a request through a port: [`observe`] measures it, [`guard`] checks it, and a route answers it.
+//! The path of a request through a port: [`observe`] measures it, [`guard`] checks it, and a route answers it.
 //!
 //! These steps are plain function calls. As axum layers they would be cloned and boxed for every request.
 

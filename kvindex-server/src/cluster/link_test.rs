@@ -128,7 +128,8 @@ async fn silent_connection_is_closed_and_reopened() {
         ..LinkSettings::default()
     });
     for round in 1..=2 {
-        let error = call_error(&transport, &address, SOON).await;
+        // Shorter than the default keep-alive takes.
+        let error = call_error(&transport, &address, Duration::from_millis(3500)).await;
         assert!(matches!(&error, TransportError::Unreachable { .. }), "{error}");
         assert_eq!(seen.load(Ordering::Relaxed), round);
     }

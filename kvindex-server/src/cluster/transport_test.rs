@@ -215,7 +215,7 @@ async fn panic_fails_only_its_own_call() {
 }
 
 #[tokio::test]
-async fn restarted_server_is_reachable_within_a_second() {
+async fn restarted_server_is_reachable_again() {
     let mut server = Server::start().await;
     let transport = GrpcTransport::default();
     for _ in 0..3 {

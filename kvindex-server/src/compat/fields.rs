@@ -166,7 +166,7 @@ impl<'de> Visitor<'de> for FieldsSeed {
             }
             match field_type {
                 FieldType::Scalar => {
-                    fields.scalars.push((name, map.next_value_seed(ScalarSeed { is_nested: false })?))
+                    fields.scalars.push((name, map.next_value_seed(ScalarSeed { is_nested: false })?));
                 }
                 FieldType::Tokens | FieldType::Numbers => {
                     let seed = ListSeed { is_tokens: field_type == FieldType::Tokens, limit: self.limit };

@@ -19,8 +19,8 @@ pub(super) struct ContextPool {
 const CONTEXT_DESCRIPTORS: usize = 16;
 
 impl ContextPool {
-    /// Reserves a place for one stream. Returns the index of the context (for [`ContextPool::release`]), the context, and
-    /// a number for the stream's monitor that is unique in it.
+    /// Reserves a place for one stream. Returns the index of the context (for [`ContextPool::release`]), the context,
+    /// and a number for the stream's monitor that is unique in it.
     ///
     /// # Errors
     /// If a new context is needed and the process or the machine has too few file descriptors left.

@@ -26,9 +26,9 @@ use super::supervisor::{self, FailedStream, HangDetector, Heartbeat, catch_panic
 use crate::net::Endpoint;
 
 /// Submits the commands of one poll round and lane, in order. Called from the ingest threads, one call at a time for
-/// each lane. The result is reported through [`SinkCompletion`], at once or later. The call should not block, because the
-/// streams of other lanes would wait, and must not call back into the [`Handle`]. Commands reported as accepted must
-/// eventually be applied.
+/// each lane. The result is reported through [`SinkCompletion`], at once or later. The call should not block, because
+/// the streams of other lanes would wait, and must not call back into the [`Handle`]. Commands reported as accepted
+/// must eventually be applied.
 pub type Sink = Arc<dyn Fn(Vec<Command>, SinkCompletion) + Send + Sync>;
 
 /// Returns the lane of a stream. Streams of one lane wait for each other's commands. The lane must not change while the
@@ -499,7 +499,8 @@ impl Ingester {
         Err(IngestError::ShutDown)
     }
 
-    /// Like [`Ingester::send_control`], but without blocking. Returns the message if the thread has ended or its queue is full.
+    /// Like [`Ingester::send_control`], but without blocking. Returns the message if the thread has ended or its queue
+    /// is full.
     pub(super) fn try_send_control(
         &self,
         thread: usize,

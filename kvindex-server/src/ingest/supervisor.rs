@@ -1,7 +1,7 @@
 //! Recovery from panics and hangs of ingest threads. A panic while a stream is served only causes that stream to be
-//! reopened. A thread that ended, or made no progress for [`HANG_TIMEOUT`], is replaced and all its streams are reopened; later
-//! calls of the old thread are rejected. A thread that waits for the index cannot be replaced, because its commands may
-//! still be applied. Until recovery, the affected streams are *halted*.
+//! reopened. A thread that ended, or made no progress for [`HANG_TIMEOUT`], is replaced and all its streams are
+//! reopened; later calls of the old thread are rejected. A thread that waits for the index cannot be replaced, because
+//! its commands may still be applied. Until recovery, the affected streams are *halted*.
 
 use std::collections::HashMap;
 use std::io;
@@ -106,7 +106,8 @@ pub(super) struct HangDetector {
 }
 
 impl HangDetector {
-    /// Checks the heartbeat. Call it every [`CHECK_INTERVAL`]. Returns true if the thread has made no progress for [`HANG_TIMEOUT`].
+    /// Checks the heartbeat. Call it every [`CHECK_INTERVAL`]. Returns true if the thread has made no progress for
+    /// [`HANG_TIMEOUT`].
     pub(super) fn hangs(&mut self, heartbeat: &Heartbeat) -> bool {
         let beats = heartbeat.beats.load(Ordering::Relaxed);
         self.stalled_checks = if beats == self.beats { self.stalled_checks + 1 } else { 0 };

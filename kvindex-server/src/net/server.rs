@@ -189,7 +189,7 @@ impl<H: RequestHandler> ClientConnection<H> {
                 .await;
             }
             (None, _) => {
-                self.drive(stream, protocol == ClientProtocol::Http2, (false, false), stopping).await
+                self.drive(stream, protocol == ClientProtocol::Http2, (false, false), stopping).await;
             }
             (Some(acceptor), ClientProtocol::Tls) => self.handshake(acceptor, stream, stopping).await,
             (Some(_), _) => {
@@ -246,7 +246,12 @@ impl<H: RequestHandler> ClientConnection<H> {
             let (handler, stalls) = (Arc::clone(&handler), Arc::clone(&service_stalls));
             // Boxed, because hyper and tokio move the future several times.
             Box::pin(async move {
-                let response = handler.handle(request.map(Body::new)).await;
+                let is_head = request.method() == axum::http::Method::HEAD;
+                let mut response = handler.handle(request.map(Body::new)).await;
+                if is_head && http2 {
+                    // hyper drops the body only on HTTP/1.
+                    *response.body_mut() = Body::empty();
+                }
                 Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, http2, stalls)))
             })
         });

@@ -112,8 +112,8 @@ impl ChangeAnswer {
 }
 
 impl Node {
-    /// Applies the change with number `at`: its entry in the shard's log, or a counter on a single node. Nodes with equal
-    /// state return equal results.
+    /// Applies the change with number `at`: its entry in the shard's log, or a counter on a single node. Nodes with
+    /// equal state return equal results.
     pub(crate) fn apply_change(&self, change: WorkerChange, at: u64) -> ChangeAnswer {
         match change {
             WorkerChange::Register { definition, origin, replace } => {

@@ -23,7 +23,7 @@ pub(super) struct IngestBridge {
 
 impl fmt::Debug for IngestBridge {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Engines").field("running", &self.handle.get().is_some()).finish()
+        f.debug_struct("IngestBridge").field("running", &self.handle.get().is_some()).finish()
     }
 }
 

@@ -168,7 +168,7 @@ impl Node {
             .map(|known| {
                 let found = indexed.binary_search_by(|w| w.worker.id.cmp(&known.definition.spec.id)).ok();
                 let indexed = found.and_then(|at| indexed.get(at)).map_or(&[][..], |w| w.streams.as_slice());
-                // One lookup per worker: holding its locks would delay queries for the whole list.
+                // A new lookup for each worker, so that queries do not wait for the whole list.
                 listed_worker(known.definition, indexed, &self.health_lookup())
             })
             .collect()

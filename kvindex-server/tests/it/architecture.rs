@@ -38,7 +38,7 @@ fn read_types(folder: &Path, types: &mut BTreeMap<String, Vec<PathBuf>>) {
         let file = path.file_name().unwrap().to_str().unwrap();
         if path.is_dir() {
             read_types(&path, types);
-        } else if file.ends_with(".rs") && !file.contains("test") {
+        } else if file.ends_with(".rs") && !file.ends_with("_test.rs") && file != "tests.rs" {
             for line in std::fs::read_to_string(&path).unwrap().lines() {
                 let mut words = line.split(' ').skip_while(|word| word.starts_with("pub"));
                 if let (Some("struct" | "enum" | "trait"), Some(rest)) = (words.next(), words.next()) {

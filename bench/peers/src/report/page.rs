@@ -38,6 +38,7 @@ pub(crate) fn page(run: &Run, figures: &[Figure], probes: &[Probe]) -> String {
     page.push_str(&conditions(run));
     let _ = write!(page, "\n{COLUMNS}\n{}\n", summary(figures, samples));
     page.push_str("![Ratio of kvindex to the best peer, by figure](ratios.svg)\n\n\
+        [Why targets are missed](missed-targets.md).\n\n\
         ## Figures\n\n\
         CPU times include all threads of the process. An entry is one block on one worker. *Shared hashes*: all \
         engines use the same block hashes; *private hashes*: each engine has its own. *Live bytes* are allocated by \

@@ -1,9 +1,9 @@
 //! Applies commands in steps, so that a program with the index behind a lock can let readers in between them.
 //!
-//! A step does about [`STEP_BUDGET`] units of work, whatever the size of the command or of the index. Follow-up work of a
-//! change (a closed owner leaves its runs, a placed block is the parent of waiting ones) is queued as [`Task`]s, which
-//! are all done before the next change. Queries can run between two steps. They may see a part of the current command's
-//! changes, as in the engine itself between two blocks.
+//! A step does about [`STEP_BUDGET`] units of work, whatever the size of the command or of the index. Follow-up work of
+//! a change (a closed owner leaves its runs, a placed block is the parent of waiting ones) is queued as [`Task`]s,
+//! which are all done before the next change. Queries can run between two steps. They may see a part of the current
+//! command's changes, as in the engine itself between two blocks.
 
 use std::ops::Range;
 

@@ -159,8 +159,8 @@ impl Index {
         new
     }
 
-    /// Makes an owner hold consecutive blocks, the first one at `position`, by these engine hashes. Returns `None` if the
-    /// owner already holds one of the hashes, or one occurs twice.
+    /// Makes an owner hold consecutive blocks, the first one at `position`, by these engine hashes. Returns `None` if
+    /// the owner already holds one of the hashes, or one occurs twice.
     pub(crate) fn place_blocks(
         &mut self,
         slot: OwnerSlot,

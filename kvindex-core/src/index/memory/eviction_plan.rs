@@ -42,8 +42,8 @@ pub(crate) struct EvictionPlan<'a> {
 }
 
 impl<'a> EvictionPlan<'a> {
-    /// Creates a plan that evicts at least `budget` entries of each tenant, as far as the workers selected by `filter` hold
-    /// that many.
+    /// Creates a plan that evicts at least `budget` entries of each tenant, as far as the workers selected by `filter`
+    /// hold that many.
     pub(crate) fn new(
         reader: IndexReader<'a>,
         budget: &EvictionBudget,

@@ -2,8 +2,8 @@
 //!
 //! Engines choose adapter names freely, so a namespace exists only while it is in use: while it contains a run, or
 //! while there is a [`NamespaceRef`] to it. Blocks that wait for their parent have one, and owners of blocks that are
-//! hashed by content only. The end of a use adds the namespace to [`ReleaseQueue`]; [`Index::free_namespaces`] frees those
-//! that have no other use. Numbers of freed namespaces are reused.
+//! hashed by content only. The end of a use adds the namespace to [`ReleaseQueue`]; [`Index::free_namespaces`] frees
+//! those that have no other use. Numbers of freed namespaces are reused.
 
 use foldhash::fast::RandomState;
 use hashbrown::{HashMap, HashTable};
@@ -244,8 +244,8 @@ impl Namespaces {
         }
     }
 
-    /// Returns a reference to the namespace if there already is one; otherwise [`create_ref`](Self::create_ref) creates the
-    /// first.
+    /// Returns a reference to the namespace if there already is one; otherwise [`create_ref`](Self::create_ref) creates
+    /// the first.
     fn existing_ref(&self, namespace_id: NamespaceId) -> Option<NamespaceRef> {
         self.entry(namespace_id)?.referenced.upgrade().map(NamespaceRef)
     }
@@ -275,8 +275,8 @@ impl Namespaces {
         self.with_key_hinted(key, &mut last)
     }
 
-    /// Like [`Self::with_key`], but first tries the table entry `last`, and updates it. Most callers ask for the same key
-    /// again, and comparing names is faster than hashing them. Any start value is valid.
+    /// Like [`Self::with_key`], but first tries the table entry `last`, and updates it. Most callers ask for the same
+    /// key again, and comparing names is faster than hashing them. Any start value is valid.
     pub(crate) fn with_key_hinted(&self, key: NamespaceKey<'_>, last: &mut usize) -> &[NamespaceId] {
         let is_match = |list: &NamespaceIds| has_key(&self.entries, list, key);
         if let Some(ids) = self.by_key.get_bucket(*last).filter(|list| is_match(list)) {

@@ -3,9 +3,9 @@
 //! Engines store and remove each physical copy separately, so copies are counted. Two engine hashes may stand for one
 //! block (for example if an adapter name now refers to another path); the owner holds the block until both are removed.
 //!
-//! Blocks that the owner holds by their shared hash ([`engine_hashes::shared_count`](crate::index::engine_hashes::shared_count))
-//! are not listed here but in the runs; only their number and further copies are kept.
-//! [`engine_hashes`](crate::index::engine_hashes) combines both.
+//! Blocks that the owner holds by their shared hash
+//! ([`engine_hashes::shared_count`](crate::index::engine_hashes::shared_count)) are not listed here but in the runs;
+//! only their number and further copies are kept. [`engine_hashes`](crate::index::engine_hashes) combines both.
 
 use foldhash::fast::RandomState;
 use hashbrown::{HashMap, HashSet};

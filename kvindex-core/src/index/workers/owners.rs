@@ -23,8 +23,9 @@ impl Index {
         Some(slot)
     }
 
-    /// Removes an owner from its stream and from query results. The caller must then [update](Self::update_plain_owners) the stream.
-    /// The owner is still among the holders of its blocks, and its slot is in use.
+    /// Removes an owner from its stream and from query results. The caller must then
+    /// [update](Self::update_plain_owners) the stream. The owner is still among the holders of its blocks, and its slot
+    /// is in use.
     pub(crate) fn close_owner(&mut self, slot: OwnerSlot) -> Option<Owner> {
         let owner = self.registry.close_owner(slot)?;
         self.view.edit(|view| view.slots.close(slot));

@@ -104,10 +104,10 @@ impl ReconnectTracker {
                 self.handshake_failure = Some(LinkFailure::Authentication);
             }
             SocketEvent::HANDSHAKE_FAILED_PROTOCOL => {
-                self.handshake_failure = Some(LinkFailure::Protocol(value))
+                self.handshake_failure = Some(LinkFailure::Protocol(value));
             }
             SocketEvent::HANDSHAKE_FAILED_NO_DETAIL => {
-                self.handshake_failure = Some(LinkFailure::ClosedEarly)
+                self.handshake_failure = Some(LinkFailure::ClosedEarly);
             }
             SocketEvent::CONNECT_RETRIED => self.state = LinkState::Connecting,
             SocketEvent::DISCONNECTED => return self.on_disconnect(now_ms),

@@ -17,8 +17,8 @@ use crate::ingest::service::RejectedCommands;
 /// 256 shards.
 const MAX_REPORTS: usize = 1024;
 
-/// Reports the result of a sink call to its ingest thread. If dropped without [`SinkCompletion::finish`], it reports that no
-/// command was accepted.
+/// Reports the result of a sink call to its ingest thread. If dropped without [`SinkCompletion::finish`], it reports
+/// that no command was accepted.
 pub struct SinkCompletion {
     lane: usize,
     thread: ThreadId,

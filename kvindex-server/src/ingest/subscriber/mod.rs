@@ -283,7 +283,7 @@ impl Subscriber {
                 Ok(ControlMessage::Stop) | Err(std::sync::mpsc::TryRecvError::Disconnected) => return false,
                 Err(std::sync::mpsc::TryRecvError::Empty) => return true,
                 Ok(message) => {
-                    lanes.admit(message).into_iter().for_each(|message| self.execute(message, streams))
+                    lanes.admit(message).into_iter().for_each(|message| self.execute(message, streams));
                 }
             }
         }

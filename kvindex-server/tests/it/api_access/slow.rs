@@ -105,6 +105,18 @@ async fn slow_request_body_times_out_over_http2_and_grpc() {
     assert_eq!(trailers["grpc-status"], "4", "{trailers:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_to_head_requests_have_no_body() {
+    let node = node(|_| {}).await;
+    let mut connection = connect(&node, 65_535).await;
+    for (path, status) in [("/v1/workers", 401), ("/kvindex.v1.QueryService/Match", 405), ("/healthz", 200)] {
+        let request = Request::head(format!("http://node{path}")).body(Body::empty()).unwrap();
+        let response = connection.send_request(request).await.unwrap();
+        assert_eq!(response.status(), status, "{path}");
+        assert_eq!(axum::body::to_bytes(Body::new(response.into_body()), 1000).await.unwrap(), "", "{path}");
+    }
+}
+
 async fn http_frame(body: &mut Body) -> Option<hyper::body::Frame<Bytes>> {
     use hyper::body::Body as _;
     std::future::poll_fn(|cx| std::pin::Pin::new(&mut *body).poll_frame(cx)).await.map(Result::unwrap)
