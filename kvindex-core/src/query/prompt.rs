@@ -268,6 +268,18 @@ impl<'a> Query<'a> {
         let salt = salt.filter(|_| scheme.salt);
         let items = if scheme.items == ItemForm::Hidden { &[] } else { items };
         let plain = items.is_empty() && lookahead == 0;
+        if let Tokens::LeBytes(bytes) = tokens
+            && plain
+            && salt.is_none()
+            && !scheme.content_only
+            && blocks > 0
+        {
+            return Cow::Owned(match size {
+                // vLLM's default. With a constant size, the hash function has no branches.
+                16 => hash_packed(bytes, 16),
+                size => hash_packed(bytes, size),
+            });
+        }
         let mut sweep = ItemSweep::new(items);
         let (mut hasher, mut out) = (BlockHasher::new(), Vec::with_capacity(blocks));
         let mut before: Option<SequenceHash> = None;
@@ -287,6 +299,18 @@ impl<'a> Query<'a> {
         }
         Cow::Owned(out)
     }
+}
+
+/// Returns the sequence hashes of packed tokens without extra keys.
+#[inline(always)]
+fn hash_packed(tokens: &[u8], block_size: usize) -> Vec<SequenceHash> {
+    let blocks = tokens.chunks_exact(block_size * 4);
+    let (mut hashes, mut parent) = (vec![SequenceHash(0); blocks.len()], None);
+    for (hash, block) in hashes.iter_mut().zip(blocks) {
+        *hash = SequenceHash::chain(parent, local_hash_of_le_bytes(block));
+        parent = Some(*hash);
+    }
+    hashes
 }
 
 /// Finds the items that overlap each block, in one pass over the prompt.
@@ -371,6 +395,22 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
+        #[test]
+        fn packed_tokens_have_the_hashes_of_their_ids(
+            ids in vec(any::<u32>(), 0..100),
+            block_size in prop_oneof![Just(16_u32), 1_u32..40],
+            (salted, content_only, lookahead) in (any::<bool>(), any::<bool>(), 0_u8..2),
+        ) {
+            let bytes: Vec<u8> = ids.iter().flat_map(|id| id.to_le_bytes()).collect();
+            let scheme = HashScheme { salt: true, content_only, lookahead, ..HashScheme::default() };
+            let [packed, listed] = [Tokens::LeBytes(&bytes), Tokens::Ids(&ids)].map(|tokens| {
+                let prompt = Prompt::Tokens { tokens, salt: salted.then_some("s"), items: &[] };
+                let query = Query { prompt, ..Query::tokens("m", &[]) };
+                query.sequence_hashes(BlockHashing { block_size, scheme, without_extras: false })
+            });
+            prop_assert_eq!(packed, listed);
+        }
+
         #[test]
         fn sweep_finds_the_same_items_as_a_linear_search(
             positions in vec((0_u64..60, prop_oneof![0_u64..30, Just(u64::MAX)]), 0..12),

@@ -1,6 +1,6 @@
 //! The ingest service: starts the ingest threads and assigns streams to them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -189,7 +189,7 @@ pub struct Ingester {
     hooks: IngestHooks,
     clock: Clock,
     counters: Arc<IngestCounters>,
-    table: parking_lot::RwLock<HashMap<StreamId, FollowedStream>>,
+    table: parking_lot::RwLock<foldhash::HashMap<StreamId, FollowedStream>>,
     pub(super) threads: Vec<Mutex<IngestThread>>,
     /// Streams closed after a panic, for the supervisor to reopen.
     pub(super) failed: Arc<Mutex<Vec<FailedStream>>>,
@@ -477,7 +477,7 @@ impl Ingester {
         }
     }
 
-    fn least_busy(&self, table: &HashMap<StreamId, FollowedStream>) -> usize {
+    fn least_busy(&self, table: &foldhash::HashMap<StreamId, FollowedStream>) -> usize {
         let load = |thread: &usize| table.values().filter(|followed| followed.thread == *thread).count();
         (0..self.threads.len()).min_by_key(load).unwrap_or(0)
     }

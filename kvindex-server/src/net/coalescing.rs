@@ -17,7 +17,7 @@ use tokio::task::yield_now;
 const MAX_BUFFER_BYTES: usize = 64 << 10;
 
 /// Capacity in bytes that the buffer keeps after sending.
-const RETAINED_CAPACITY: usize = 4 << 10;
+const RETAINED_CAPACITY: usize = 16 << 10;
 
 /// A stream with buffered writes.
 pub(super) struct CoalescingStream<S>(Arc<Mutex<WriteBuffer<S>>>);

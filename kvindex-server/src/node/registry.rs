@@ -118,6 +118,8 @@ fn subscribe_error(error: &IngestError) -> RegisterError {
 #[derive(Debug, Default)]
 pub(super) struct Registry {
     workers: BTreeMap<WorkerId, RegisteredWorker>,
+    /// Streams that have a source. A query looks up every stream of its answer.
+    with_source: foldhash::HashSet<StreamId>,
     block_sizes: BlockSizes,
     /// Number of the last change on a node without a log.
     last: u64,
@@ -145,15 +147,21 @@ impl Registry {
 
     /// Returns the worker's previous entry.
     pub(super) fn insert(&mut self, worker: RegisteredWorker) -> Option<RegisteredWorker> {
+        let before = self.remove(&worker.definition.spec.id);
         self.block_sizes.add(&worker.definition);
-        let before = self.workers.insert(worker.definition.spec.id.clone(), worker);
-        before.inspect(|before| self.block_sizes.remove(&before.definition))
+        self.with_source.extend(sourced_streams(&worker));
+        self.workers.insert(worker.definition.spec.id.clone(), worker);
+        before
     }
 
     /// Returns the removed entry.
     pub(super) fn remove(&mut self, worker: &WorkerId) -> Option<RegisteredWorker> {
-        let known = self.workers.remove(worker);
-        known.inspect(|known| self.block_sizes.remove(&known.definition))
+        let known = self.workers.remove(worker)?;
+        self.block_sizes.remove(&known.definition);
+        for stream in sourced_streams(&known) {
+            self.with_source.remove(&stream);
+        }
+        Some(known)
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &RegisteredWorker> {
@@ -162,9 +170,13 @@ impl Registry {
 
     /// Returns true if the worker has a source for this stream, so that kvindex subscribes to it.
     pub(super) fn has_source(&self, stream: &StreamId) -> bool {
-        let known = self.get(&stream.worker);
-        known.is_some_and(|w| w.definition.streams.iter().any(|s| s.dp_rank == stream.dp_rank))
+        self.with_source.contains(stream)
     }
+}
+
+fn sourced_streams(worker: &RegisteredWorker) -> impl Iterator<Item = StreamId> {
+    let WorkerDefinition { spec, streams, .. } = &worker.definition;
+    streams.iter().map(|source| StreamId { worker: spec.id.clone(), dp_rank: source.dp_rank })
 }
 
 impl Node {
