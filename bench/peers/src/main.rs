@@ -113,7 +113,8 @@ fn full_report(args: &ReportArgs) -> anyhow::Result<()> {
     run.trace.clone_from(&args.trace);
     let written = measure(&mut run, &args.parts, false)?;
     println!("{}", written.page);
-    if Part::ALL.iter().all(|part| args.parts.contains(part)) {
+    let has_all = Implementation::ALL.iter().all(|which| args.only.contains(which));
+    if has_all && Part::ALL.iter().all(|part| args.parts.contains(part)) {
         write(&args.out, "README.md", &written.page)?;
         write(&args.out, "ratios.svg", &written.plot)?;
     }

@@ -9,6 +9,7 @@
 //! search stops at the first block missing from a group that needs every block, and groups are compared as bits of one
 //! word.
 
+use smallvec::SmallVec;
 use std::borrow::Cow;
 use std::ops::Range;
 
@@ -85,7 +86,7 @@ impl Chunk {
 pub(crate) struct Hit {
     pub(crate) length: usize,
     /// The part of the hit on each tier, fastest first; empty if the length is 0.
-    pub(crate) tiers: Vec<TierMatch>,
+    pub(crate) tiers: SmallVec<[TierMatch; 1]>,
     /// Length if chunks of unknown size had the size that serves most.
     pub(crate) by_best_chunks: usize,
     /// Length if the groups that may belong to a speculative drafter needed nothing.
@@ -95,7 +96,7 @@ pub(crate) struct Hit {
 impl Hit {
     /// Returns the hit of a stream with a single owner, whose group needs every block.
     pub(crate) fn single_owner(tier: &Tier, length: usize) -> Self {
-        let tiers = vec![TierMatch { tier: tier.clone(), blocks: length, prefix_blocks: length }];
+        let tiers = [TierMatch { tier: tier.clone(), blocks: length, prefix_blocks: length }].into();
         Self { length, tiers, by_best_chunks: length, without_drafters: length }
     }
 }
@@ -536,7 +537,7 @@ impl<'a> HeldUnits<'a> {
         } else {
             needs.longest(&self.across_tiers(false).merge(&Spans::default(), |held, _| held | drafters))
         };
-        let mut hit = Hit { length, tiers: Vec::new(), by_best_chunks, without_drafters };
+        let mut hit = Hit { length, tiers: SmallVec::new(), by_best_chunks, without_drafters };
         if length > 0 {
             // Count the blocks of the group that needs most, because it limits the length of a match.
             let counted = shapes.iter().position(|shape| shape.need == Need::All).unwrap_or(0);

@@ -1,5 +1,7 @@
 //! `find_matches`: the longest prefix of a prompt that each worker holds without a gap.
 
+use smallvec::SmallVec;
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::doubt::{Doubt, Doubts};
@@ -64,7 +66,7 @@ pub struct WorkerMatch {
     /// Length of the same prefix in tokens.
     pub matched_tokens: usize,
     /// The part of the match on each tier, fastest tier first.
-    pub tiers: Vec<TierMatch>,
+    pub tiers: SmallVec<[TierMatch; 1]>,
     /// Generation, last applied batch and coverage of the stream.
     pub stream: StreamStamp,
     /// Properties of the engine's events that make the match uncertain; empty if there are none.
@@ -109,9 +111,10 @@ pub(super) fn find_hashed(
 ) -> Matches {
     let query = prepared.query;
     scratch.walk_all(reader, prepared);
-    let mut workers = Vec::new();
     let filter = query.filter.prepare();
     let workers_of_model = reader.registry().workers_of(query.tenant, query.model);
+    // Limited, because a filter may leave few workers of a large fleet.
+    let mut workers = Vec::with_capacity(workers_of_model.size_hint().1.unwrap_or(0).min(128));
     for worker in workers_of_model.filter(|worker| filter.accepts(&worker.spec)) {
         let spec = &worker.spec;
         for stream in worker.streams.values().filter_map(|stream| reader.registry().stream(*stream)) {
@@ -127,10 +130,8 @@ pub(super) fn find_hashed(
             workers.push(WorkerMatch::empty(spec, DpRank(0), StreamStamp::default()));
         }
     }
-    workers.sort_by(|a, b| {
-        let deepest = b.matched_tokens.cmp(&a.matched_tokens);
-        deepest.then_with(|| a.worker.id.cmp(&b.worker.id)).then_with(|| a.dp_rank.cmp(&b.dp_rank))
-    });
+    // The sort is stable, and the streams are already in the order of worker id and rank.
+    workers.sort_by_cached_key(|found| Reverse(found.matched_tokens));
     workers.truncate(query.top_k.unwrap_or(usize::MAX));
     Matches { prompt_tokens: query.prompt_tokens(), workers }
 }
@@ -143,7 +144,7 @@ impl WorkerMatch {
             block_size: 0,
             matched_blocks: 0,
             matched_tokens: 0,
-            tiers: Vec::new(),
+            tiers: SmallVec::new(),
             stream,
             doubts: Doubts::default(),
         }
