@@ -6,7 +6,7 @@
 //! ```
 //! use std::path::Path;
 //! use std::time::Duration;
-//! use kvindex_recording::{Bar, Publisher, PublisherOptions, Recording, Truth};
+//! use kvindex_recording::{Baseline, Publisher, PublisherOptions, Recording, Truth};
 //!
 //! let case = Path::new(env!("CARGO_MANIFEST_DIR")).join("cases/restart");
 //! let recording = Recording::open(&case)?;
@@ -25,7 +25,7 @@
 //!     }
 //! }
 //! assert_eq!(publisher.position(), first.pos);
-//! assert_eq!(Bar::of("restart").and_then(|bar| bar.by_hash).map(|line| line.mismatches), Some(0));
+//! assert_eq!(Baseline::of("restart").and_then(|baseline| baseline.by_hash).map(|counts| counts.mismatches), Some(0));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
