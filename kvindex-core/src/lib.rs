@@ -67,7 +67,7 @@
 //!
 //! - Put it behind a read-write lock and apply commands with [`Index::step`], as a kvindex node does. A query then waits
 //!   for at most one step of about a thousand blocks.
-//! - Use a [`Scorer`], which waits for less than a microsecond, but returns only lengths, and only for plain streams.
+//! - Use a [`Scorer`], which waits only for the edit of one run, but returns only lengths, and only for plain streams.
 //!
 //! # Removals, explanations and snapshots
 //!

@@ -71,7 +71,7 @@ pub(crate) fn with_message_limits(
     request.map(|body| ScannedBody::wrap(body, bounds))
 }
 
-/// Answers a request for an unknown path or method.
+/// Returns the error response for an unknown path or gRPC method.
 pub(super) async fn no_route(headers: HeaderMap, uri: axum::http::Uri) -> Response {
     let content_type = headers.get("content-type").map(|value| value.as_bytes());
     if content_type.is_some_and(|value| value.starts_with(b"application/grpc")) {

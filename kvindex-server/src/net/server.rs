@@ -71,7 +71,7 @@ pub(crate) fn mark_authorized(request: &Extensions) {
     }
 }
 
-/// Answers the requests of a listener.
+/// Handler for the requests that a listener receives.
 pub(crate) trait RequestHandler: Send + Sync + 'static {
     fn handle(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + Send;
 }
