@@ -101,13 +101,14 @@ pub use hash::{
     BlockHasher, EngineBlockHash, ExtraKey, HASH_SEED, LocalBlockHash, SequenceHash, local_hash_of_le_bytes,
 };
 pub use ids::{
-    BatchSeq, DpRank, Generation, Group, NameError, Registration, StreamId, Tier, WorkerId, check_name,
+    BatchSeq, DpRank, Generation, Group, NameError, Registration, StreamId, StreamRef, Tier, WorkerId,
+    check_name,
 };
 #[doc(hidden)]
 pub use index::visits;
 pub use index::{
     ChangeEvent, Coverage, EvictionBudget, Import, Index, IndexReader, IndexStats, Outcome, Progress,
-    SnapshotError, StreamStamp, TenantUsage, Usage, WorkerStreams,
+    SnapshotError, StreamStamp, TenantUsage, Usage, WorkerRef, WorkerStreams,
 };
 pub use limits::IndexLimits;
 pub use query::{

@@ -53,6 +53,7 @@ pub(crate) use tree::{NamespaceId, Position};
 pub(crate) use view::View;
 pub use visits::visits;
 pub(crate) use workers::groups::{GroupShape, Need};
+pub use workers::models::WorkerRef;
 pub(crate) use workers::owner_state::OwnerBlocks;
 pub use workers::{Coverage, StreamStamp};
 pub(crate) use workers::{Owner, Stream};

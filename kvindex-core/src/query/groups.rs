@@ -95,6 +95,7 @@ pub(crate) struct Hit {
 
 impl Hit {
     /// Returns the hit of a stream with a single owner, whose group needs every block.
+    #[inline]
     pub(crate) fn single_owner(tier: &Tier, length: usize) -> Self {
         let tiers = [TierMatch { tier: tier.clone(), blocks: length, prefix_blocks: length }].into();
         Self { length, tiers, by_best_chunks: length, without_drafters: length }

@@ -2,7 +2,6 @@
 
 use smallvec::SmallVec;
 use std::cmp::Reverse;
-use std::sync::Arc;
 
 use super::doubt::{Doubt, Doubts};
 use super::groups::{Chunk, Hit, PromptScale, ScaledPath, StreamOwner, UnitSource, longest_hit};
@@ -12,12 +11,12 @@ use super::prepared::{BlockHashing, PreparedQuery, namespaces_of};
 use super::prompt::{Prompt, Query, QueryError};
 use super::score::Score;
 use crate::engine::{ClearPolicy, HiddenIdentity, gcd};
-use crate::ids::{DpRank, Tier};
+use crate::ids::{DpRank, StreamRef, Tier};
 use crate::index::{
     GroupShape, HashDomain, IndexReader, NamespaceId, Need, Owner, OwnerBlocks, OwnerSlot, Stream,
-    StreamStamp,
+    StreamStamp, WorkerRef,
 };
-use crate::worker::{HashScheme, WorkerSpec};
+use crate::worker::HashScheme;
 
 /// Reusable buffers. Pass the same value to every query of a thread to avoid allocations.
 #[derive(Debug, Default)]
@@ -55,7 +54,7 @@ pub struct Matches {
 #[derive(Debug, Clone, PartialEq)]
 pub struct WorkerMatch {
     /// Registration of the worker.
-    pub worker: Arc<WorkerSpec>,
+    pub worker: WorkerRef,
     /// Data-parallel rank of the stream.
     pub dp_rank: DpRank,
     /// Tokens per block. In hybrid models, a common divisor of all groups' block sizes. 0 if the stream has not
@@ -112,22 +111,23 @@ pub(super) fn find_hashed(
     let query = prepared.query;
     scratch.walk_all(reader, prepared);
     let filter = query.filter.prepare();
-    let workers_of_model = reader.registry().workers_of(query.tenant, query.model);
+    let Some((first, workers_of_model)) = reader.registry().workers_of(query.tenant, query.model) else {
+        return Matches { prompt_tokens: query.prompt_tokens(), workers: Vec::new() };
+    };
     // Limited, because a filter may leave few workers of a large fleet.
     let mut workers = Vec::with_capacity(workers_of_model.size_hint().1.unwrap_or(0).min(128));
-    for worker in workers_of_model.filter(|worker| filter.accepts(&worker.spec)) {
-        let spec = &worker.spec;
+    for (position, worker) in workers_of_model.filter(|(_, worker)| filter.accepts(&worker.spec)) {
         for stream in worker.streams.values().filter_map(|stream| reader.registry().stream(*stream)) {
             if query.min_blocks > 0 && scratch.has_no_match(reader, query, stream) {
                 continue;
             }
-            let found = scratch.match_stream(reader, prepared, stream, spec);
+            let found = scratch.match_stream(reader, prepared, stream, first.at(position));
             if found.matched_blocks >= query.min_blocks {
                 workers.push(found);
             }
         }
         if worker.streams.is_empty() && query.min_blocks == 0 {
-            workers.push(WorkerMatch::empty(spec, DpRank(0), StreamStamp::default()));
+            workers.push(WorkerMatch::empty(first.at(position), DpRank(0), StreamStamp::default()));
         }
     }
     // The sort is stable, and the streams are already in the order of worker id and rank.
@@ -137,9 +137,15 @@ pub(super) fn find_hashed(
 }
 
 impl WorkerMatch {
-    fn empty(spec: &Arc<WorkerSpec>, dp_rank: DpRank, stream: StreamStamp) -> Self {
+    /// Returns the id of the stream.
+    #[must_use]
+    pub fn stream_id(&self) -> StreamRef<'_> {
+        StreamRef { worker: &self.worker.id, dp_rank: self.dp_rank }
+    }
+
+    fn empty(worker: WorkerRef, dp_rank: DpRank, stream: StreamStamp) -> Self {
         Self {
-            worker: Arc::clone(spec),
+            worker,
             dp_rank,
             block_size: 0,
             matched_blocks: 0,
@@ -207,15 +213,16 @@ impl Scratch {
     }
 
     /// Returns the longest prefix that all groups of the stream can serve.
+    #[inline]
     pub(super) fn match_stream(
         &mut self,
         reader: &IndexReader<'_>,
         prepared: &PreparedQuery<'_>,
         stream: &Stream,
-        spec: &Arc<WorkerSpec>,
+        worker: WorkerRef,
     ) -> WorkerMatch {
-        let query = prepared.query;
-        let mut found = WorkerMatch::empty(spec, stream.id.dp_rank, stream.stamp);
+        let (query, spec) = (prepared.query, &*stream.spec);
+        let mut found = WorkerMatch::empty(worker, stream.id.dp_rank, stream.stamp);
         found.block_size = stream.groups.unit(&spec.groups);
         let simple = stream.groups.is_simple(&spec.groups);
         let unclear = !simple && stream.groups.any(&spec.groups, |shape| !shape.known);

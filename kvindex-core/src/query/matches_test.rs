@@ -27,7 +27,7 @@ fn chain() -> Vec<SequenceHash> {
 /// Adds an engine of the same model that stores the first blocks of the chain in groups of these kinds.
 fn engine(index: &mut Index, name: &str, kinds: &[GroupKind]) {
     let worker = WorkerId::new(name).unwrap();
-    index.apply(&Command::register(WorkerSpec::new(worker.clone(), "m")));
+    index.apply(&Command::register(crate::WorkerSpec::new(worker.clone(), "m")));
     let changes = (0..).zip(kinds).map(|(group, kind)| {
         Change::Stored(StoredRun {
             lora: None,

@@ -196,7 +196,8 @@ fn score_non_plain(
     prepared.hash();
     scratch.walk_all(reader, &prepared);
     let registry = reader.registry();
-    for worker in registry.workers_of(query.tenant, query.model) {
+    let Some((first, workers)) = registry.workers_of(query.tenant, query.model) else { return Ok(()) };
+    for (position, worker) in workers {
         for number in worker.streams.values().copied() {
             let Some(stream) = registry.stream(number) else { continue };
             let wanted = query.candidates.is_none_or(|candidates| candidates.contains(number));
@@ -204,7 +205,7 @@ fn score_non_plain(
                 continue;
             }
             // The match of a hybrid model may be counted in smaller blocks than the query.
-            let tokens = scratch.match_stream(reader, &prepared, stream, &worker.spec).matched_tokens;
+            let tokens = scratch.match_stream(reader, &prepared, stream, first.at(position)).matched_tokens;
             let blocks = tokens / query.block_size as usize;
             if let Some(blocks) = u32::try_from(blocks).ok().filter(|blocks| *blocks > 0) {
                 scratch.scores.push(Score { stream: StreamSlot(number), blocks });

@@ -21,6 +21,8 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
+use crate::net::detach;
+
 /// How long a query without a timeout waits for a slot.
 const DEFAULT_WAIT: Duration = Duration::from_millis(20);
 
@@ -30,6 +32,9 @@ const ANSWER_SHARE: u32 = 4;
 
 /// Bytes of a prompt that count as one more unit of work.
 const UNIT_BYTES: usize = 16 << 10;
+
+/// Units of work up to which a query may run in the task of its connection.
+const MAX_SHORT_UNITS: u64 = 16;
 
 /// Seconds that a unit of work holds a slot, until this is measured.
 const INITIAL_UNIT_S: f64 = 10e-6;
@@ -139,7 +144,10 @@ impl AdmissionQueue {
         };
         let slot = QuerySlot { queue: &self.0, units, since };
         if self.0.lock().must_yield(since) {
+            detach().await;
             yield_now().await;
+        } else if units > MAX_SHORT_UNITS {
+            detach().await;
         }
         limit.check_deadline(Instant::now())?;
         Ok(slot)

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
-use tokio::time::{Instant, Sleep, sleep, timeout};
+use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
 use super::error::{ApiError, ApiErrorKind};
@@ -202,8 +202,7 @@ impl BodyLimiter {
     }
 
     pub(super) fn wrap(self, body: Body) -> Body {
-        let deadline = Box::pin(sleep(self.timeout));
-        Body::new(LimitedRequestBody { body, deadline, limits: self })
+        Body::new(LimitedRequestBody { body, deadline: None, limits: self })
     }
 
     /// Counts received bytes. Returns whether the timeout restarts, because a message began or ended.
@@ -230,7 +229,8 @@ enum DeadlineUpdate {
 
 struct LimitedRequestBody {
     body: Body,
-    deadline: Pin<Box<Sleep>>,
+    /// Starts when the body first has to be waited for.
+    deadline: Option<Pin<Box<Sleep>>>,
     limits: BodyLimiter,
 }
 
@@ -247,7 +247,9 @@ impl HttpBody for LimitedRequestBody {
             if this.limits.is_between_messages() {
                 return Poll::Pending;
             }
-            ready!(this.deadline.as_mut().poll(cx));
+            ready!(
+                this.deadline.get_or_insert_with(|| Box::pin(sleep(this.limits.timeout))).as_mut().poll(cx)
+            );
             let message = format!(
                 "the request did not arrive within {} ms (limits.body_timeout)",
                 this.limits.timeout.as_millis()
@@ -258,10 +260,7 @@ impl HttpBody for LimitedRequestBody {
         if let Some(chunk) = frame.data_ref() {
             match this.limits.received(chunk) {
                 Err(refused) => return Poll::Ready(Some(Err(axum::Error::new(refused)))),
-                Ok(DeadlineUpdate::Reset) => {
-                    let deadline = Instant::now() + this.limits.timeout;
-                    this.deadline.as_mut().reset(deadline);
-                }
+                Ok(DeadlineUpdate::Reset) => this.deadline = None,
                 Ok(DeadlineUpdate::Keep) => {}
             }
         }

@@ -12,7 +12,7 @@ use super::grpc::{self, GrpcServices};
 use super::guard::guard;
 use super::observe::{Method, observe};
 use super::{Api, http};
-use crate::net::RequestHandler;
+use crate::net::{RequestHandler, detach};
 
 /// The routes of one port.
 pub(crate) struct Routes {
@@ -39,6 +39,10 @@ impl Routes {
     }
 
     async fn route(&self, method: Method, request: Request) -> Response {
+        // The admission queue decides whether a match needs a task.
+        if !(method.is_native_grpc() && method.name() == "match") {
+            detach().await;
+        }
         if let Some(grpc) = self.grpc.as_ref().filter(|_| method.is_native_grpc()) {
             let Ok(response) =
                 grpc.call(grpc::with_message_limits(request, method.name(), &self.api.limits)).await;

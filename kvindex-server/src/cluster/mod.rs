@@ -145,12 +145,14 @@ const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 struct ClusterFreshness(std::sync::Weak<Cluster>);
 
 impl crate::node::ClusterHealth for ClusterFreshness {
-    fn is_cut_off(&self, stream: &StreamId) -> bool {
-        let lag = self.0.upgrade().and_then(|cluster| {
-            let replica = cluster.replica()?;
-            replica.lag(replica.shard_of(&stream.worker))
-        });
-        lag.is_none_or(|lag| lag.age.is_none_or(|age| age > CUT_OFF_AFTER))
+    fn is_cut_off(&self, worker: Option<&WorkerId>) -> bool {
+        let cluster = self.0.upgrade();
+        let Some(replica) = cluster.as_ref().and_then(|cluster| cluster.replica()) else { return true };
+        let is_old = |age: Option<Duration>| age.is_none_or(|age| age > CUT_OFF_AFTER);
+        match worker {
+            Some(worker) => replica.lag(replica.shard_of(worker)).is_none_or(|lag| is_old(lag.age)),
+            None => replica.lags().any(|lag| is_old(lag.age)),
+        }
     }
 
     fn subscribes_on_standby(&self) -> bool {

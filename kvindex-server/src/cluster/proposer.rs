@@ -127,7 +127,7 @@ impl Cluster {
             }),
             lane: Arc::new(move |stream| lane.upgrade().map_or(0, |cluster| cluster.lane(stream))),
             applied: Arc::new(move |stream| applied.upgrade()?.resume(stream)),
-            fresh: Arc::new(move |stream| !fresh.is_cut_off(stream)),
+            fresh: Arc::new(move |stream| !fresh.is_cut_off(Some(&stream.worker))),
             on_fallback: Arc::new(move |streams| {
                 if let Some(cluster) = cluster.upgrade() {
                     cluster.fell_back(streams);

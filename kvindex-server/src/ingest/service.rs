@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use kvindex_core::mirror::HashProfile;
-use kvindex_core::{Command, EngineProfile, GapPolicy, Registration, StreamId};
+use kvindex_core::{Command, EngineProfile, GapPolicy, Registration, StreamId, StreamRef};
 use parking_lot::Mutex;
 
 use super::batcher::RegisteredStream;
@@ -189,7 +189,7 @@ pub struct Ingester {
     hooks: IngestHooks,
     clock: Clock,
     counters: Arc<IngestCounters>,
-    table: parking_lot::RwLock<foldhash::HashMap<StreamId, FollowedStream>>,
+    table: parking_lot::RwLock<hashbrown::HashMap<StreamId, FollowedStream>>,
     pub(super) threads: Vec<Mutex<IngestThread>>,
     /// Streams closed after a panic, for the supervisor to reopen.
     pub(super) failed: Arc<Mutex<Vec<FailedStream>>>,
@@ -477,7 +477,7 @@ impl Ingester {
         }
     }
 
-    fn least_busy(&self, table: &foldhash::HashMap<StreamId, FollowedStream>) -> usize {
+    fn least_busy(&self, table: &hashbrown::HashMap<StreamId, FollowedStream>) -> usize {
         let load = |thread: &usize| table.values().filter(|followed| followed.thread == *thread).count();
         (0..self.threads.len()).min_by_key(load).unwrap_or(0)
     }
@@ -565,14 +565,14 @@ impl Ingester {
     /// Returns the status of a stream, or `None` if it is not followed.
     #[must_use]
     pub fn status(&self, stream: &StreamId) -> Option<StreamStatus> {
-        self.lookup()(stream)
+        self.lookup()(stream.into())
     }
 
     /// Returns a function that looks up the status of many streams. While it exists, subscribing and unsubscribing
     /// block.
-    pub fn lookup(&self) -> impl Fn(&StreamId) -> Option<StreamStatus> {
+    pub fn lookup(&self) -> impl Fn(StreamRef<'_>) -> Option<StreamStatus> {
         let (now_ms, table) = (self.clock.now_ms(), self.table.read());
-        move |stream| table.get(stream).map(|followed| followed.status.read(now_ms))
+        move |stream| table.get(&stream).map(|followed| followed.status.read(now_ms))
     }
 
     /// Returns every followed stream with its status.

@@ -44,10 +44,11 @@ pub(super) fn coalesce_writes<S>(stream: S) -> (CoalescingStream<S>, Flusher<S>)
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Flusher<S> {
-    /// Polls the connection. Sends the buffer after all other tasks that are ready have run.
+    /// Polls the connection and sends the buffer. If `expects_more`, all other tasks that are ready run first.
     pub(super) fn poll<C: Future>(
         &mut self,
         mut connection: Pin<&mut C>,
+        expects_more: impl Fn() -> bool,
         cx: &mut Context<'_>,
     ) -> Poll<C::Output> {
         loop {
@@ -55,7 +56,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Flusher<S> {
                 return Poll::Ready(ended);
             }
             let mut inner = self.inner.lock();
-            self.has_yielded = !self.has_yielded && inner.sent < inner.buffer.len();
+            self.has_yielded = !self.has_yielded && inner.sent < inner.buffer.len() && expects_more();
             if self.has_yielded {
                 // Wakes this task after the others.
                 let _ = pin!(yield_now()).poll(cx);
@@ -179,7 +180,7 @@ mod tests {
             assert_eq!(&answer[..length], b"head body trailers");
             client.write_u8(7).await.unwrap();
         };
-        let (ended, ()) = tokio::join!(poll_fn(|cx| sender.poll(connection.as_mut(), cx)), client);
+        let (ended, ()) = tokio::join!(poll_fn(|cx| sender.poll(connection.as_mut(), || true, cx)), client);
         assert_eq!(ended.unwrap(), 7);
     }
 
@@ -200,7 +201,7 @@ mod tests {
             client.read_exact(&mut taken).await.unwrap();
             assert!(taken.iter().all(|byte| *byte == 7));
         };
-        let (written, ()) = tokio::join!(poll_fn(|cx| sender.poll(connection.as_mut(), cx)), client);
+        let (written, ()) = tokio::join!(poll_fn(|cx| sender.poll(connection.as_mut(), || true, cx)), client);
         assert!((500_000..500_000 + MAX_BUFFER_BYTES + 4000).contains(&written), "{written}");
     }
 }

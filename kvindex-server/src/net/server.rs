@@ -5,7 +5,7 @@ use axum::body::Body;
 use axum::http::{Extensions, Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 use super::coalescing::coalesce_writes;
+use super::eager::EagerExecutor;
 use super::limiter::{ConnectionLimiter, ConnectionPermit};
 use super::protocol_detection::{self, ClientProtocol};
 use super::response_body::{ResponseBody, StallDetector};
@@ -48,17 +49,6 @@ const MAX_STREAMS: u32 = 200;
 /// unauthenticated client can make the server buffer up to six frames: the current one, and five of an unfinished
 /// header. HTTP/1 buffers about as much.
 const MAX_FRAME_BYTES: u32 = 64 << 10;
-
-/// Properties of the connection of a request; an extension of every request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ConnectionInfo {
-    /// Address of the client. IPv4 clients have an IPv4 address even on a dual-stack socket.
-    pub from: SocketAddr,
-    /// The connection is encrypted.
-    pub tls: bool,
-    /// The client sent a certificate, which was verified against the CA for clients.
-    pub client_certificate: bool,
-}
 
 /// Whether a request on this connection was authenticated; an extension of every request.
 #[derive(Debug, Clone, Default)]
@@ -189,7 +179,7 @@ impl<H: RequestHandler> ClientConnection<H> {
                 .await;
             }
             (None, _) => {
-                self.drive(stream, protocol == ClientProtocol::Http2, (false, false), stopping).await;
+                self.drive(stream, protocol == ClientProtocol::Http2, stopping).await;
             }
             (Some(acceptor), ClientProtocol::Tls) => self.handshake(acceptor, stream, stopping).await,
             (Some(_), _) => {
@@ -220,28 +210,20 @@ impl<H: RequestHandler> ClientConnection<H> {
         };
         let session = stream.get_ref().1;
         let http2 = session.alpn_protocol() == Some(b"h2");
-        let certificate = session.peer_certificates().is_some();
-        self.drive(stream, http2, (true, certificate), stopping).await;
+        self.drive(stream, http2, stopping).await;
     }
 
-    async fn drive<S>(
-        self,
-        stream: S,
-        http2: bool,
-        (tls, client_certificate): (bool, bool),
-        mut stopping: watch::Receiver<bool>,
-    ) where
+    async fn drive<S>(self, stream: S, http2: bool, mut stopping: watch::Receiver<bool>)
+    where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let from = self.from;
-        let info = ConnectionInfo { from, tls, client_certificate };
         let has_request = Arc::new(AtomicBool::new(http2));
         let (authorized, stalls) = (Authorized::default(), Arc::new(StallDetector::default()));
         let (handler, service_has_request, service_authorized, service_stalls) =
             (Arc::clone(&self.handler), Arc::clone(&has_request), authorized.clone(), Arc::clone(&stalls));
         let service = service_fn(move |mut request: Request<Incoming>| {
             service_has_request.store(true, Ordering::Relaxed);
-            request.extensions_mut().insert(info);
             request.extensions_mut().insert(service_authorized.clone());
             let (handler, stalls) = (Arc::clone(&handler), Arc::clone(&service_stalls));
             // Boxed, because hyper and tokio move the future several times.
@@ -255,7 +237,8 @@ impl<H: RequestHandler> ClientConnection<H> {
                 Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, http2, stalls)))
             })
         });
-        let http = http(http2, self.timeouts.idle);
+        let executor = EagerExecutor::default();
+        let http = http(executor.clone(), http2, self.timeouts.idle);
         let (stream, mut flusher) = coalesce_writes(stream);
         let connection = http.serve_connection(TokioIo::new(stream), service);
         tokio::pin!(connection);
@@ -266,7 +249,7 @@ impl<H: RequestHandler> ClientConnection<H> {
         let (mut draining, mut awaits_request, mut awaits_auth) = (false, true, http2);
         let ended = loop {
             tokio::select! {
-                ended = poll_fn(|cx| flusher.poll(connection.as_mut(), cx)) => break ended,
+                ended = poll_fn(|cx| flusher.poll(connection.as_mut(), || executor.has_tasks(), cx)) => break ended,
                 () = stopped(&mut stopping), if !draining => {
                     draining = true;
                     connection.as_mut().graceful_shutdown();
@@ -296,8 +279,8 @@ impl<H: RequestHandler> ClientConnection<H> {
 }
 
 /// Returns the HTTP settings for one version, which is already known from the first bytes or the TLS handshake.
-fn http(http2: bool, idle: Duration) -> auto::Builder<TokioExecutor> {
-    let mut http = auto::Builder::new(TokioExecutor::new());
+fn http(executor: EagerExecutor, http2: bool, idle: Duration) -> auto::Builder<EagerExecutor> {
+    let mut http = auto::Builder::new(executor);
     http.http1().timer(TokioTimer::new()).header_read_timeout(idle);
     http.http2().timer(TokioTimer::new()).keep_alive_interval(PING.0).keep_alive_timeout(PING.1);
     http.http2().max_frame_size(MAX_FRAME_BYTES);

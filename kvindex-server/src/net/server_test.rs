@@ -2,7 +2,6 @@
 //! limit.
 #![allow(clippy::unwrap_used)]
 
-use axum::Extension;
 use axum::routing::get;
 use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -31,7 +30,7 @@ struct Served {
     _folder: Option<Folder>,
 }
 
-/// Starts a server on `listen` that returns the properties of the connection.
+/// Starts a server on `listen`.
 fn open(listen: &str, limit: usize, tls: bool) -> Served {
     let (stop, stopping) = watch::channel(false);
     let metrics = NetMetrics::default();
@@ -53,7 +52,6 @@ fn open(listen: &str, limit: usize, tls: bool) -> Served {
         write: Duration::from_millis(400),
     };
     let limiter = ConnectionLimiter::new("public", limit, metrics.clone());
-    let show = |Extension(connected): Extension<ConnectionInfo>| async move { format!("{connected:?}") };
     let slow = || async {
         tokio::time::sleep(Duration::from_millis(400)).await;
         "slow"
@@ -63,7 +61,7 @@ fn open(listen: &str, limit: usize, tls: bool) -> Served {
         "known"
     };
     let router = axum::Router::new()
-        .route("/", get(show))
+        .route("/", get(|| async { "ok" }))
         .route("/slow", get(slow))
         .route("/known", get(known))
         .route("/large", get(|| async { vec![7u8; LARGE] }));
@@ -94,10 +92,10 @@ impl Served {
 
 #[tokio::test]
 async fn dual_stack_listener_reports_ipv4_addresses_of_ipv4_clients() {
-    let server = open("[::]:0", 10, false);
-    let (answer, _) = server.exchange(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    assert!(answer.contains("from: 127.0.0.1:") && answer.contains("tls: false"), "{answer}");
+    let listener = crate::net::listen("[::]:0".parse().unwrap()).unwrap();
+    let client = TcpStream::connect(("127.0.0.1", listener.local_addr().unwrap().port())).await.unwrap();
+    let (_, from, _) = ConnectionLimiter::new("public", 1, NetMetrics::default()).accept(&listener).await;
+    assert_eq!(from, client.local_addr().unwrap());
 }
 
 #[tokio::test]
@@ -193,7 +191,7 @@ type Sender = hyper::client::conn::http2::SendRequest<Body>;
 /// Connects an HTTP/2 client with this flow-control window. The returned task ends with the connection.
 async fn http2(server: &Served, window: u32) -> (Sender, tokio::task::JoinHandle<()>) {
     let socket = TcpStream::connect(server.address).await.unwrap();
-    let mut builder = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
+    let mut builder = hyper::client::conn::http2::Builder::new(hyper_util::rt::TokioExecutor::new());
     builder.initial_stream_window_size(window);
     let (sender, connection) = builder.handshake(TokioIo::new(socket)).await.unwrap();
     (sender, tokio::spawn(async move { drop(connection.await) }))

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use kvindex_core::{Generation, StreamId, StreamStamp, WorkerId};
+use kvindex_core::{Generation, StreamId, StreamRef, StreamStamp, WorkerId};
 
 use super::Node;
 use super::registry::RegisteredWorker;
@@ -60,7 +60,7 @@ impl IngestBridge {
     }
 
     /// Returns a function that looks up the state of a stream; `None` if the stream is not subscribed to.
-    pub(super) fn health_lookup(&self) -> impl Fn(&StreamId) -> Option<StreamHealth> {
+    pub(super) fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> Option<StreamHealth> {
         let statuses = self.handle.get().map(|handle| handle.lookup());
         move |stream| {
             let status = statuses.as_ref()?(stream)?;

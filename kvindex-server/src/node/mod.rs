@@ -23,7 +23,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use kvindex_core::{
-    Command, Index, IndexLimits, IndexStats, Outcome, Progress, Scratch, StreamId, StreamStamp, Usage,
+    Command, Index, IndexLimits, IndexStats, Outcome, Progress, StreamId, StreamRef, StreamStamp, Usage,
     WorkerId,
 };
 
@@ -60,8 +60,6 @@ pub struct Node {
     feed: Feed,
     metrics: Metrics,
     ingest: IngestBridge,
-    /// Buffers that queries reuse, to avoid allocations.
-    scratches: Mutex<Vec<Scratch>>,
     hot: HotPrefixTracker,
     max_workers: usize,
     cap: MemoryCap,
@@ -71,8 +69,8 @@ pub struct Node {
 
 /// State of the cluster that trust stamps depend on.
 pub(crate) trait ClusterHealth: std::fmt::Debug + Send + Sync {
-    /// Returns true if this node does not receive the log of the stream's shard.
-    fn is_cut_off(&self, stream: &StreamId) -> bool;
+    /// Returns true if this node does not receive the log of the worker's shard; with `None`, of some shard.
+    fn is_cut_off(&self, worker: Option<&WorkerId>) -> bool;
 
     /// Returns true if this node subscribes to the engines even while another node applies their events.
     fn subscribes_on_standby(&self) -> bool;
@@ -90,7 +88,6 @@ impl Node {
             feed: Feed::new(config.limits.watch_buffer),
             metrics,
             ingest: IngestBridge::default(),
-            scratches: Mutex::default(),
             hot: HotPrefixTracker::default(),
             max_workers: config.limits.workers,
             cap: MemoryCap::new(config),
@@ -220,9 +217,10 @@ impl Node {
 
     /// Returns a function that looks up the state of a stream in ingest. A stream without a source is pushed. A stream
     /// with a source that ingest does not follow counts as not connected.
-    fn health_lookup(&self) -> impl Fn(&StreamId) -> StreamHealth {
+    fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> StreamHealth {
         let cluster = self.cluster.get();
         let ingested_elsewhere = cluster.is_some_and(|cluster| !cluster.subscribes_on_standby());
+        let cut_off_from = cluster.filter(|cluster| cluster.is_cut_off(None));
         let (engines, registry) = (self.ingest.health_lookup(), self.registry.read());
         move |stream| {
             let health = match engines(stream) {
@@ -230,7 +228,7 @@ impl Node {
                 None if !ingested_elsewhere && registry.has_source(stream) => StreamHealth::default(),
                 None => StreamHealth::PUSHED,
             };
-            let cut_off = cluster.is_some_and(|cluster| cluster.is_cut_off(stream));
+            let cut_off = cut_off_from.is_some_and(|cluster| cluster.is_cut_off(Some(stream.worker)));
             StreamHealth { cut_off, ..health }
         }
     }

@@ -1,12 +1,13 @@
 //! Queries to the index. Results have trust stamps.
 
+use std::cell::RefCell;
 use std::time::Instant;
 
 use prometheus_client::registry::Registry;
 
 use kvindex_core::{
-    DpRank, IndexReader, PreparedQuery, Query, QueryError, Scratch, StreamId, StreamStamp, WorkerExplanation,
-    WorkerMatch,
+    DpRank, IndexReader, PreparedQuery, Query, QueryError, Scratch, StreamRef, StreamStamp,
+    WorkerExplanation, WorkerMatch,
 };
 
 use super::Node;
@@ -105,8 +106,7 @@ impl Node {
             })?;
         let health = self.health_lookup();
         let trusted = |matched: WorkerMatch| {
-            let stream = StreamId { worker: matched.worker.id.clone(), dp_rank: matched.dp_rank };
-            let trust = Trust::evaluate(&matched.stream, health(&stream));
+            let trust = Trust::evaluate(&matched.stream, health(matched.stream_id()));
             TrustedMatch { matched, trust }
         };
         let mut workers: Vec<TrustedMatch> = matches.workers.into_iter().map(trusted).collect();
@@ -140,9 +140,7 @@ impl Node {
             self.run_query(query, PreparedQuery::for_explain, true, PreparedQuery::explain)?;
         let health = self.health_lookup();
         let trusted = |worker: WorkerExplanation| {
-            let stream =
-                StreamId { worker: worker.matched.worker.id.clone(), dp_rank: worker.matched.dp_rank };
-            let trust = Trust::evaluate(&worker.matched.stream, health(&stream));
+            let trust = Trust::evaluate(&worker.matched.stream, health(worker.matched.stream_id()));
             (worker, trust)
         };
         Ok(ExplainResult {
@@ -207,36 +205,25 @@ impl Node {
         prepared.hash();
         let hash_us = micros_since(started);
         let index = locked.unwrap_or_else(|| self.index.read());
-        let mut scratch = self.scratches.lock().pop().unwrap_or_default();
-        let answered = answer(&mut prepared, &index.reader(), &mut scratch);
-        drop(index);
-        self.recycle_scratch(scratch);
-        Ok((answered, hash_us))
-    }
-
-    fn recycle_scratch(&self, scratch: Scratch) {
-        let mut scratches = self.scratches.lock();
-        if scratches.len() < MAX_SCRATCHES {
-            scratches.push(scratch);
-        }
+        Ok((SCRATCH.with_borrow_mut(|scratch| answer(&mut prepared, &index.reader(), scratch)), hash_us))
     }
 }
 
 fn listed_worker(
     definition: WorkerDefinition,
     indexed: &[(DpRank, StreamStamp, usize)],
-    health: &impl Fn(&StreamId) -> StreamHealth,
+    health: &impl Fn(StreamRef<'_>) -> StreamHealth,
 ) -> ListedWorker {
     let sourced = definition.streams.iter().map(|source| source.dp_rank);
     let mut ranks: Vec<DpRank> = sourced.chain(indexed.iter().map(|(rank, _, _)| *rank)).collect();
     ranks.sort_unstable();
     ranks.dedup();
     let stream = |dp_rank: DpRank| {
-        let stream = StreamId { worker: definition.spec.id.clone(), dp_rank };
+        let stream = StreamRef { worker: &definition.spec.id, dp_rank };
         let known = indexed.iter().find(|(rank, _, _)| *rank == dp_rank);
         let (stamp, blocks) = known.map(|(_, stamp, held)| (*stamp, *held)).unwrap_or_default();
         let source = definition.streams.iter().find(|source| source.dp_rank == dp_rank).cloned();
-        let health = health(&stream);
+        let health = health(stream);
         let trust = Trust::evaluate(&stamp, health);
         ListedStream { dp_rank, source, trust, blocks, hash_check: health.hash_check }
     };
@@ -251,5 +238,7 @@ fn micros_since(started: Instant) -> u64 {
     u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Maximum number of kept buffers: about the number of concurrent queries on a large machine.
-const MAX_SCRATCHES: usize = 64;
+thread_local! {
+    /// Buffers that the queries of a thread reuse.
+    static SCRATCH: RefCell<Scratch> = RefCell::default();
+}

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-use kvindex_core::{Command, Registration, StreamId, WorkerId};
+use kvindex_core::{Command, Registration, StreamId, StreamRef, WorkerId};
 
 use super::Node;
 use super::block_sizes::BlockSizes;
@@ -119,7 +119,7 @@ fn subscribe_error(error: &IngestError) -> RegisterError {
 pub(super) struct Registry {
     workers: BTreeMap<WorkerId, RegisteredWorker>,
     /// Streams that have a source. A query looks up every stream of its answer.
-    with_source: foldhash::HashSet<StreamId>,
+    with_source: hashbrown::HashSet<StreamId>,
     block_sizes: BlockSizes,
     /// Number of the last change on a node without a log.
     last: u64,
@@ -169,8 +169,8 @@ impl Registry {
     }
 
     /// Returns true if the worker has a source for this stream, so that kvindex subscribes to it.
-    pub(super) fn has_source(&self, stream: &StreamId) -> bool {
-        self.with_source.contains(stream)
+    pub(super) fn has_source(&self, stream: StreamRef<'_>) -> bool {
+        self.with_source.contains(&stream)
     }
 }
 

@@ -91,7 +91,7 @@ impl Groups {
     /// Returns the greatest common divisor of all block sizes, in tokens; 0 if none is known.
     pub(crate) fn unit(&self, configured: &[GroupSpec]) -> u32 {
         let common =
-            |unit, group: &AnnouncedGroup| if unit == group.unit { unit } else { gcd(unit, group.unit) };
+            |unit, group: &AnnouncedGroup| if unit == group.unit { unit } else { gcd(group.unit, unit) };
         let announced = self.0.iter().fold(0, common);
         configured.iter().fold(announced, |unit, group| gcd(unit, group.block_size))
     }

@@ -1,6 +1,7 @@
 //! Workers, their event streams, and the owners by which streams hold blocks.
 
 pub(crate) mod groups;
+pub(crate) mod models;
 pub(crate) mod owner_state;
 pub(crate) mod owners;
 
@@ -17,6 +18,7 @@ use crate::index::tree::Position;
 use crate::index::tree::owner_set::OwnerSlot;
 use crate::index::visits;
 use crate::index::workers::groups::Groups;
+use crate::index::workers::models::{Models, WorkerRef};
 use crate::index::workers::owner_state::{Map, OwnerBlocks};
 use crate::limits::MAX_OWNERS_PER_STREAM;
 use crate::worker::WorkerSpec;
@@ -119,8 +121,7 @@ pub(crate) struct Registry {
     workers: BTreeMap<WorkerId, u32>,
     entries: Vec<Option<WorkerEntry>>,
     free_entries: Vec<u32>,
-    /// Workers by tenant and model, each list in order of their ids. A query reads no other workers.
-    models: Map<u32, Vec<u32>>,
+    models: Models,
     /// Stream numbers by id. Every command needs this lookup.
     numbers: Map<StreamId, u32>,
     streams: Vec<Option<Stream>>,
@@ -135,14 +136,10 @@ impl Registry {
     pub(crate) fn register(&mut self, spec: WorkerSpec, number: Registration) {
         let spec = Arc::new(spec);
         let Some(known) = self.workers.get(&spec.id) else {
-            let (id, domain) = (spec.id.clone(), HashDomain::of(&spec.tenant, &spec.model));
-            let new = WorkerEntry { spec, registration: number, streams: BTreeMap::new() };
+            let new = WorkerEntry { spec: Arc::clone(&spec), registration: number, streams: BTreeMap::new() };
             let entry = slab_insert(&mut self.entries, &mut self.free_entries, new);
-            let same_model = self.models.entry(domain.0).or_default();
-            let is_before =
-                |other: &u32| self.entries[*other as usize].as_ref().is_some_and(|other| other.spec.id < id);
-            same_model.insert(same_model.partition_point(is_before), entry);
-            self.workers.insert(id, entry);
+            self.models.insert(entry, &spec);
+            self.workers.insert(spec.id.clone(), entry);
             return;
         };
         let Some(entry) = &mut self.entries[*known as usize] else { return };
@@ -152,6 +149,7 @@ impl Registry {
                 stream.profile = spec.profile();
             }
         }
+        self.models.insert(*known, &spec);
         entry.spec = spec;
     }
 
@@ -164,12 +162,17 @@ impl Registry {
         self.workers.values().filter_map(|entry| self.entry(*entry))
     }
 
-    /// Returns the workers of a tenant and model in order of their ids. O(those workers).
-    pub(crate) fn workers_of(&self, tenant: &str, model: &str) -> impl Iterator<Item = &WorkerEntry> {
-        let same_model = self.models.get(&HashDomain::of(tenant, model).0).map_or(&[][..], Vec::as_slice);
-        let workers = same_model.iter().filter_map(|entry| self.entry(*entry));
-        // Two models may have the same domain.
-        workers.filter(move |worker| worker.spec.model == model && worker.spec.tenant == tenant)
+    /// Returns a reference to the first worker of a tenant and model, and all its workers in order of their ids, each
+    /// with its position for [`WorkerRef::at`]. `None` if the model has no workers.
+    pub(crate) fn workers_of(
+        &self,
+        tenant: &str,
+        model: &str,
+    ) -> Option<(WorkerRef, impl Iterator<Item = (usize, &WorkerEntry)>)> {
+        let workers = self.models.get(tenant, model)?;
+        let entries =
+            workers.0.iter().enumerate().filter_map(|(at, (entry, _))| Some((at, self.entry(*entry)?)));
+        Some((WorkerRef::first(workers), entries))
     }
 
     fn entry(&self, entry: u32) -> Option<&WorkerEntry> {
@@ -186,13 +189,7 @@ impl Registry {
         let Some(entry) = self.workers.remove(id) else { return false };
         let Some(worker) = self.entries[entry as usize].take() else { return false };
         self.free_entries.push(entry);
-        let domain = HashDomain::of(&worker.spec.tenant, &worker.spec.model).0;
-        if let Some(same_model) = self.models.get_mut(&domain) {
-            same_model.retain(|other| *other != entry);
-            if same_model.is_empty() {
-                self.models.remove(&domain);
-            }
-        }
+        self.models.remove(entry, &worker.spec);
         for stream in worker.streams.into_values() {
             if let Some(gone) = self.streams[stream as usize].take() {
                 self.numbers.remove(&gone.id);
@@ -220,8 +217,7 @@ impl Registry {
             + tree_bytes::<WorkerId, u32>(self.workers.len())
             + vec_bytes::<Option<WorkerEntry>>(self.entries.capacity())
             + vec_bytes::<u32>(self.free_entries.capacity())
-            + allocated(self.models.allocation_size())
-            + self.models.values().map(|same_model| vec_bytes::<u32>(same_model.capacity())).sum::<usize>()
+            + self.models.heap_bytes()
             + allocated(self.numbers.allocation_size())
             + vec_bytes::<Option<Stream>>(self.streams.capacity())
             + vec_bytes::<Option<Owner>>(self.owners.capacity())

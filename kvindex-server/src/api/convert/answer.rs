@@ -34,11 +34,11 @@ impl MatchAnswer {
         let (tokens, workers) = (self.found.prompt_tokens, &self.found.workers);
         let mut bytes = Vec::with_capacity(128 * (1 + workers.len()));
         self.without_workers().encode_raw(&mut bytes);
-        let mut response = FieldWriter(&mut bytes);
+        let (mut response, mut describe) = (FieldWriter(&mut bytes), descriptions.writer());
         for worker in workers {
             // Fields may have any order, and concatenated messages are merged into one.
             response.message(1, |fields| {
-                descriptions.write(&worker.matched.worker, fields.0);
+                describe(&worker.matched.worker, fields.0);
                 write_match_fields(fields, worker, tokens);
             });
         }
@@ -330,7 +330,6 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use kvindex_core::{BatchSeq, Coverage, Doubt, DpRank, Generation, PodRef, StreamStamp, Tier, WorkerId};
-    use std::sync::Arc;
 
     use crate::node::TrustState;
 
@@ -343,7 +342,7 @@ mod tests {
         let tiers = [Tier::Device, Tier::Host].into_iter().take(blocks);
         let tiers = tiers.map(|tier| TierMatch { tier, blocks, prefix_blocks: blocks }).collect();
         let matched = WorkerMatch {
-            worker: Arc::new(worker),
+            worker: worker.into(),
             dp_rank: DpRank(blocks as u32),
             block_size: 16,
             matched_blocks: blocks,

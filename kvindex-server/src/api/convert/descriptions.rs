@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use kvindex_core::WorkerSpec;
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockReadGuard};
 use prost::Message;
 
 use super::answer::description;
@@ -23,19 +23,25 @@ struct CachedDescriptions {
 }
 
 impl DescriptionCache {
-    /// Appends a worker's description: an encoded `WorkerMatch` with only these fields set.
-    pub(super) fn write(&self, worker: &Arc<WorkerSpec>, out: &mut Vec<u8>) {
-        let address = Arc::as_ptr(worker).addr();
-        if let Some((_, encoded)) = self.0.read().workers.get(&address) {
-            return out.extend_from_slice(encoded);
+    /// Returns a function that appends a worker's description: an encoded `WorkerMatch` with only these fields set.
+    pub(super) fn writer(&self) -> impl FnMut(&Arc<WorkerSpec>, &mut Vec<u8>) {
+        let mut cache = self.0.read();
+        move |worker, out| {
+            if let Some((_, encoded)) = cache.workers.get(&Arc::as_ptr(worker).addr()) {
+                return out.extend_from_slice(encoded);
+            }
+            let encoded = description(worker).encode_to_vec();
+            out.extend_from_slice(&encoded);
+            RwLockReadGuard::unlocked(&mut cache, || self.insert(worker, encoded));
         }
-        let encoded = description(worker).encode_to_vec();
-        out.extend_from_slice(&encoded);
+    }
+
+    fn insert(&self, worker: &Arc<WorkerSpec>, encoded: Vec<u8>) {
         let mut cache = self.0.write();
         if cache.workers.len() >= cache.limit {
             cache.workers.retain(|_, (worker, _)| Arc::strong_count(worker) > 1);
             cache.limit = 2 * cache.workers.len() + 64;
         }
-        cache.workers.insert(address, (Arc::clone(worker), encoded));
+        cache.workers.insert(Arc::as_ptr(worker).addr(), (Arc::clone(worker), encoded));
     }
 }

@@ -9,6 +9,7 @@ const LENGTH_DELIMITED: u32 = 2;
 
 impl FieldWriter<'_> {
     /// Writes a number. 0 is the default, which is not written.
+    #[inline]
     pub(super) fn number(&mut self, field: u32, value: u64) {
         if value != 0 {
             self.optional(field, Some(value));
@@ -16,6 +17,7 @@ impl FieldWriter<'_> {
     }
 
     /// Writes a number of an `optional` field.
+    #[inline]
     pub(super) fn optional(&mut self, field: u32, value: Option<u64>) {
         if let Some(value) = value {
             self.varint((field << 3 | VARINT).into());
@@ -24,6 +26,7 @@ impl FieldWriter<'_> {
     }
 
     /// Writes a text, unless it is empty.
+    #[inline]
     pub(super) fn text(&mut self, field: u32, text: &str) {
         if !text.is_empty() {
             self.message(field, |fields| fields.0.extend_from_slice(text.as_bytes()));
@@ -31,6 +34,7 @@ impl FieldWriter<'_> {
     }
 
     /// Writes a message, or the next one of a `repeated` field.
+    #[inline]
     pub(super) fn message(&mut self, field: u32, write: impl FnOnce(&mut FieldWriter<'_>)) {
         self.varint((field << 3 | LENGTH_DELIMITED).into());
         let start = self.0.len();
@@ -46,6 +50,7 @@ impl FieldWriter<'_> {
         }
     }
 
+    #[inline]
     fn varint(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.0.push(value as u8 | 0x80);

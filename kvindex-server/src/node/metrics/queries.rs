@@ -54,7 +54,7 @@ impl QueryMetrics {
                 *count += 1;
             }
         }
-        for (counter, count) in self.by_state.iter().zip(counts) {
+        for (counter, count) in self.by_state.iter().zip(counts).filter(|(_, count)| *count > 0) {
             counter.inc_by(count);
         }
     }
