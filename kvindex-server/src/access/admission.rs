@@ -34,7 +34,7 @@ const ANSWER_SHARE: u32 = 4;
 const UNIT_BYTES: usize = 16 << 10;
 
 /// Units of work up to which a query may run in the task of its connection.
-const MAX_SHORT_UNITS: u64 = 16;
+const MAX_SHORT_UNITS: u64 = 8;
 
 /// Seconds that a unit of work holds a slot, until this is measured.
 const INITIAL_UNIT_S: f64 = 10e-6;
@@ -51,7 +51,7 @@ const MAX_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Minimum time between two queries that let other tasks run and sockets be read. Doing this for each query would cost
 /// half as much as the answer.
-const YIELD_INTERVAL: Duration = Duration::from_micros(200);
+const YIELD_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How long refused callers should wait before a retry.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);

@@ -229,7 +229,7 @@ enum DeadlineUpdate {
 
 struct LimitedRequestBody {
     body: Body,
-    /// Starts when the body first has to be waited for.
+    /// Starts at the first pending read.
     deadline: Option<Pin<Box<Sleep>>>,
     limits: BodyLimiter,
 }

@@ -1,17 +1,24 @@
 //! Answers short HTTP/2 calls in the task of their connection.
 //!
-//! hyper starts a task for each call. For a query, this takes longer than the answer, and a task on another core
-//! competes with the connection for its lock. Therefore the connection polls each call once, and only a call that is
-//! not finished then gets a task. A call must [`detach`] before long work, or it delays the rest of its connection.
+//! hyper starts a task for each call. For a short query, this adds a tenth to its CPU time, and a task on another
+//! core competes with the connection for its lock. Therefore the connection polls each call once, and only an unfinished
+//! call gets a task. A call must [`detach`] before long work, or it delays the rest of its connection.
 
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+/// Time after which a connection gives each further call a task, so that a busy connection uses several cores and its
+/// calls wait in the admission queue.
+const BUDGET: Duration = Duration::from_micros(500);
 
 thread_local! {
     static IN_CONNECTION: Cell<bool> = const { Cell::new(false) };
+    /// Time that calls have taken in the current poll of a connection.
+    static SPENT: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 /// Runs the calls of one connection.
@@ -22,6 +29,11 @@ pub(super) struct EagerExecutor {
 }
 
 impl EagerExecutor {
+    /// Renews the budget. Call it before each poll of the connection.
+    pub(super) fn begin_poll(&self) {
+        SPENT.set(Duration::ZERO);
+    }
+
     /// Returns true if a call of this connection is running in its own task.
     pub(super) fn has_tasks(&self) -> bool {
         Arc::weak_count(&self.tasks) > 0
@@ -31,18 +43,23 @@ impl EagerExecutor {
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for EagerExecutor {
     fn execute(&self, call: F) {
         let mut call = Box::pin(call);
-        IN_CONNECTION.set(true);
-        // No wake-up is lost, because a new task polls the call again. A panic ends only this call.
-        let poll = || call.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        let polled = catch_unwind(AssertUnwindSafe(poll));
-        IN_CONNECTION.set(false);
-        if let Ok(Poll::Pending) = polled {
-            let counted = Arc::downgrade(&self.tasks);
-            tokio::spawn(async move {
-                call.await;
-                drop(counted);
-            });
+        if SPENT.get() < BUDGET {
+            let started = Instant::now();
+            IN_CONNECTION.set(true);
+            // No wake-up is lost, because a new task polls the call again. A panic ends only this call.
+            let poll = || call.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            let polled = catch_unwind(AssertUnwindSafe(poll));
+            IN_CONNECTION.set(false);
+            SPENT.set(SPENT.get() + started.elapsed());
+            if !matches!(polled, Ok(Poll::Pending)) {
+                return;
+            }
         }
+        let counted = Arc::downgrade(&self.tasks);
+        tokio::spawn(async move {
+            call.await;
+            drop(counted);
+        });
     }
 }
 
@@ -66,16 +83,27 @@ mod tests {
 
     #[tokio::test]
     async fn call_runs_at_once_until_it_detaches() {
-        let (executor, (steps, mut done)) = (EagerExecutor::default(), mpsc::unbounded_channel());
+        let (executor, (steps, mut done)) = (EagerExecutor::default(), mpsc::channel(2));
         executor.execute(async move {
-            let _ = steps.send("before");
+            let _ = steps.try_send("before");
             detach().await;
-            let _ = steps.send("after");
+            let _ = steps.try_send("after");
         });
         assert_eq!(done.try_recv(), Ok("before"));
         assert!(done.is_empty() && executor.has_tasks());
         assert_eq!(done.recv().await, Some("after"));
         assert!(!executor.has_tasks());
+    }
+
+    #[tokio::test]
+    async fn calls_beyond_the_budget_get_tasks_until_the_next_poll() {
+        let executor = EagerExecutor::default();
+        executor.execute(async { std::thread::sleep(BUDGET) });
+        executor.begin_poll();
+        executor.execute(async { std::thread::sleep(BUDGET) });
+        assert!(!executor.has_tasks());
+        executor.execute(async {});
+        assert!(executor.has_tasks());
     }
 
     #[tokio::test]

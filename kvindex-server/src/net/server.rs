@@ -249,7 +249,10 @@ impl<H: RequestHandler> ClientConnection<H> {
         let (mut draining, mut awaits_request, mut awaits_auth) = (false, true, http2);
         let ended = loop {
             tokio::select! {
-                ended = poll_fn(|cx| flusher.poll(connection.as_mut(), || executor.has_tasks(), cx)) => break ended,
+                ended = poll_fn(|cx| {
+                    executor.begin_poll();
+                    flusher.poll(connection.as_mut(), || executor.has_tasks(), cx)
+                }) => break ended,
                 () = stopped(&mut stopping), if !draining => {
                     draining = true;
                     connection.as_mut().graceful_shutdown();
