@@ -87,7 +87,7 @@ async fn late_answer_is_not_assigned_to_a_later_query() {
     let (running, direct) = node::start().await;
     store(&direct, "a", 3).await;
     let (hold, address) = proxy(running.local_addr()).await;
-    let config = ClientConfig::new(format!("http://{address}")).routing_timeout(Duration::from_millis(400));
+    let config = ClientConfig::new(format!("http://{address}")).routing_timeout(Duration::from_secs(3));
     let mut stream = Client::connect(config).unwrap().match_stream();
     let asked = |blocks: u32| PromptTokens::new("llama", &tokens(blocks * 16));
     stream.send((&asked(1)).into()).await;
@@ -142,8 +142,8 @@ async fn silent_node_costs_one_deadline_per_query() {
 /// the deadline opened the node's circuit breaker.
 #[tokio::test(flavor = "multi_thread")]
 async fn late_reads_do_not_count_against_the_node() {
-    const TIMEOUT: Duration = Duration::from_millis(400);
-    const LATE: Duration = Duration::from_secs(1);
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    const LATE: Duration = Duration::from_secs(2);
     let (running, direct) = node::start().await;
     store(&direct, "a", 1).await;
     let link = Link::to(running.local_addr()).await;

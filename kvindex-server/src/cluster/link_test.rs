@@ -154,15 +154,22 @@ async fn only_idle_links_are_dropped() {
     let (address, _) = mute(true).await;
     let (quiet, _) = mute(true).await;
     let idle = Duration::from_millis(200);
-    let transport = GrpcTransport::new(LinkSettings { idle, ..LinkSettings::default() });
+    let transport =
+        GrpcTransport::new(LinkSettings { idle, keep_alive_timeout: SOON, ..LinkSettings::default() });
     call_error(&transport, &quiet, Duration::from_millis(20)).await;
     // One call that lasts longer than the idle time.
-    let long = call_error(&transport, &address, Duration::from_millis(900));
-    let (error, ()) = tokio::join!(long, async {
-        tokio::time::sleep(Duration::from_millis(700)).await;
-        assert_eq!(transport.links(), 1);
-    });
-    assert!(matches!(error, TransportError::Timeout { .. }), "{error}");
+    let links = async {
+        while transport.links() > 1 {
+            tokio::time::sleep(idle / 20).await;
+        }
+        tokio::time::sleep(idle * 4).await;
+        transport.links()
+    };
+    tokio::select! {
+        biased;
+        error = call_error(&transport, &address, SOON) => panic!("{error}"),
+        links = links => assert_eq!(links, 1),
+    }
     tokio::time::timeout(SOON, async {
         while transport.links() > 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;

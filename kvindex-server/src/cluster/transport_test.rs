@@ -20,13 +20,36 @@ const SOON: Duration = Duration::from_secs(60);
 /// Performs the action named by the request, and otherwise echoes it.
 #[derive(Default)]
 struct Script {
+    begun: AtomicUsize,
     finished: AtomicUsize,
+    /// Ends the calls "held" and "stand still".
+    released: std::sync::atomic::AtomicBool,
+}
+
+impl Script {
+    async fn wait_begun(&self, calls: usize) {
+        until(|| self.begun.load(Ordering::SeqCst) >= calls).await;
+    }
+}
+
+async fn until(condition: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !condition() {
+        assert!(began.elapsed() < SOON);
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
 
 impl PeerHandler for Script {
     fn handle(&self, request: Bytes) -> BoxFuture<'_, Bytes> {
         Box::pin(async move {
+            self.begun.fetch_add(1, Ordering::SeqCst);
             match &request[..] {
+                b"held" => {
+                    until(|| self.released.load(Ordering::SeqCst)).await;
+                    self.finished.fetch_add(1, Ordering::Relaxed);
+                    request
+                }
                 b"panic" => panic!("requested by the test"),
                 b"hang" => std::future::pending().await,
                 b"slow" => {
@@ -36,7 +59,10 @@ impl PeerHandler for Script {
                 }
                 b"stand still" => {
                     // This blocks the only thread of the server's runtime.
-                    std::thread::sleep(Duration::from_millis(400));
+                    let began = Instant::now();
+                    while !self.released.load(Ordering::SeqCst) && began.elapsed() < SOON {
+                        std::thread::sleep(Duration::from_millis(5));
+                    }
                     request
                 }
                 b"too much" => Bytes::from(vec![0; MAX_BODY + 1]),
@@ -164,20 +190,16 @@ async fn timed_out_call_still_runs_to_its_end() {
     let server = Server::start().await;
     let transport = GrpcTransport::default();
     let within = Duration::from_millis(100);
-    for request in ["hang", "slow"] {
-        let given_up = transport.call(&server.address, Bytes::from(request), within).await;
+    let began = Instant::now();
+    while server.script.begun.load(Ordering::SeqCst) == 0 && began.elapsed() < SOON {
+        let given_up = transport.call(&server.address, Bytes::from("held"), within).await;
         let expected = TransportError::Timeout { address: server.address.clone(), after: within };
         assert_eq!(given_up, Err(expected));
     }
     // Other calls are not delayed, and the slow call runs to its end.
     assert_eq!(call(&transport, &server.address, "x").await.unwrap(), "x");
-    tokio::time::timeout(SOON, async {
-        while server.script.finished.load(Ordering::Relaxed) == 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await
-    .unwrap();
+    server.script.released.store(true, Ordering::SeqCst);
+    until(|| server.script.finished.load(Ordering::Relaxed) > 0).await;
     server.kill();
 }
 
@@ -187,17 +209,21 @@ async fn stalled_node_keeps_its_connection() {
     let transport = GrpcTransport::default();
     let address = server.address.as_str();
     assert_eq!(call(&transport, address, "x").await.unwrap(), "x");
-    let (open, still, ()) =
-        tokio::join!(call(&transport, address, "slow"), call(&transport, address, "stand still"), async {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            let brief = Duration::from_millis(50);
-            let calls = (0..300).map(|_| transport.call(address, Bytes::from_static(b"x"), brief));
-            for given_up in join_all(calls).await {
-                assert!(matches!(given_up, Err(TransportError::Timeout { .. })), "{given_up:?}");
-            }
-        });
+    let stall = async {
+        server.script.wait_begun(2).await;
+        call(&transport, address, "stand still").await
+    };
+    let (open, still, ()) = tokio::join!(call(&transport, address, "held"), stall, async {
+        server.script.wait_begun(3).await;
+        let brief = Duration::from_millis(50);
+        let calls = (0..300).map(|_| transport.call(address, Bytes::from_static(b"x"), brief));
+        for given_up in join_all(calls).await {
+            assert!(matches!(given_up, Err(TransportError::Timeout { .. })), "{given_up:?}");
+        }
+        server.script.released.store(true, Ordering::SeqCst);
+    });
     // The server finds hundreds of cancelled calls. These two were not cancelled, and must succeed.
-    assert_eq!(open.unwrap(), "slow");
+    assert_eq!(open.unwrap(), "held");
     assert_eq!(still.unwrap(), "stand still");
     server.kill();
 }
@@ -243,7 +269,7 @@ async fn shutdown_finishes_open_calls() {
     let server = Server::start().await;
     let transport = GrpcTransport::default();
     let (open, ()) = tokio::join!(call(&transport, &server.address, "slow"), async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        server.script.wait_begun(1).await;
         server.stop.send_replace(true);
     });
     assert_eq!(open.unwrap(), "slow");
@@ -257,7 +283,7 @@ async fn shutdown_cancels_calls_that_never_end() {
     let server = Server::start().await;
     let transport = GrpcTransport::default();
     let (hanging, ()) = tokio::join!(call(&transport, &server.address, "hang"), async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        server.script.wait_begun(1).await;
         server.stop.send_replace(true);
     });
     assert!(!reason(hanging).is_empty());

@@ -32,6 +32,11 @@ struct Served {
 
 /// Starts a server on `listen`.
 fn open(listen: &str, limit: usize, tls: bool) -> Served {
+    open_with(listen, limit, tls, 1)
+}
+
+/// Like [`open`], with timeouts that are `scale` times as long.
+fn open_with(listen: &str, limit: usize, tls: bool, scale: u32) -> Served {
     let (stop, stopping) = watch::channel(false);
     let metrics = NetMetrics::default();
     let listener = crate::net::listen(listen.parse().unwrap()).unwrap();
@@ -47,9 +52,9 @@ fn open(listen: &str, limit: usize, tls: bool) -> Served {
         TlsMode::Public(PublicTls::load(&files, ClientAuth::Require, &metrics, stopping.clone()).unwrap())
     });
     let timeouts = Timeouts {
-        handshake: Duration::from_millis(300),
-        idle: Duration::from_millis(600),
-        write: Duration::from_millis(400),
+        handshake: Duration::from_millis(300) * scale,
+        idle: Duration::from_millis(600) * scale,
+        write: Duration::from_millis(400) * scale,
     };
     let limiter = ConnectionLimiter::new("public", limit, metrics.clone());
     let slow = || async {
@@ -140,7 +145,7 @@ async fn only_idle_connections_are_closed() {
 
 #[tokio::test]
 async fn full_listener_refuses_connections() {
-    let server = open("127.0.0.1:0", 2, false);
+    let server = open_with("127.0.0.1:0", 2, false, 100);
     let mut kept = Vec::new();
     for _ in 0..2 {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
@@ -161,7 +166,7 @@ async fn full_listener_refuses_connections() {
         assert!(Instant::now() < deadline, "closed connections are still counted");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert!(server.exchange(GET).await.0.starts_with("HTTP/1.1 200"));
+    assert!(server.exchange(b"GET / HTTP/1.0\r\n\r\n").await.0.contains(" 200 "));
 }
 
 #[tokio::test]

@@ -155,18 +155,39 @@ impl Fleet {
         }
     }
 
-    /// Plays the remaining records, calling `meanwhile` repeatedly.
+    /// Plays the recording in 60 parts, and calls `meanwhile` during each.
     fn play(&self, mut meanwhile: impl FnMut(usize)) {
-        let publisher = Arc::clone(&self.publisher);
-        let player = std::thread::spawn(move || publisher.play_all().unwrap());
-        for round in 0.. {
-            meanwhile(round);
-            if player.is_finished() {
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(10));
+        const PARTS: usize = 60;
+        let records = self.publisher.recording().records.len();
+        for part in 0..PARTS {
+            self.wait_received();
+            std::thread::scope(|scope| {
+                scope.spawn(|| self.play_until(records * (part + 1) / PARTS));
+                std::thread::sleep(Duration::from_millis(5));
+                meanwhile(part);
+            });
         }
-        player.join().unwrap();
+    }
+
+    /// Plays up to a position. An engine restarts only after the services have read its messages: without a replay
+    /// socket, a message that is read after the disconnect may start a generation of its own (docs/consistency.md).
+    fn play_until(&self, end: usize) {
+        let records = &self.publisher.recording().records;
+        for start in (self.publisher.position()..end).filter(|at| records[*at].seq == 0) {
+            self.publisher.play_until(start).unwrap();
+            self.wait_received();
+        }
+        self.publisher.play_until(end).unwrap();
+    }
+
+    fn wait_received(&self) {
+        let played = &self.publisher.recording().records[..self.publisher.position()];
+        for number in self.engines() {
+            let sent = played.iter().filter(|record| record.engine == number).count() as u64;
+            self.wait("messages received", |fleet| {
+                (0..fleet.services.len()).all(|s| fleet.status(s, number).received >= sent)
+            });
+        }
     }
 
     /// Leads streams that moved to standby again, and waits until the index has all batches of the engines' last runs.
@@ -213,14 +234,11 @@ fn leadership_moves_between_two_services_and_no_event_is_lost() {
         let fleet = Fleet::start("conv-a", slowly(), 2, with_replay);
         fleet.lead_all(0);
         let mut leader = 0;
-        let mut moves = 0;
         fleet.play(|_| {
             fleet.hand_over(leader, 1 - leader);
             leader = 1 - leader;
-            moves += 1;
         });
         fleet.assert_exact(leader);
-        assert!(moves > 10, "{moves} moves");
         fleet.assert_generations_follow_restarts();
     }
 }
@@ -229,17 +247,13 @@ fn leadership_moves_between_two_services_and_no_event_is_lost() {
 fn standby_takes_over_from_a_stopped_service_without_loss() {
     let mut fleet = Fleet::start("conv-a", slowly(), 2, false);
     fleet.lead_all(0);
-    let publisher = Arc::clone(&fleet.publisher);
-    let player = std::thread::spawn(move || publisher.play_all().unwrap());
-    fleet.wait("half of the records", |fleet| {
-        fleet.publisher.position() > fleet.publisher.recording().records.len() / 2
-    });
-    let stopped = fleet.services.remove(0);
-    stopped.shutdown();
-    // Simulates the duration of an election. Batches received meanwhile are buffered.
-    std::thread::sleep(Duration::from_millis(200));
+    let records = fleet.publisher.recording().records.len();
+    fleet.play_until(records / 2);
+    fleet.services.remove(0).shutdown();
+    // Batches that are received during the election are buffered.
+    fleet.play_until(records * 3 / 4);
     fleet.lead_all(0);
-    player.join().unwrap();
+    fleet.play_until(records);
     fleet.assert_exact(0);
     fleet.assert_generations_follow_restarts();
 }

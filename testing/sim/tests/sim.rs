@@ -3,8 +3,17 @@
 use kvindex_sim::Run;
 
 #[test]
-fn invariants_hold_for_24_seeds() {
-    for seed in 1..=24 {
+fn invariants_hold_for_seeds_1_to_12() {
+    check(1..=12);
+}
+
+#[test]
+fn invariants_hold_for_seeds_13_to_24() {
+    check(13..=24);
+}
+
+fn check(seeds: std::ops::RangeInclusive<u64>) {
+    for seed in seeds {
         let report = Run { seed, ..Run::default() }.execute();
         assert_eq!(report.violation, None, "seed {seed}: {}\n{}", report.plan, report.recent.join("\n"));
         assert!(

@@ -31,11 +31,18 @@ async fn token_rate_limit_does_not_affect_other_tokens() {
             ("match_batch", json!({"requests": [question()]})),
             ("hot_prefixes", json!({})),
         ];
+        let (began, mut refilled) = (std::time::Instant::now(), 0);
         for (call, request) in &calls {
             node.call(way, "brief", call, request.clone()).await.unwrap();
         }
         for (call, request) in &calls {
-            let refusal = node.call(way, "brief", call, request.clone()).await.unwrap_err();
+            let refusal = loop {
+                if let Err(refusal) = node.call(way, "brief", call, request.clone()).await {
+                    break refusal;
+                }
+                refilled += 1;
+                assert!(refilled <= began.elapsed().as_secs(), "more calls than the rate allows");
+            };
             is_limited(&refusal, "token \"brief\"");
             node.call(way, "root", call, request.clone()).await.unwrap();
         }
