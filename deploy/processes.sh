@@ -64,5 +64,5 @@ rendered_settings() {
         exit 0
     fi
     "$helm" template kvindex deploy/helm/kvindex --namespace ai-inference --values "deploy/helm/kvindex/values-$1.yaml" \
-        --show-only templates/config.yaml | sed -n 's/^    //p' | sed -n '/^# Written/,$p'
+        --set image.repository=kvindex --show-only templates/config.yaml | sed -n 's/^    //p' | sed -n '/^# Written/,$p'
 }

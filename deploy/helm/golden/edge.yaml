@@ -27,12 +27,14 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
-    # Engines: events and replay.
+    # Engines: events, replay and tokenizer.
     - to:
         - podSelector: {}
       ports:
         - {port: 5557, endPort: 5620, protocol: TCP}
         - {port: 6557, endPort: 6620, protocol: TCP}
+        - {port: 8000, endPort: 8000, protocol: TCP}
+        - {port: 30000, endPort: 30000, protocol: TCP}
     # The API server, which no pod selector matches.
     - ports:
         - {port: 443, protocol: TCP}
@@ -70,7 +72,7 @@ data:
     # Written by the Helm chart from its values.
     
     [discovery]
-    pod_selector = "openfuyao.com/engine"
+    pod_selector = "app.kubernetes.io/name!=kvindex"
     source = "kubernetes"
     
     [server]
@@ -228,7 +230,7 @@ spec:
       
       containers:
         - name: kvindex
-          image: "kvindex:0.1.0"
+          image: "registry.example/kvindex:0.1.0"
           imagePullPolicy: IfNotPresent
           args: ["serve"]
           env:

@@ -44,13 +44,15 @@ spec:
         - {port: peers, protocol: TCP}
         # For commands that are run in a pod and name another node.
         - {port: http, protocol: TCP}
-    # Engines: events and replay.
+    # Engines: events, replay and tokenizer.
     - to:
         - namespaceSelector: {}
         - ipBlock: {cidr: "192.0.2.0/24"}
       ports:
         - {port: 5557, endPort: 5620, protocol: TCP}
         - {port: 6557, endPort: 6620, protocol: TCP}
+        - {port: 8000, endPort: 8000, protocol: TCP}
+        - {port: 30000, endPort: 30000, protocol: TCP}
     # The API server, which no pod selector matches.
     - ports:
         - {port: 443, protocol: TCP}
@@ -364,7 +366,7 @@ spec:
               app.kubernetes.io/instance: kvindex
       containers:
         - name: kvindex
-          image: "kvindex:0.1.0"
+          image: "registry.example/kvindex:0.1.0"
           imagePullPolicy: IfNotPresent
           args: ["serve"]
           env:

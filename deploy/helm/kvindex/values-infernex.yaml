@@ -6,7 +6,3 @@ app:
 service:
   name: cache-indexer-service
   port: 8080
-image:
-  repository: registry.example/kvindex
-  tag: "0.1.0"
-  pullPolicy: Always

@@ -5,7 +5,7 @@ nameOverride: ""
 fullnameOverride: ""
 
 image:
-  repository: kvindex
+  repository: ""     # required, such as registry.example/kvindex
   tag: ""            # default: the chart's appVersion
   digest: ""         # sha256:...; takes precedence over tag
   pullPolicy: IfNotPresent
@@ -30,7 +30,7 @@ config:
   server:
     log_format: json
   discovery:
-    source: kubernetes
+    source: kubernetes      # without pod_selector: every pod of the namespace that publishes KV events
 
 # Static workers, written as [[workers]]: engines outside the cluster, or all engines if config.discovery.source is "off".
 staticWorkers: []
@@ -100,6 +100,8 @@ networkPolicy:
   enginePorts:
     - {from: 5557, to: 5620}
     - {from: 6557, to: 6620}
+    - {from: 8000, to: 8000}      # /tokenize, for prompts as text in the command line and the status page
+    - {from: 30000, to: 30000}    # the same for SGLang
   # Addresses of engines outside of the watched namespace: pods on the host's network, external machines.
   engineCIDRs: []
   # Addresses of the API server. Empty: any address with these ports.

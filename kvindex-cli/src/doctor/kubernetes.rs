@@ -43,6 +43,12 @@ fn check_selection(survey: &Survey, findings: &mut Findings) {
         selection.pods, survey.namespace, selection.selected, selection.engines, selection.starting
     );
     let next = "`kvindex discover --explain` shows what each pod lacks";
+    // A selector such as the chart's default only excludes pods, so it also matches other applications.
+    let is_broad = selection
+        .pod_selector
+        .as_deref()
+        .is_some_and(|terms| terms.split(',').all(|term| term.contains('!')));
+    let others = survey.pods.iter().filter(|pod| is_broad && pod.verdict.name() == "no_port").count();
     findings.push(match selection.no_engines_reason() {
         Some(why) => {
             let near = survey.nearest_text();
@@ -52,7 +58,7 @@ fn check_selection(survey: &Survey, findings: &mut Findings) {
                 next,
             )
         }
-        None if selection.engines < selection.selected => Finding::warning("discovery", what, next),
+        None if selection.engines + others < selection.selected => Finding::warning("discovery", what, next),
         None => Finding::ok("discovery", what),
     });
 }

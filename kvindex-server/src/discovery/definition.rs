@@ -1,5 +1,5 @@
 //! Converts a pod's ports, labels and container state into a worker definition, or gives the reason why the pod is not
-//! an engine.
+//! an engine. The engine's command line supplies values that labels, named ports and settings omit.
 //!
 //! A worker id consists of the pod's namespace and name and a digest of pod UID, container, container start and port. A
 //! container that restarts in the same pod becomes a different worker, because its cache is empty.
@@ -21,6 +21,8 @@ use crate::workers::{RawWorker, WorkerDefinition};
 const MAX_POD_NAME: usize = 170;
 /// Maximum length of label keys copied to the worker; Kubernetes allows 317 bytes.
 const MAX_LABEL: usize = kvindex_core::limits::MAX_NAME_BYTES;
+/// Port of the routing sidecar in decode pods of llm-d and KServe.
+const SIDECAR_PORT: u16 = 8000;
 
 /// An engine discovered in a pod.
 #[derive(Debug, Clone, PartialEq)]
@@ -113,10 +115,16 @@ fn publisher<'a>(pod: &'a Pod, config: &DiscoveryConfig) -> Result<(&'a Containe
         return Ok(found);
     }
     let Some(number) = ports.publish_number else {
+        let with_flags = |container: &'a Container| Some((container, container.flags.as_ref()?.event_port));
+        if let Some((container, port)) = pod.containers.iter().find_map(with_flags) {
+            let reason = "--kv-events-config must enable events, with an endpoint such as tcp://*:5557";
+            return Ok((container, port.ok_or_else(|| Verdict::Refused { reason: reason.into() })?));
+        }
         let declared: Vec<String> = pod.containers.iter().flat_map(|c| &c.ports).map(port_text).collect();
         let declared = if declared.is_empty() { "none declared".into() } else { declared.join(", ") };
         let reason = format!(
-            "no port is named {} ({declared}); rename the port, or set discovery.port_name or discovery.port",
+            "no container has --kv-events-config, and no port is named {} ({declared}); enable KV events, or set \
+             discovery.port_name or discovery.port",
             ports.publish
         );
         return Err(Verdict::NoPort { reason });
@@ -168,28 +176,36 @@ fn raw_worker(
     let label_value =
         |key: &str| pod.labels.get(key).or_else(|| pod.annotations.get(key)).map(String::as_str);
     let refused = |reason: String| Verdict::Refused { reason };
-    let Some(model) = label_value(&keys.model).filter(|model| !model.is_empty()) else {
-        return Err(refused(format!("there is no label or annotation {} with the model's name", keys.model)));
+    let flags = container.flags.clone().unwrap_or_default();
+    let Some(model) = label_value(&keys.model).filter(|model| !model.is_empty()).or(flags.model.as_deref())
+    else {
+        return Err(refused(format!(
+            "there is no label or annotation {} with the model's name, and no literal --served-model-name",
+            keys.model
+        )));
     };
-    let engine = roles::engine(label_value(&keys.engine)).map_err(|text| {
-        refused(format!("{}={text}: unsupported engine, must be vllm or sglang", keys.engine))
-    })?;
-    let ranks = match label_value(&keys.dp_size).unwrap_or("1").trim().parse::<u32>() {
-        Ok(ranks) if ranks > 0 => ranks,
-        _ => {
-            let text = label_value(&keys.dp_size).unwrap_or_default();
-            return Err(refused(format!("{}={text}: must be a number of at least 1", keys.dp_size)));
-        }
-    };
+    let engine =
+        roles::engine(label_value(&keys.engine).or(flags.is_sglang.then_some("sglang"))).map_err(|text| {
+            refused(format!("{}={text}: unsupported engine, must be vllm or sglang", keys.engine))
+        })?;
+    let ranks =
+        match label_value(&keys.dp_size).map_or(Ok(flags.ranks.unwrap_or(1)), |text| text.trim().parse()) {
+            Ok(ranks) if ranks > 0 => ranks,
+            _ => {
+                let text = label_value(&keys.dp_size).unwrap_or_default();
+                return Err(refused(format!("{}={text}: must be a number of at least 1", keys.dp_size)));
+            }
+        };
     let role = roles::role(label_value(&keys.role));
     if !roles::is_known(&role) {
         report.notes.push(format!("{}={role}: unknown role, passed on unchanged", keys.role));
     }
-    let replay = replay_port(container, config);
+    let replay = replay_port(container, config).or(flags.replay_port);
     if replay.is_none() {
-        report
-            .notes
-            .push(format!("no port is named {}: lost event batches cannot be replayed", config.ports.replay));
+        report.notes.push(format!(
+            "no replay_endpoint, and no port is named {}: lost event batches cannot be replayed",
+            config.ports.replay
+        ));
     }
     let http = http_port(pod, container, config);
     if http.is_none() {
@@ -243,7 +259,15 @@ fn replay_port(container: &Container, config: &DiscoveryConfig) -> Option<u16> {
 /// Returns the HTTP port of the engine's container, or else of any container: requests may go through a sidecar.
 fn http_port(pod: &Pod, container: &Container, config: &DiscoveryConfig) -> Option<u16> {
     let all = container.ports.iter().chain(pod.containers.iter().flat_map(|container| &container.ports));
-    all.into_iter().find(|port| port.name == config.ports.http).map(|port| port.number)
+    let named = all.into_iter().find(|port| port.name == config.ports.http).map(|port| port.number);
+    named.or_else(|| {
+        let own = container.flags.as_ref()?.http_port?;
+        let mut others =
+            pod.containers.iter().filter(|other| other.name != container.name).flat_map(|other| &other.ports);
+        let has_sidecar =
+            pod.labels.contains_key("llm-d.ai/role") && others.any(|port| port.number == SIDECAR_PORT);
+        Some(if has_sidecar { SIDECAR_PORT } else { own })
+    })
 }
 
 fn host(address: IpAddr) -> String {

@@ -35,6 +35,7 @@ pub(crate) fn pod(called: &str, address: &str) -> Pod {
             ports: vec![port("http", 8000), port("zmq-pub", 5557), port("zmq-replay", 5600)],
             run: Some(ContainerRun { started: 1010, restarts: 0, id: "containerd://1".into() }),
             waiting_reason: String::new(),
+            flags: None,
         }],
     }
 }

@@ -4,6 +4,7 @@
 //! `plan` compares these with the registered workers, and `reconciler` applies the difference. Only `kubernetes`
 //! depends on the API client, so the other modules are tested without it.
 
+mod command_line;
 mod condition;
 mod definition;
 mod dp_ranks;

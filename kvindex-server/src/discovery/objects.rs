@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use super::command_line::EngineFlags;
+
 /// Namespace and name of an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ObjectName {
@@ -48,6 +50,8 @@ pub(crate) struct Container {
     pub(crate) name: String,
     /// Declared TCP ports.
     pub(crate) ports: Vec<Port>,
+    /// `None` if the command line has no `--kv-events-config`.
+    pub(crate) flags: Option<EngineFlags>,
     /// The current run; `None` if the container is not running.
     pub(crate) run: Option<ContainerRun>,
     /// Reason why the container is not running, such as `CrashLoopBackOff`.

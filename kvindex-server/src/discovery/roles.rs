@@ -9,11 +9,11 @@ pub(crate) const DECODE: &str = "decode";
 /// Role of an engine that only runs prefill.
 pub(crate) const PREFILL: &str = "prefill";
 
-/// Returns the role for a label value. A missing label means `aggregate`, as do InferNex's spellings of it.
+/// Returns the role for a label value. A missing label means `aggregate`, as do InferNex's and llm-d's words for it.
 pub(crate) fn role(label: Option<&str>) -> String {
     let text = label.unwrap_or("").trim().to_ascii_lowercase();
     match text.as_str() {
-        "" | "aggregated" | "aggregate" | "aggreagted" => AGGREGATE.into(),
+        "" | "aggregated" | "aggregate" | "aggreagted" | "both" | "prefill-decode" => AGGREGATE.into(),
         _ => text,
     }
 }

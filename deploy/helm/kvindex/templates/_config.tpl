@@ -72,8 +72,9 @@ its section in front, such as discovery.resync. */}}
   {{- $config = merge (dict "discovery.source" "off") $config -}}
 {{- end -}}
 {{- if and (include "kvindex.discovers" .) (not (hasKey $config "discovery.pod_selector")) (not (hasKey $config "discovery.service_selector")) (not .Values.app.serviceDiscovery.labelSelector) -}}
-  {{- /* The label that InferNex's engine charts set on every engine. */ -}}
-  {{- $config = merge (dict "discovery.pod_selector" "openfuyao.com/engine") $config -}}
+  {{- if get $config "discovery.port" }}{{ fail "config.discovery.port needs config.discovery.pod_selector, or every pod would count as an engine" }}{{ end -}}
+  {{- /* All other pods. Only those that publish KV events become workers. */ -}}
+  {{- $config = merge (dict "discovery.pod_selector" (printf "app.kubernetes.io/name!=%s" (include "kvindex.name" .))) $config -}}
 {{- end -}}
 {{- if not .Values.cluster.enabled -}}
   {{- $config = merge (dict) $config (dict "server.snapshot_interval" "1m") -}}

@@ -46,7 +46,7 @@ spec:
         # For commands that are run in a pod and name another node.
         - {port: http, protocol: TCP}
     {{- end }}
-    # Engines: events and replay.
+    # Engines: events, replay and tokenizer.
     - to:
         {{- include "kvindex.enginePeers" . | nindent 8 }}
       ports:

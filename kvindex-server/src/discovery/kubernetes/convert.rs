@@ -7,6 +7,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::config::LabelKeys;
+use crate::discovery::command_line::EngineFlags;
 use crate::discovery::objects::{Container, ContainerRun, KubeService, ObjectName, Pod, Port, Slice};
 
 /// Label with the name of the Service that owns an EndpointSlice.
@@ -65,11 +66,20 @@ fn containers(spec: &core::PodSpec, status: &core::PodStatus) -> Vec<Container> 
             Container {
                 name: container.name.clone(),
                 ports: container.ports.iter().flatten().filter_map(port).collect(),
+                flags: flags(container),
                 run: status.and_then(current_run),
                 waiting_reason: status.and_then(waiting_reason).unwrap_or_default(),
             }
         })
         .collect()
+}
+
+fn flags(container: &core::Container) -> Option<EngineFlags> {
+    let arguments: Vec<&str> =
+        container.command.iter().chain(&container.args).flatten().map(String::as_str).collect();
+    let env =
+        container.env.iter().flatten().filter_map(|var| Some((var.name.as_str(), var.value.as_deref()?)));
+    EngineFlags::parse(&arguments, &env.collect())
 }
 
 fn port(port: &core::ContainerPort) -> Option<Port> {

@@ -1,0 +1,3 @@
+# refused with: image.repository is required
+image:
+  repository: ""

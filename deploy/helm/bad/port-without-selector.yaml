@@ -1,0 +1,4 @@
+# refused with: needs config.discovery.pod_selector
+config:
+  discovery:
+    port: 5557

@@ -1,0 +1,12 @@
+# llm-d. Its guide "precise prefix cache routing" enables KV events. The engines must bind their endpoint (tcp://*:5556,
+# "pod discovery") instead of connecting to llm-d's endpoint picker. Add a replay_endpoint if it is missing.
+config:
+  discovery:
+    pod_selector: llm-d.ai/role
+    # Only with separate prefill engines, because llm-d also labels aggregated engines as decode:
+    # label_role: llm-d.ai/role
+networkPolicy:
+  enginePorts:
+    - {from: 5556, to: 5620}
+    - {from: 6557, to: 6620}
+    - {from: 8000, to: 8000}
