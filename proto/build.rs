@@ -1,5 +1,5 @@
-//! Generates Rust code from the `.proto` files, without needing `protoc`. The messages of the public API also get JSON
-//! (serde) and OpenAPI (utoipa) support, so that gRPC and HTTP share one definition.
+//! Generates Rust code from the `.proto` files, without needing `protoc`. With the feature `server`, the messages of
+//! the public API also get JSON (serde) and OpenAPI (utoipa) support, so that gRPC and HTTP share one definition.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ const PACKAGES: [(&str, &str); 4] = [
 const ENCODED: &str = ".kvindex.v1.MatchResponse";
 
 /// Messages sent by clients. Unknown JSON fields are rejected, so that a mistyped name is not silently ignored.
-const REQUESTS: [&str; 19] = [
+const REQUESTS: [&str; 21] = [
     "ClusterStatusRequest",
     "RemoveNodeRequest",
     "SetVoterRequest",
@@ -36,6 +36,8 @@ const REQUESTS: [&str; 19] = [
     "WatchRequest",
     "RegisterRequest",
     "UnregisterRequest",
+    "ClearRequest",
+    "TokenizeRequest",
     "PublishRequest",
     "PublishEvent",
     "BlockExtraKeys",
@@ -69,26 +71,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         servers = servers.extern_path(package, module);
     }
     servers.compile_fds(descriptors.clone())?;
-    let mut build = tonic_prost_build::configure()
-        .build_server(false)
-        .bytes(".")
-        .btree_map(".")
-        .message_attribute(PUBLIC, JSON)
-        .message_attribute(PUBLIC, "#[serde(default)]")
-        .enum_attribute(PUBLIC, JSON)
-        .enum_attribute(PUBLIC, "#[serde(rename_all = \"lowercase\")]");
+    let mut build = tonic_prost_build::configure().build_server(false).bytes(".").btree_map(".");
+    if !cfg!(feature = "server") {
+        return Ok(build.compile_fds(descriptors)?);
+    }
+    build = build.message_attribute(PUBLIC, JSON).message_attribute(PUBLIC, "#[serde(default)]");
     for name in REQUESTS {
         build = build.message_attribute(format!(".kvindex.v1.{name}"), "#[serde(deny_unknown_fields)]");
     }
     for field in BYTES {
         let path = format!(".kvindex.v1.{field}");
         build = build
-            .field_attribute(&path, "#[serde(with = \"crate::json::base64_bytes\")]")
+            .field_attribute(&path, "#[serde(with = \"crate::base64_bytes\")]")
             .field_attribute(&path, "#[schema(value_type = String, format = Byte)]");
     }
-    build
-        .field_attribute(".kvindex.v1.Trust.state", "#[serde(with = \"crate::json::trust_state\")]")
-        .field_attribute(".kvindex.v1.Trust.state", "#[schema(value_type = TrustState)]")
-        .compile_fds(descriptors)?;
-    Ok(())
+    Ok(build.compile_fds(descriptors)?)
 }

@@ -190,9 +190,7 @@ fn page_head(servers: &[Server]) -> String {
         "# CPU time per query\n\n\
          Written by `kvindex-bench cpu --out docs/benchmarks/cpu.md` (profile `dist`). The *empty call* is answered by \
          a `tonic` service with empty messages and without kvindex. All servers run on one core and are queried from \
-         another one. The profile of a short query is flat: kvindex's own code takes about a fifth of the time, and \
-         the kernel, HTTP/2 and the runtime most of the rest. With 32,000 tokens, hashing and copying the 128 kB take \
-         about a third.\n\n\
+         another one. [Notes on the targets](missed-targets.md).\n\n\
          CPU time per query, as a multiple of an empty call. {WORKERS} workers, all in the answer; {CONNECTIONS} \
          connections with {IN_FLIGHT} concurrent queries each.\n\n\
          | query | empty call, µs |{others} target |\n\

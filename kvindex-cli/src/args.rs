@@ -7,33 +7,40 @@ use std::process::ExitCode;
 
 pub(crate) use crate::demo::Output;
 use crate::{
-    ask, cluster, config, connect, demo, discover, doctor, dump, examples, explain, man, output, replay,
-    router, serve, token, top, watch, workers,
+    ask, cluster, config, connect, demo, discover, doctor, dump, explain, help, man, output, replay, router,
+    serve, token, top, watch, workers,
 };
 
 /// KV-cache index for LLM inference routers: shows how much of a prompt each worker has cached.
 #[derive(Debug, Parser)]
 #[command(name = "kvindex", version, about, after_help = EXIT_CODES)]
 pub(crate) struct Cli {
-    /// Output format: tables, or the response messages as JSON
-    #[arg(long, global = true, value_enum, default_value = "table", env = "KVINDEX_OUTPUT")]
+    /// Output format
+    #[arg(
+        long,
+        global = true,
+        value_enum,
+        default_value = "table",
+        env = "KVINDEX_OUTPUT",
+        value_name = "FORMAT"
+    )]
     pub(crate) output: Output,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
 const EXIT_CODES: &str =
-    "Exit codes: 0 success, 1 failure or mismatch, 2 usage or configuration error, 3 server unreachable.";
+    "Exit codes: 0 success, 1 failure, 2 wrong usage, 3 server unreachable, 4 query cannot match.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a node: index the KV events of engines and answer queries of routers
+    /// Run a node: index KV events and answer queries
     ///
     /// Each key can be set in the configuration file, in the environment and as a flag. `--discovery-namespace` is
     /// KVINDEX_DISCOVERY_NAMESPACE, and `namespace` in the file's section `[discovery]`. `--listen` is KVINDEX_LISTEN,
     /// and `listen` in `[server]`. Flags override the environment, which overrides the file.
     Serve(Box<serve::ServeArgs>),
-    /// Play a recording of real engines into a node and compare its answers with the engines' own
+    /// Route two requests, then check the index against recorded engines
     Demo(demo::DemoArgs),
     /// Show how much of a prompt each worker has cached
     Match(Box<ask::MatchArgs>),
@@ -46,18 +53,23 @@ pub(crate) enum Command {
     /// Register a worker
     Register(Box<workers::RegisterArgs>),
     /// Unregister a worker and remove its blocks from the index
-    Unregister(workers::UnregisterArgs),
-    /// Show the status of a cluster, or change its members, voters and leaders
+    Unregister(workers::OneWorkerArgs),
+    /// Remove a worker's blocks after its engine slept or loaded new weights
+    ///
+    /// The worker stays registered, and its later events are applied. It is `rebuilding` until its engine announces a
+    /// cleared cache or restarts. The engine itself is not changed.
+    Clear(workers::OneWorkerArgs),
+    /// Show or change the nodes of a cluster
     Cluster(cluster::ClusterArgs),
     /// Show or check the configuration of a node, or list all keys
     Config(config::ConfigArgs),
-    /// Check a node's configuration, machine, network and engines for problems
+    /// Check a node's configuration, machine, network and engines
     Doctor(Box<doctor::DoctorArgs>),
     /// Show which pods Kubernetes discovery accepts as engines
     Discover(Box<discover::DiscoverArgs>),
     /// Print changes of the index as they happen
     Watch(watch::WatchArgs),
-    /// Run the reference router, which sends each request to the engine with the least to compute
+    /// Run the reference router or simulated engines
     Router(router::RouterArgs),
     /// Publish a recording over ZeroMQ, as live engines would
     Replay(replay::ReplayArgs),
@@ -80,10 +92,10 @@ pub(crate) struct CompletionsArgs {
 /// Connection to a node.
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// URL of the node
+    /// Node to query
     #[arg(
         long,
-        value_name = "URL",
+        value_name = "ADDR",
         env = "KVINDEX_SERVER",
         default_value = connect::DEFAULT_SERVER,
         help_heading = "Server"
@@ -128,10 +140,17 @@ pub(crate) struct ServerArgs {
     pub(crate) timeout_ms: u64,
 }
 
+impl ServerArgs {
+    /// Returns the complete URL of the node. An invalid address is reported when the client connects.
+    pub(crate) fn url(&self) -> String {
+        kvindex_client::server_url(&self.server, self.ca.is_some()).unwrap_or_default()
+    }
+}
+
 /// Prints a completion script.
 pub(crate) fn completions(args: &CompletionsArgs) -> anyhow::Result<ExitCode> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut examples::command(), "kvindex", &mut script);
+    clap_complete::generate(args.shell, &mut help::command(), "kvindex", &mut script);
     output::write(&script)?;
     Ok(ExitCode::SUCCESS)
 }

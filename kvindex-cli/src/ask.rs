@@ -28,7 +28,7 @@ pub(crate) struct MatchArgs {
 
 pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
     let request = v1::MatchRequest {
-        prompt: Some(args.prompt.message()?),
+        prompt: None,
         labels: args.filter.labels(),
         candidates: args.filter.candidates,
         role: args.filter.role,
@@ -40,14 +40,18 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
         consistency: args.filter.consistency.unwrap_or_default(),
         report_applied: false,
     };
-    let answer = with_client(&args.server, async |client| Ok(client.match_prompt(request).await))?;
+    let answer = with_client(&args.server, async |client| {
+        let prompt = Some(args.prompt.message(&client, &args.server).await?);
+        Ok(client.match_prompt(v1::MatchRequest { prompt, ..request }).await)
+    })?;
     let response = match answer {
         Answer::Known(response) => response,
         Answer::Unknown { reason } => return Err(failure::from_unknown(&args.server.server, &reason)),
     };
     match format {
         Output::Json => output::json_line(&response)?,
+        Output::Table if response.no_match.is_some() => {}
         Output::Table => output::line(&tables::matches(&response))?,
     }
-    Ok(ExitCode::SUCCESS)
+    failure::check_no_match(response.no_match)
 }

@@ -1,6 +1,6 @@
 //! Error messages and exit codes.
 
-use kvindex_client::{CallError, UnknownReason};
+use kvindex_client::{CallError, UnknownReason, v1};
 use std::fmt;
 use std::io;
 use std::process::ExitCode;
@@ -16,12 +16,16 @@ pub(crate) enum Failure {
     Unreachable { server: String, reason: String },
     /// The Kubernetes API server is unreachable: exit code 3.
     NoApiServer(String),
+    /// The query cannot match: exit code 4.
+    NoMatch(String),
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Usage(message) | Self::NoApiServer(message) => f.write_str(message),
+            Self::Usage(message) | Self::NoApiServer(message) | Self::NoMatch(message) => {
+                f.write_str(message)
+            }
             Self::Unreachable { server, reason } => {
                 write!(f, "{reason}\nis `kvindex serve` running at {server}? (--server, KVINDEX_SERVER)")
             }
@@ -34,6 +38,11 @@ impl std::error::Error for Failure {}
 /// Creates a usage error.
 pub(crate) fn usage(message: impl Into<String>) -> anyhow::Error {
     Failure::Usage(message.into()).into()
+}
+
+/// Returns an error if the node reports that the query cannot match.
+pub(crate) fn check_no_match(no_match: Option<v1::NoMatch>) -> anyhow::Result<ExitCode> {
+    no_match.map_or(Ok(ExitCode::SUCCESS), |no_match| Err(Failure::NoMatch(no_match.message).into()))
 }
 
 /// Creates the error of a failed admin call to `server`.
@@ -77,6 +86,15 @@ fn next_step(code: &str) -> &'static str {
     }
 }
 
+/// Joins an error and its causes. Many errors already contain the text of their cause, which is not repeated.
+fn message(error: &anyhow::Error) -> String {
+    let causes = error.chain().skip(1).map(ToString::to_string);
+    causes.fold(
+        error.to_string(),
+        |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") },
+    )
+}
+
 /// Prints an error and returns its exit code.
 pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
     let is_closed_pipe = |cause: &io::Error| cause.kind() == io::ErrorKind::BrokenPipe;
@@ -84,10 +102,11 @@ pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
         // The reader closed the pipe, as in `kvindex watch | head`.
         return ExitCode::SUCCESS;
     }
-    eprintln!("error: {}", printable::lines(&format!("{error:#}")));
+    eprintln!("error: {}", printable::lines(&message(error)));
     match error.downcast_ref() {
         Some(Failure::Usage(_)) => ExitCode::from(2),
         Some(Failure::Unreachable { .. } | Failure::NoApiServer(_)) => ExitCode::from(3),
+        Some(Failure::NoMatch(_)) => ExitCode::from(4),
         None => ExitCode::FAILURE,
     }
 }

@@ -10,10 +10,10 @@ mod discover;
 mod doctor;
 mod dump;
 mod engine_args;
-mod examples;
 mod explain;
 mod failure;
 mod hash_args;
+mod help;
 mod man;
 mod output;
 mod paint;
@@ -40,7 +40,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     // `Cli::parse` would print the help without the examples.
-    let cli = Cli::from_arg_matches(&examples::command().get_matches()).unwrap_or_else(|error| error.exit());
+    let cli = Cli::from_arg_matches(&help::command().get_matches()).unwrap_or_else(|error| error.exit());
     run(cli).unwrap_or_else(|error| failure::report(&error))
 }
 
@@ -50,11 +50,12 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Serve(args) => serve::run(&args),
         Command::Demo(args) => demo::run(args, output),
         Command::Match(args) => ask::run(*args, output),
-        Command::Explain(args) => explain::run(*args, output),
+        Command::Explain(args) => explain::run(&args, output),
         Command::Top(args) => top::run(&args, output),
         Command::Workers(args) => workers::list(args, output),
         Command::Register(args) => workers::register(*args, output),
         Command::Unregister(args) => workers::unregister(&args, output),
+        Command::Clear(args) => workers::clear(&args, output),
         Command::Config(args) => config::run(&args, output),
         Command::Cluster(args) => cluster::run(args, output),
         Command::Doctor(args) => doctor::run(&args, output),

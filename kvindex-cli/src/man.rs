@@ -5,7 +5,7 @@ use clap::Args;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::{examples, output};
+use crate::{help, output};
 
 /// Generate the manual pages.
 #[derive(Debug, Args)]
@@ -16,7 +16,7 @@ pub(crate) struct ManArgs {
 }
 
 pub(crate) fn run(args: &ManArgs) -> anyhow::Result<ExitCode> {
-    let command = examples::command().disable_help_subcommand(true);
+    let command = help::command().disable_help_subcommand(true);
     let Some(dir) = &args.dir else {
         let mut page = Vec::new();
         clap_mangen::Man::new(command).render(&mut page)?;

@@ -8,6 +8,16 @@ pub(crate) fn name(text: &str) -> Cow<'_, str> {
     escape(text, is_harmful)
 }
 
+/// Escapes a name and shortens it to `width` characters. Removes the middle, because names of pods differ at the end.
+pub(crate) fn shortened(text: &str, width: usize) -> String {
+    let mut chars: Vec<char> = name(text).chars().collect();
+    if chars.len() > width.max(1) {
+        let head = width / 3;
+        chars.splice(head..=head + chars.len() - width.max(1), ['…']);
+    }
+    chars.into_iter().collect()
+}
+
 /// Escapes a text of several lines.
 pub(crate) fn lines(text: &str) -> Cow<'_, str> {
     escape(text, |c| c != '\n' && is_harmful(c))
@@ -55,6 +65,14 @@ fn is_harmful(c: char) -> bool {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_names_keep_their_start_and_their_end() {
+        assert_eq!(
+            [0, 1, 9, 13].map(|width| shortened("vllm-llama-x7", width)),
+            ["…", "…", "vll…ma-x7", "vllm-llama-x7"]
+        );
+    }
 
     #[test]
     fn terminal_control_characters_are_escaped() {

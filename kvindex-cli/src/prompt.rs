@@ -3,14 +3,16 @@
 use anyhow::Context;
 use clap::{ArgGroup, Args};
 use kvindex_client::v1::{self, PromptItem};
-use kvindex_client::{PromptHashes, PromptTokens};
+use kvindex_client::{CallError, Client, PromptHashes, PromptTokens};
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_PROMPT_TOKENS};
 use kvindex_server::tokenizer::{MAX_TEXT_BYTES, TextTokenizer};
-use std::collections::BTreeMap;
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead, BufReader, Read};
+use std::path::PathBuf;
 
-use crate::failure;
+use crate::args::ServerArgs;
+use crate::failure::{self, Failure};
 
 /// Size limit of a file with token IDs: 12 bytes per token, enough for `4294967295,` and a space.
 const MAX_FILE_BYTES: u64 = MAX_PROMPT_TOKENS as u64 * 12;
@@ -18,22 +20,29 @@ const MAX_FILE_BYTES: u64 = MAX_PROMPT_TOKENS as u64 * 12;
 /// Defines the prompt.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("by").required(true).multiple(false)
-    .args(["tokens", "tokens_file", "text", "text_file", "sequence_hashes", "engine_hashes"])))]
+    .args(["tokens", "tokens_file", "text", "text_file", "request", "sequence_hashes", "engine_hashes"])))]
 #[command(next_help_heading = "Prompt")]
 pub(crate) struct PromptArgs {
     /// Prompt as token IDs, such as 1,2,3
     #[arg(long, value_name = "IDS")]
     tokens: Option<String>,
-    /// File with token IDs, as a JSON array or separated by commas or white space; - for standard input
+    /// File with token IDs; - for standard input
+    ///
+    /// A JSON array, or IDs separated by commas or white space.
     #[arg(long, value_name = "PATH")]
     tokens_file: Option<String>,
-    /// Prompt as text; requires --tokenizer; no chat template is applied
-    #[arg(long, requires = "tokenizer")]
+    /// Prompt as text, without chat template; an engine tokenizes it
+    #[arg(long)]
     text: Option<String>,
-    /// File with the prompt as text; - for standard input; requires --tokenizer
-    #[arg(long, value_name = "PATH", requires = "tokenizer")]
+    /// File with the prompt as text; - for standard input
+    #[arg(long, value_name = "PATH")]
     text_file: Option<String>,
-    /// The model's tokenizer.json, to convert text to token IDs
+    /// File with a chat or completions request as JSON; - for standard input
+    ///
+    /// Only its `prompt`, or its `messages` and `tools`, are used. An engine applies the chat template.
+    #[arg(long, value_name = "PATH")]
+    request: Option<String>,
+    /// The model's tokenizer.json, to tokenize text without an engine
     #[arg(long, value_name = "PATH", env = "KVINDEX_TOKENIZER")]
     tokenizer: Option<PathBuf>,
     /// Prompt as sequence hashes of its blocks, decimal or 0x…; requires --block-size
@@ -42,9 +51,9 @@ pub(crate) struct PromptArgs {
     /// Prompt as the engine's own block hashes, decimal or 0x…; requires --block-size
     #[arg(long, value_name = "HASHES", requires = "block_size")]
     engine_hashes: Option<String>,
-    /// Model name, as registered for the workers
+    /// Model name; optional if the workers serve only one
     #[arg(long)]
-    model: String,
+    model: Option<String>,
     /// Tenant of the workers [default: default]
     #[arg(long)]
     tenant: Option<String>,
@@ -66,7 +75,7 @@ pub(crate) struct PromptArgs {
 }
 
 /// Selects workers.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Filter")]
 pub(crate) struct FilterArgs {
     /// Show only this worker, by ID or address; repeatable
@@ -99,81 +108,180 @@ impl FilterArgs {
     }
 }
 
+/// A prompt as the user gave it.
+pub(crate) enum PromptInput {
+    Tokens(Vec<u32>),
+    Text(String),
+    /// A chat completions request as JSON.
+    Chat(String),
+    SequenceHashes(Vec<u64>),
+    EngineHashes(Vec<u64>),
+}
+
+impl PromptInput {
+    /// Parses an array of token IDs, a string, or a request with `prompt` or `messages`.
+    pub(crate) fn from_json(json: &str) -> anyhow::Result<Self> {
+        let mut value: Value =
+            serde_json::from_str(json).map_err(|error| failure::usage(format!("not valid JSON: {error}")))?;
+        if value.get("messages").is_some() {
+            return Ok(Self::Chat(json.into()));
+        }
+        match value.get_mut("prompt").map(Value::take).unwrap_or(value) {
+            Value::String(text) => Ok(Self::Text(text)),
+            ids => serde_json::from_value(ids).map(Self::Tokens).map_err(|_| {
+                failure::usage(
+                    "must be an array of token IDs, a string, or a request with `prompt` or `messages`",
+                )
+            }),
+        }
+    }
+}
+
+/// Converts prompts to request messages.
+pub(crate) struct PromptConverter<'a> {
+    args: &'a PromptArgs,
+    model: String,
+    tokenizer: Option<TextTokenizer>,
+    client: &'a Client,
+    server: &'a str,
+}
+
 impl PromptArgs {
     /// Returns the prompt as a request message.
-    pub(crate) fn message(&self) -> anyhow::Result<v1::Prompt> {
-        let block_size = self.block_size.unwrap_or(0);
-        let model = self.model.as_str();
-        let prompt = if let Some(text) = &self.sequence_hashes {
-            let hashes = hashes_of("--sequence-hashes", text)?;
-            PromptHashes::sequence(model, block_size, hashes).message().clone()
-        } else if let Some(text) = &self.engine_hashes {
-            let hashes = hashes_of("--engine-hashes", text)?;
-            PromptHashes::engine(model, block_size, hashes).message().clone()
+    pub(crate) async fn message(&self, client: &Client, server: &ServerArgs) -> anyhow::Result<v1::Prompt> {
+        let input = self.input()?;
+        self.converter(client, server).await?.message(input).await
+    }
+
+    pub(crate) async fn converter<'a>(
+        &'a self,
+        client: &'a Client,
+        server: &'a ServerArgs,
+    ) -> anyhow::Result<PromptConverter<'a>> {
+        let has_numbers = [&self.tokens, &self.tokens_file, &self.sequence_hashes, &self.engine_hashes]
+            .iter()
+            .any(|flag| flag.is_some());
+        let tokenizer =
+            self.tokenizer.as_deref().filter(|_| !has_numbers).map(TextTokenizer::open).transpose();
+        let tokenizer = tokenizer.map_err(|error| failure::usage(format!("--tokenizer: {error}")))?;
+        let model = match &self.model {
+            Some(model) => model.clone(),
+            None => self.only_model(client, &server.server).await?,
+        };
+        Ok(PromptConverter { args: self, model, tokenizer, client, server: &server.server })
+    }
+
+    async fn only_model(&self, client: &Client, server: &str) -> anyhow::Result<String> {
+        let request =
+            v1::ListWorkersRequest { model: None, tenant: Some(self.tenant.clone().unwrap_or_default()) };
+        let listed = client.list_workers(request).await.map_err(|error| failure::from_call(server, error))?;
+        let models: BTreeSet<String> = listed.workers.into_iter().map(|worker| worker.model).collect();
+        match Vec::from_iter(models).as_slice() {
+            [] => Err(Failure::NoMatch("no workers are registered for this tenant".into()).into()),
+            [only] => Ok(only.clone()),
+            several => {
+                Err(failure::usage(format!("--model is required; known models: {}", several.join(", "))))
+            }
+        }
+    }
+
+    fn input(&self) -> anyhow::Result<PromptInput> {
+        let text = |flag: &str, text: String| match text.as_str() {
+            "" => Err(failure::usage(format!("{flag}: the text is empty"))),
+            _ => Ok(PromptInput::Text(text)),
+        };
+        if let Some(list) = &self.sequence_hashes {
+            hashes_of("--sequence-hashes", list).map(PromptInput::SequenceHashes)
+        } else if let Some(list) = &self.engine_hashes {
+            hashes_of("--engine-hashes", list).map(PromptInput::EngineHashes)
+        } else if let Some(given) = &self.text {
+            text("--text", given.clone())
+        } else if let Some(path) = &self.text_file {
+            text("--text-file", read_text("--text-file", path, MAX_TEXT_BYTES as u64)?)
+        } else if let Some(path) = &self.request {
+            PromptInput::from_json(&read_text("--request", path, MAX_FILE_BYTES)?).context("--request")
+        } else if let Some(path) = &self.tokens_file {
+            tokens_of("--tokens-file", &read_text("--tokens-file", path, MAX_FILE_BYTES)?)
         } else {
-            PromptTokens::new(model, &self.token_ids()?).message().clone()
+            tokens_of("--tokens", self.tokens.as_deref().unwrap_or_default())
+        }
+    }
+}
+
+impl PromptConverter<'_> {
+    pub(crate) async fn message(&self, input: PromptInput) -> anyhow::Result<v1::Prompt> {
+        let (args, model, block_size) = (self.args, self.model.as_str(), self.args.block_size.unwrap_or(0));
+        let of_tokens = |ids: Vec<u32>| PromptTokens::new(model, &ids).message().clone();
+        let prompt = match input {
+            PromptInput::Tokens(ids) => of_tokens(ids),
+            PromptInput::Text(text) => of_tokens(match &self.tokenizer {
+                Some(local) => local.token_ids(&text).map_err(|error| failure::usage(error.to_string()))?,
+                None => self.tokenize(text, String::new()).await?,
+            }),
+            PromptInput::Chat(chat) => of_tokens(self.tokenize(String::new(), chat).await?),
+            PromptInput::SequenceHashes(hashes) => {
+                PromptHashes::sequence(model, block_size, hashes).message().clone()
+            }
+            PromptInput::EngineHashes(hashes) => {
+                PromptHashes::engine(model, block_size, hashes).message().clone()
+            }
         };
         Ok(v1::Prompt {
-            tenant: self.tenant.clone().unwrap_or_default(),
-            lora_name: self.lora.clone(),
-            cache_salt: self.salt.clone(),
-            items: self.items.clone(),
+            tenant: args.tenant.clone().unwrap_or_default(),
+            lora_name: args.lora.clone(),
+            cache_salt: args.salt.clone(),
+            items: args.items.clone(),
             block_size,
             ..prompt
         })
     }
 
-    fn token_ids(&self) -> anyhow::Result<Vec<u32>> {
-        let (flag, text) = match (&self.tokens, &self.tokens_file) {
-            _ if self.text.is_some() || self.text_file.is_some() => return self.token_ids_of_text(),
-            (Some(text), _) => ("--tokens", text.clone()),
-            (None, Some(path)) => ("--tokens-file", read_text("--tokens-file", path, MAX_FILE_BYTES)?),
-            (None, None) => ("--tokens", String::new()),
-        };
-        let numbers = |word: &str| {
-            word.parse::<u32>().map_err(|_| {
-                failure::usage(format!("{flag}: {word:?} is not a token ID (0 to {})", u32::MAX))
-            })
-        };
-        let ids = words(&text).map(numbers).collect::<anyhow::Result<Vec<u32>>>()?;
-        match ids.len() {
-            0 => Err(failure::usage(format!("{flag}: no token IDs; example: 1,2,3"))),
-            found if found > MAX_PROMPT_TOKENS => {
-                Err(failure::usage(format!("{flag}: {found} token IDs, the limit is {MAX_PROMPT_TOKENS}")))
+    async fn tokenize(&self, text: String, chat: String) -> anyhow::Result<Vec<u32>> {
+        let (model, tenant) = (self.model.clone(), self.args.tenant.clone().unwrap_or_default());
+        self.client.tokenize(v1::TokenizeRequest { model, tenant, text, chat }).await.map_err(|error| {
+            match error {
+                CallError::Refused { code: tonic::Code::NotFound, message } => {
+                    Failure::NoMatch(message).into()
+                }
+                CallError::Refused { code: tonic::Code::FailedPrecondition, message } => {
+                    anyhow::anyhow!("{message}, or --text with --tokenizer")
+                }
+                error => failure::from_call(self.server, error),
             }
-            _ => Ok(ids),
-        }
-    }
-
-    fn token_ids_of_text(&self) -> anyhow::Result<Vec<u32>> {
-        let (flag, text) = match (&self.text, &self.text_file) {
-            (Some(text), _) => ("--text", text.clone()),
-            (None, path) => {
-                let path = path.as_deref().unwrap_or_default();
-                ("--text-file", read_text("--text-file", path, MAX_TEXT_BYTES as u64)?)
-            }
-        };
-        let wrong = |flag: &str, error| failure::usage(format!("{flag}: {error}"));
-        // clap requires --tokenizer with a text.
-        let tokenizer = TextTokenizer::open(self.tokenizer.as_deref().unwrap_or(Path::new("")));
-        let ids = tokenizer.map_err(|error| wrong("--tokenizer", error))?.token_ids(&text);
-        match ids.map_err(|error| wrong(flag, error))? {
-            ids if ids.is_empty() => Err(failure::usage(format!("{flag}: the text is empty"))),
-            ids => Ok(ids),
-        }
+        })
     }
 }
 
+fn tokens_of(flag: &str, text: &str) -> anyhow::Result<PromptInput> {
+    let number = |word: &str| {
+        word.parse()
+            .map_err(|_| failure::usage(format!("{flag}: {word:?} is not a token ID (0 to {})", u32::MAX)))
+    };
+    let ids = words(text).map(number).collect::<anyhow::Result<Vec<u32>>>()?;
+    match ids.len() {
+        0 => Err(failure::usage(format!("{flag}: no token IDs; example: 1,2,3"))),
+        found if found > MAX_PROMPT_TOKENS => {
+            Err(failure::usage(format!("{flag}: {found} token IDs, the limit is {MAX_PROMPT_TOKENS}")))
+        }
+        _ => Ok(PromptInput::Tokens(ids)),
+    }
+}
+
+/// Opens a file, or standard input for `-`.
+pub(crate) fn open(flag: &str, path: &str) -> anyhow::Result<Box<dyn BufRead>> {
+    if path == "-" {
+        return Ok(Box::new(std::io::stdin().lock()));
+    }
+    let file = std::fs::File::open(path).with_context(|| format!("{flag}: cannot read {path}"))?;
+    Ok(Box::new(BufReader::new(file)))
+}
+
 fn read_text(flag: &str, path: &str, limit: u64) -> anyhow::Result<String> {
-    let read = |from: &mut dyn Read| {
-        let mut bytes = Vec::new();
-        from.take(limit + 1).read_to_end(&mut bytes).map(|_| bytes)
-    };
-    let bytes = match path {
-        "-" => read(&mut std::io::stdin().lock()),
-        path => std::fs::File::open(Path::new(path)).and_then(|mut file| read(&mut file)),
-    };
-    let bytes = bytes.with_context(|| format!("{flag}: cannot read {path}"))?;
+    let mut bytes = Vec::new();
+    open(flag, path)?
+        .take(limit + 1)
+        .read_to_end(&mut bytes)
+        .with_context(|| format!("{flag}: cannot read {path}"))?;
     if bytes.len() as u64 > limit {
         return Err(failure::usage(format!("{flag}: {path} is larger than {limit} bytes")));
     }

@@ -33,7 +33,13 @@ struct RouterServeArgs {
     #[arg(long, default_value = "127.0.0.1:8080")]
     listen: String,
     /// URL of the index
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:9590")]
+    #[arg(
+        long,
+        alias = "server",
+        env = "KVINDEX_SERVER",
+        value_name = "ADDR",
+        default_value = "http://127.0.0.1:9590"
+    )]
     index: String,
     /// Proxy for requests to a prefill-decode group; it gets the chosen pair in headers. Without it the router calls
     /// both engines itself
@@ -50,7 +56,13 @@ struct RouterServeArgs {
 #[derive(Debug, Args)]
 struct SimulatedEngineArgs {
     /// URL of the index to register in
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:9590")]
+    #[arg(
+        long,
+        alias = "server",
+        env = "KVINDEX_SERVER",
+        value_name = "ADDR",
+        default_value = "http://127.0.0.1:9590"
+    )]
     index: String,
     /// Worker id
     #[arg(long)]
@@ -77,7 +89,10 @@ pub(crate) fn run(args: RouterArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         RouterCommand::Serve(args) => runtime.block_on(serve(args))?,
         RouterCommand::Engine(args) => runtime.block_on(engine(args))?,
-        RouterCommand::Try => crate::output::line(runtime.block_on(try_out::run())?.trim_end())?,
+        RouterCommand::Try => {
+            crate::output::line(&(runtime.block_on(try_out::aggregate())? + "\n"))?;
+            crate::output::line(&runtime.block_on(try_out::prefill_decode())?)?;
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -103,6 +118,7 @@ impl ShutdownSignals {
 }
 
 async fn serve(args: RouterServeArgs) -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let mut signals = ShutdownSignals::listen()?;
     let client = Client::connect(ClientConfig::new(args.index.as_str())).context("--index")?;
     let listener =
@@ -140,7 +156,7 @@ async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
         replace: true,
         ..try_out::registration(&args.id, &options, &engine)
     };
-    client.register(worker).await.context("cannot register the engine in the index")?;
+    client.register(worker).await.map_err(|error| crate::failure::from_call(&args.index, error))?;
     let events: Vec<String> = engine.streams().into_iter().map(|stream| stream.endpoint).collect();
     println!("{} on http://{}, events at {}; Ctrl-C to stop", args.id, engine.address(), events.join(", "));
     signals.next().await;

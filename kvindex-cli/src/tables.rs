@@ -6,9 +6,8 @@ use std::fmt::Display;
 
 use crate::printable;
 
-/// Output if no worker matches the query.
-pub(crate) const NO_WORKER: &str =
-    "no worker matches this model, tenant and filter; `kvindex workers` lists all";
+/// Maximum width of a worker's name in a table of matches.
+const NAME_WIDTH: usize = 40;
 
 /// Prefix of the headings of right-aligned columns.
 const RIGHT: char = '>';
@@ -40,19 +39,19 @@ pub(crate) fn lines(table: &Table) -> String {
 pub(crate) fn matches(response: &v1::MatchResponse) -> String {
     let summary = format!("prompt of {} tokens{}", response.prompt_tokens, timing(response.timing.as_ref()));
     if response.workers.is_empty() {
-        return format!("{NO_WORKER}\n{summary}");
+        return format!("no worker has as many blocks as --min-blocks\n{summary}");
     }
     let mut rows =
-        table(&["worker", ">rank", "address", ">blocks", ">tokens", ">share", ">uncached", "tiers", "trust"]);
+        table(&["worker", ">rank", "address", ">tokens", ">share", ">uncached", ">blocks", "tiers", "trust"]);
     for worker in &response.workers {
         rows.add_row(vec![
-            cell(&worker.worker_id),
+            cell(printable::shortened(&worker.worker_id, NAME_WIDTH)),
             cell(worker.dp_rank),
             cell(worker.address.as_deref().unwrap_or("-")),
-            cell(worker.matched_blocks),
             cell(worker.matched_tokens),
             cell(percentage(worker.matched_tokens, response.prompt_tokens)),
             cell(worker.uncached_tokens),
+            cell(worker.matched_blocks),
             cell(tiers(worker)),
             cell(trust(worker.trust.as_ref(), &worker.doubts)),
         ]);
@@ -72,9 +71,6 @@ pub(crate) fn matches(response: &v1::MatchResponse) -> String {
 /// Formats the response to `explain`.
 pub(crate) fn explanations(response: &v1::ExplainResponse) -> String {
     let summary = format!("prompt of {} tokens{}", response.prompt_tokens, timing(response.timing.as_ref()));
-    if response.workers.is_empty() {
-        return format!("{NO_WORKER}\n{summary}");
-    }
     let mut rows = table(&[
         "worker",
         ">rank",
@@ -88,7 +84,7 @@ pub(crate) fn explanations(response: &v1::ExplainResponse) -> String {
     for worker in &response.workers {
         let matched = worker.matched.clone().unwrap_or_default();
         rows.add_row(vec![
-            cell(&matched.worker_id),
+            cell(printable::shortened(&matched.worker_id, NAME_WIDTH)),
             cell(matched.dp_rank),
             cell(matched.matched_blocks),
             cell(worker.prompt_blocks),

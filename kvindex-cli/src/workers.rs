@@ -1,4 +1,4 @@
-//! `kvindex workers`, `register` and `unregister`.
+//! `kvindex workers`, `register`, `unregister` and `clear`.
 
 use clap::Args;
 use kvindex_client::v1;
@@ -9,7 +9,7 @@ use crate::connect::with_client;
 use crate::engine_args::EngineArgs;
 use crate::hash_args::HashArgs;
 use crate::prompt::parse_label;
-use crate::{failure, output, tables};
+use crate::{cluster, failure, output, tables};
 
 /// List registered workers and their event streams.
 #[derive(Debug, Args)]
@@ -88,9 +88,9 @@ pub(crate) struct RegisterArgs {
     server: ServerArgs,
 }
 
-/// Unregister a worker and remove its blocks from the index.
+/// Names one worker.
 #[derive(Debug, Args)]
-pub(crate) struct UnregisterArgs {
+pub(crate) struct OneWorkerArgs {
     /// ID of the worker
     worker_id: String,
     #[command(flatten)]
@@ -99,12 +99,19 @@ pub(crate) struct UnregisterArgs {
 
 pub(crate) fn list(args: WorkersArgs, format: Output) -> anyhow::Result<ExitCode> {
     let request = v1::ListWorkersRequest { model: args.model, tenant: args.tenant };
-    let response = with_client(&args.server, async |client| {
-        client.list_workers(request).await.map_err(|error| failure::from_call(&args.server.server, error))
+    let (response, outage) = with_client(&args.server, async |client| {
+        let listed = client
+            .list_workers(request)
+            .await
+            .map_err(|error| failure::from_call(&args.server.server, error))?;
+        Ok((listed, if format == Output::Table { cluster::outage(&client).await } else { None }))
     })?;
     match format {
         Output::Json => output::json_line(&response)?,
         Output::Table => output::line(&tables::workers(&response))?,
+    }
+    if let Some(status) = outage {
+        output::line(&format!("warning: {}", status.warning))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -142,7 +149,7 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn unregister(args: &UnregisterArgs, format: Output) -> anyhow::Result<ExitCode> {
+pub(crate) fn unregister(args: &OneWorkerArgs, format: Output) -> anyhow::Result<ExitCode> {
     let removed = with_client(&args.server, async |client| {
         let result = client.unregister(args.worker_id.as_str()).await;
         result.map_err(|error| failure::from_call(&args.server.server, error))
@@ -151,6 +158,22 @@ pub(crate) fn unregister(args: &UnregisterArgs, format: Output) -> anyhow::Resul
         Output::Json => output::json_line(&v1::UnregisterResponse { removed })?,
         Output::Table if removed => output::line(&format!("{}: removed", args.worker_id))?,
         Output::Table => output::line(&format!("{}: was not registered", args.worker_id))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn clear(args: &OneWorkerArgs, format: Output) -> anyhow::Result<ExitCode> {
+    let blocks = with_client(&args.server, async |client| {
+        client
+            .clear(args.worker_id.as_str())
+            .await
+            .map_err(|error| failure::from_call(&args.server.server, error))
+    })?;
+    match format {
+        Output::Json => output::json_line(&v1::ClearResponse { blocks })?,
+        Output::Table => {
+            output::line(&format!("{}: {blocks} blocks removed from the index", args.worker_id))?;
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

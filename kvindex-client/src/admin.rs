@@ -51,6 +51,19 @@ impl Client {
         self.admin(Retry::Always, call).await
     }
 
+    /// Converts text to token ids, with the tokenizer of one of the model's engines. Too slow for routing.
+    ///
+    /// # Errors
+    /// If no node is reachable, the model is unknown, or its engines do not tokenize the text.
+    pub async fn tokenize(&self, request: v1::TokenizeRequest) -> Result<Vec<u32>, CallError> {
+        let max_bytes = self.config.max_answer_bytes;
+        let call = |channel| {
+            let request = request.clone();
+            async move { crate::calls::query_client(channel, max_bytes).tokenize(request).await }
+        };
+        Ok(self.admin(Retry::Always, call).await?.token_ids)
+    }
+
     /// Returns the registered workers with their event streams.
     ///
     /// # Errors
@@ -124,6 +137,20 @@ impl Client {
         };
         // A retry of a call that took effect would return false.
         Ok(self.admin(Retry::IfUnsent, call).await?.removed)
+    }
+
+    /// Removes all blocks of a worker whose engine dropped its cache without an event. Returns their number.
+    ///
+    /// # Errors
+    /// If no node is reachable, the node does not answer in time, or the worker is not registered.
+    pub async fn clear(&self, worker_id: impl Into<String>) -> Result<u64, CallError> {
+        let request = v1::ClearRequest { worker_id: worker_id.into() };
+        let call = |channel| {
+            let request = request.clone();
+            async move { IngestServiceClient::new(channel).clear(request).await }
+        };
+        // A retry would also remove blocks that were stored in the meantime.
+        Ok(self.admin(Retry::IfUnsent, call).await?.blocks)
     }
 
     /// Publishes one event batch of an engine that has no ZeroMQ publisher. A batch is applied exactly once, so the

@@ -1,19 +1,24 @@
 //! The result of a routing call. It is never an error.
 
 use std::fmt;
-use std::time::Duration;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use kvindex_proto::v1;
 use tonic::Code;
 
 use crate::error::CallError;
 
+/// Minimum time between two warnings of one kind. While the index is down, every request would cause one.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The result of a routing call.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Answer {
-    /// The index answered.
+    /// The index answered. If the query cannot match, `no_match` says why.
     Known(v1::MatchResponse),
-    /// The index did not answer. Route without it.
+    /// The index did not answer. Route without it. The first such answer is logged as a warning, later ones at most
+    /// once a minute.
     Unknown {
         /// The cause, for logs and counters.
         reason: UnknownReason,
@@ -58,29 +63,60 @@ impl Answer {
         }
     }
 
+    /// Returns the workers, best first; none if the index did not answer.
+    #[must_use]
+    pub fn workers(&self) -> &[v1::WorkerMatch] {
+        match self {
+            Self::Known(response) => &response.workers,
+            Self::Unknown { .. } => &[],
+        }
+    }
+
     pub(crate) fn unknown(error: CallError) -> Self {
         let reason = match error {
             CallError::TimedOut { after } => UnknownReason::TimedOut { after },
             CallError::Unreachable { reason } => UnknownReason::Unreachable { reason },
             CallError::Refused { code, message } => UnknownReason::Refused { code: code_name(code), message },
         };
-        // Only at debug level: this happens for every request while the index is down.
-        tracing::debug!(%reason, "no answer from the index");
-        Self::Unknown { reason }
+        Self::logged(reason)
     }
 
-    /// Converts one result of a batch or stream.
+    /// Converts the result of one query.
     pub(crate) fn from_parts(response: Option<v1::MatchResponse>, error: Option<v1::Error>) -> Self {
-        match (response, error) {
-            (Some(response), _) => Self::Known(response),
-            (None, error) => {
-                let error = error.unwrap_or_default();
-                let reason = UnknownReason::Refused { code: error.code, message: error.message };
-                tracing::debug!(%reason, "no answer from the index");
-                Self::Unknown { reason }
-            }
+        static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
+        let Some(response) = response else {
+            let error = error.unwrap_or_default();
+            return Self::logged(UnknownReason::Refused { code: error.code, message: error.message });
+        };
+        // Short prompts and new adapters are part of normal traffic.
+        if let Some(no_match) = &response.no_match
+            && !matches!(no_match.reason.as_str(), "short_prompt" | "unknown_adapter")
+            && is_due(&LAST_WARNING, Instant::now())
+        {
+            tracing::warn!(reason = no_match.message, "query to kvindex cannot match");
         }
+        Self::Known(response)
     }
+
+    fn logged(reason: UnknownReason) -> Self {
+        static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
+        if is_due(&LAST_WARNING, Instant::now()) {
+            tracing::warn!(%reason, "no answer from kvindex; routing without it");
+        } else {
+            tracing::debug!(%reason, "no answer from kvindex; routing without it");
+        }
+        Self::Unknown { reason }
+    }
+}
+
+/// Returns true if a warning is due, and records its time in `last`.
+fn is_due(last: &Mutex<Option<Instant>>, now: Instant) -> bool {
+    let Ok(mut last) = last.try_lock() else { return false };
+    let is_due = last.is_none_or(|last| now.saturating_duration_since(last) >= WARNING_INTERVAL);
+    if is_due {
+        *last = Some(now);
+    }
+    is_due
 }
 
 impl fmt::Display for UnknownReason {
@@ -103,4 +139,16 @@ fn code_name(code: Code) -> String {
         word.push(letter.to_ascii_lowercase());
     }
     word
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_warning_is_logged_then_one_per_minute() {
+        let (last, start) = (Mutex::new(None), Instant::now());
+        let logged = [0, 1, 59, 60, 61].map(|seconds| is_due(&last, start + Duration::from_secs(seconds)));
+        assert_eq!(logged, [true, false, false, true, false]);
+    }
 }

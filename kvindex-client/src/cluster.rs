@@ -25,7 +25,21 @@ impl Client {
     /// # Errors
     /// If no node is reachable, the node does not answer in time, or it belongs to no cluster.
     pub async fn cluster_status(&self, digests: bool) -> Result<v1::ClusterStatusResponse, CallError> {
-        let request = v1::ClusterStatusRequest { digests };
+        self.status(v1::ClusterStatusRequest { digests, probe: false }).await
+    }
+
+    /// Like [`Client::cluster_status`], and the node also checks which nodes are down. Takes a second if one is.
+    ///
+    /// # Errors
+    /// As for [`Client::cluster_status`].
+    pub async fn probe_cluster(&self, digests: bool) -> Result<v1::ClusterStatusResponse, CallError> {
+        self.status(v1::ClusterStatusRequest { digests, probe: true }).await
+    }
+
+    async fn status(
+        &self,
+        request: v1::ClusterStatusRequest,
+    ) -> Result<v1::ClusterStatusResponse, CallError> {
         let call = |channel| async move { ClusterServiceClient::new(channel).cluster_status(request).await };
         self.admin(Retry::Always, call).await
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
+use crate::address::server_url;
 use crate::error;
 use crate::tls::Tls;
 use crate::token::{Bearer, Token};
@@ -115,8 +116,7 @@ pub enum ConnectError {
 }
 
 impl ClientConfig {
-    /// Creates a configuration for one node, such as `http://127.0.0.1:9590` or `https://index:9590`, with default
-    /// timeouts.
+    /// Creates a configuration for one node, with default timeouts. See [`server_url`] for the forms of addresses.
     #[must_use]
     pub fn new(server: impl Into<String>) -> Self {
         Self::of([server])
@@ -282,6 +282,14 @@ impl ClientConfig {
         &self.servers
     }
 
+    /// Replaces all addresses by complete URLs.
+    pub(crate) fn with_urls(mut self) -> Result<Self, ConnectError> {
+        for server in &mut self.servers {
+            *server = server_url(server, !self.tls.is_unset())?;
+        }
+        Ok(self)
+    }
+
     /// Creates a lazy connection to `server`, or to its address `at`.
     pub(crate) fn channel(&self, server: &str, at: Option<SocketAddr>) -> Result<Channel, ConnectError> {
         let refuse =
@@ -290,14 +298,10 @@ impl ClientConfig {
             Endpoint::from_shared(address).map_err(|error| refuse(&error::root_cause(&error)))
         };
         let named = read(server.to_owned())?;
-        let (scheme, authority) = (named.uri().scheme_str(), named.uri().authority());
-        let scheme = match (scheme, authority) {
-            (Some("http"), Some(_)) if self.tls.is_unset() => "http",
-            (Some("http"), Some(_)) => return Err(refuse("certificates can be used with https:// only")),
-            (Some("https"), Some(_)) => "https",
-            (Some("http" | "https") | None, _) => return Err(refuse("has no host or no scheme")),
-            (Some(_), _) => return Err(refuse("only http and https are supported")),
-        };
+        let scheme = named.uri().scheme_str().unwrap_or_default();
+        if scheme == "http" && !self.tls.is_unset() {
+            return Err(refuse("certificates can be used with https:// only"));
+        }
         if tokio::runtime::Handle::try_current().is_err() {
             return Err(ConnectError::NoRuntime);
         }

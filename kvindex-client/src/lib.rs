@@ -30,6 +30,7 @@
 //! # }
 //! ```
 
+mod address;
 mod admin;
 mod answer;
 mod calls;
@@ -46,6 +47,7 @@ mod tls;
 mod token;
 mod watch;
 
+pub use address::server_url;
 pub use admin::Watcher;
 pub use answer::{Answer, UnknownReason};
 pub use config::{

@@ -29,6 +29,7 @@ impl Client {
     /// If no address is given or one is invalid, the token file or the certificates cannot be used, or the function is
     /// called outside of a tokio runtime. An unreachable node is not an error.
     pub fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
+        let config = config.with_urls()?;
         let running = Arc::new(PoolHandle::start(&config)?);
         Ok(Self { running, config: Arc::new(config) })
     }
@@ -63,7 +64,7 @@ impl Client {
         match self.routing_call(call, age_of).await {
             Ok(mut response) => {
                 self.pool().speculations.complete(speculated, &mut response);
-                Answer::Known(response)
+                Answer::from_parts(Some(response), None)
             }
             Err(error) => Answer::unknown(error),
         }

@@ -57,6 +57,14 @@ pub enum Command {
     /// then be too short, never too long. [`IndexReader::plan_eviction`](crate::IndexReader::plan_eviction) selects the
     /// blocks.
     Forget(ForgottenBlocks),
+    /// Removes all blocks of a stream whose engine has dropped them without an event. The index cannot verify that, so
+    /// the stream's coverage is incomplete until the engine announces a cleared cache or restarts.
+    Clear {
+        /// The stream to clear.
+        stream: StreamId,
+        /// Milliseconds since the Unix epoch. Only reported by `explain`.
+        at_ms: u64,
+    },
 }
 
 impl Command {
@@ -72,7 +80,9 @@ impl Command {
     pub fn stream(&self) -> Option<&StreamId> {
         match self {
             Self::Events(events) => Some(&events.stream),
-            Self::NewGeneration { stream, .. } | Self::Gap { stream, .. } => Some(stream),
+            Self::NewGeneration { stream, .. } | Self::Gap { stream, .. } | Self::Clear { stream, .. } => {
+                Some(stream)
+            }
             Self::Forget(blocks) => Some(&blocks.stream),
             Self::Register(..) | Self::Unregister { .. } => None,
         }

@@ -112,13 +112,13 @@ pub use index::{
 };
 pub use limits::IndexLimits;
 pub use query::{
-    Candidates, Doubt, Doubts, Explanation, Filter, HeldPrefix, Matches, PreparedQuery, Prompt, PromptItem,
-    Query, QueryError, Reason, Score, ScoreQuery, Scorer, Scratch, StreamSlot, TierMatch, Tokens,
+    Candidates, Doubt, Doubts, Explanation, Filter, HeldPrefix, Matches, NoMatch, PreparedQuery, Prompt,
+    PromptItem, Query, QueryError, Reason, Score, ScoreQuery, Scorer, Scratch, StreamSlot, TierMatch, Tokens,
     WorkerExplanation, WorkerMatch, explain, find_matches, score,
 };
 pub use worker::{CopyPolicy, DEFAULT_TENANT, HashScheme, ItemForm, Namespace, PodRef, WorkerSpec};
 
-/// Compiles and runs the example in the README.
+/// Compiles and runs the example in `docs/embedding.md`.
 #[cfg(doctest)]
-#[doc = include_str!("../../README.md")]
-struct Readme;
+#[doc = include_str!("../../docs/embedding.md")]
+struct Embedding;

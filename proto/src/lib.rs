@@ -1,32 +1,21 @@
 //! Messages and services of kvindex, generated from the `.proto` files:
 //!
-//! - [`v1`]: the public API, also as JSON (serde) and OpenAPI schemas (utoipa).
+//! - [`v1`]: the public API. The feature `server` adds JSON (serde), OpenAPI schemas (utoipa) and the services.
 //! - [`peer`]: the protocol between the nodes of a cluster.
 //! - [`dialects`]: gRPC calls of other indexers that kvindex supports.
 
+#[cfg(feature = "server")]
+mod base64_bytes;
 mod encoded;
-mod json;
+mod trust;
 
 pub use encoded::Encoded;
 
 /// Package `kvindex.v1`.
 #[allow(missing_docs, clippy::all, clippy::semicolon_if_nothing_returned, unreachable_pub)]
 pub mod v1 {
+    pub use crate::trust::TrustState;
     tonic::include_proto!("kvindex.v1");
-}
-
-impl v1::TrustState {
-    /// Returns the name of the state, as in JSON and metrics; `unspecified` if it is not set.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Live => "live",
-            Self::Suspect => "suspect",
-            Self::Rebuilding => "rebuilding",
-            Self::Pending => "pending",
-            Self::Unspecified => "unspecified",
-        }
-    }
 }
 
 /// Protocol between the nodes of a cluster. Private to them.
@@ -54,6 +43,7 @@ pub mod dialects {
 }
 
 /// Server code of all services.
+#[cfg(feature = "server")]
 pub mod servers {
     /// Services of package `kvindex.v1`.
     #[allow(missing_docs, clippy::all, clippy::semicolon_if_nothing_returned, unreachable_pub)]
@@ -122,14 +112,5 @@ mod tests {
         assert_eq!(asked.encode_to_vec(), b"\x0a\x01p\x12\x01m\x1a\x03a:1");
         let answer = GetPodScoresResponse { scores: vec![PodScore { pod: "a".into(), score: 1.0 }] };
         assert_eq!(answer.encode_to_vec(), b"\x0a\x0c\x0a\x01a\x11\x00\x00\x00\x00\x00\x00\xf0\x3f");
-    }
-
-    #[test]
-    fn trust_state_names_match_json() {
-        for number in 0..=4 {
-            let state = super::v1::TrustState::try_from(number).unwrap();
-            assert_eq!(serde_json::to_value(state).unwrap(), state.name());
-        }
-        assert!(super::v1::TrustState::try_from(5).is_err(), "a new state needs a name");
     }
 }

@@ -97,6 +97,22 @@ class WithANode(unittest.TestCase):
         best = self.client.match(question(prompt_of_tokens("llama", tokens), top_k=1))
         self.assertEqual([w.worker_id for w in best.workers], ["b"])
 
+    def test_first_failure_of_each_kind_is_logged(self) -> None:
+        with mock.patch.dict("kvindex._answer._last_warnings", clear=True), self.assertLogs("kvindex") as logs:
+            for _ in range(3):
+                self.assertIsNone(self.client.match_tokens("llama", range(64)).no_match)
+                self.assertEqual(self.client.match_tokens("llama", [1]).no_match.reason, "short_prompt")
+                self.assertEqual(self.client.match_tokens("lama", [1]).no_match.reason, "unknown_model")
+                self.assertFalse(self.client.match_tokens("", [1]))
+        cannot_match, no_answer = logs.output
+        self.assertIn("known models: llama", cannot_match)
+        self.assertIn("routing without it", no_answer)
+
+    def test_clear_removes_the_blocks_of_one_worker(self) -> None:
+        self.assertEqual(self.client.clear("b"), 3)
+        workers = self.client.match_tokens("llama", range(64)).workers
+        self.assertEqual([(w.matched_blocks, w.trust.state) for w in workers], [(1, "live"), (0, "rebuilding")])
+
     def test_server_can_be_a_url(self) -> None:
         url = f"http://{self.node.address}"
         for servers in (url, f"{url}/", [url], [url, self.node.address]):
@@ -318,10 +334,12 @@ class WithoutANode(unittest.TestCase):
             Client("127.0.0.1:1", server_name="index")
         self.assertEqual(Settings(["[::1]:1", "[::2]:1"]).target(), "ipv6:[::1]:1,[::2]:1")
         self.assertEqual(Settings("index.svc:9590").target(), "dns:///index.svc:9590")
-        for server in ("http://", "http://index", "tcp://index:1", "dns:///index:1", "::1:9590", "index:0", "index:65536",
-                       "index:1/v1", "a:1,b:1", "user@index:1", " index:1", "https://index:1"):
-            with self.assertRaisesRegex(ValueError, "servers: "):
-                Client(server)
+        for line in Path(__file__).with_name("addresses.txt").read_text().splitlines()[1:]:
+            server, expected = line.split(" | ")
+            if expected == "-":
+                self.assertRaisesRegex(ValueError, "servers: ", Client, server)
+            else:
+                self.assertEqual(re.sub("^(dns:///|ipv.:)", "", Settings(server).target()), expected)
         with self.assertRaisesRegex(ValueError, "ca"):
             Client("http://index:1", ca=b"")
         with self.assertRaises(OSError):

@@ -5,6 +5,7 @@ mod tables;
 mod view;
 
 use clap::{Args, Subcommand};
+use kvindex_client::v1;
 use std::io::{BufRead, IsTerminal, Write};
 use std::process::ExitCode;
 
@@ -122,16 +123,27 @@ pub(crate) fn run(args: ClusterArgs, format: Output) -> anyhow::Result<ExitCode>
     }
 }
 
+/// Returns the cluster's status if nodes are down. Returns `None` if the token may not see the cluster.
+pub(crate) async fn outage(client: &kvindex_client::Client) -> Option<v1::ClusterStatusResponse> {
+    client.probe_cluster(false).await.ok().filter(|status| !status.warning.is_empty())
+}
+
+/// Returns true if half of the voters or more are down.
+pub(crate) fn lacks_quorum(status: &v1::ClusterStatusResponse) -> bool {
+    let voters = || status.nodes.iter().filter(|node| node.voter);
+    2 * voters().filter(|node| node.down).count() >= voters().count().max(1)
+}
+
 fn status(args: &StatusArgs, format: Output) -> anyhow::Result<ExitCode> {
     let response = with_client(&args.server, async |client| {
-        let result = client.cluster_status(args.digests).await;
+        let result = client.probe_cluster(args.digests).await;
         result.map_err(|error| failure::from_call(&args.server.server, error))
     })?;
     match format {
         Output::Json => output::json_line(&response)?,
         Output::Table => output::line(&tables::status(&response))?,
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(if lacks_quorum(&response) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Plans a change, asks for confirmation, and applies it.

@@ -234,6 +234,7 @@ mod tests {
             nodes: (1..=nodes).map(node).collect(),
             shards: vec![shard.clone()],
             waits_for: String::new(),
+            warning: String::new(),
         };
         ClusterView::new(status(1), answering.iter().filter(|id| **id != 1).map(|id| status(*id)))
     }

@@ -19,11 +19,14 @@ pub(super) fn status(response: &v1::ClusterStatusResponse) -> String {
     if !response.waits_for.is_empty() {
         summary += &format!("\n{}", response.waits_for);
     }
+    if !response.warning.is_empty() {
+        summary += &format!("\nwarning: {}", response.warning);
+    }
     format!("{summary}\n\n{}\n\n{}", nodes(response), shards(response))
 }
 
 fn nodes(response: &v1::ClusterStatusResponse) -> String {
-    let mut rows = table(&[">node", "address", "peer address", "vote", ">leads"]);
+    let mut rows = table(&[">node", "address", "peer address", "vote", ">leads", "state"]);
     for node in &response.nodes {
         let led = response.shards.iter().filter(|shard| shard.leader == node.node_id).count();
         rows.add_row(vec![
@@ -32,6 +35,7 @@ fn nodes(response: &v1::ClusterStatusResponse) -> String {
             cell(&node.peer_address),
             cell(if node.voter { "yes" } else { "no" }),
             cell(led),
+            cell(if node.down { "DOWN" } else { "up" }),
         ]);
     }
     lines(&rows)
@@ -105,6 +109,7 @@ mod tests {
             peer_address: format!("10.0.0.{node_id}:9591"),
             address: format!("10.0.0.{node_id}:9590"),
             voter,
+            down: !voter,
         };
         let led = v1::ShardState {
             role: "follower".into(),
@@ -128,14 +133,16 @@ mod tests {
             nodes: vec![node(1, true), node(2, true), node(4, false)],
             shards: vec![led, stopped],
             waits_for: String::new(),
+            warning: "node 4 is down".into(),
         };
         let expected = "\
 cluster c1, 2 shards, as node 1 sees it
+warning: node 4 is down
 
- node  address        peer address   vote  leads
-    1  10.0.0.1:9590  10.0.0.1:9591  yes       0
-    2  10.0.0.2:9590  10.0.0.2:9591  yes       1
-    4  10.0.0.4:9590  10.0.0.4:9591  no        0
+ node  address        peer address   vote  leads  state
+    1  10.0.0.1:9590  10.0.0.1:9591  yes       0  up
+    2  10.0.0.2:9590  10.0.0.2:9591  yes       1  up
+    4  10.0.0.4:9590  10.0.0.4:9591  no        0  DOWN
 
  shard  leader  role here           term  applied  behind  age ms  members (* votes)
      0       2  follower               3       41       0       7  1* 2* 4

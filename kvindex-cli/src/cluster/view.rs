@@ -37,9 +37,8 @@ impl ClusterView {
         }
         let others = queried.nodes.iter().filter(|node| node.node_id != queried.node_id).cloned();
         let config = connect::config(server)?.admin_timeout(PEER_TIMEOUT);
-        let scheme = if server.server.starts_with("https:") { "https" } else { "http" };
         let status_of = |node: v1::ClusterNode| {
-            let at = format!("{scheme}://{}", node.address);
+            let at = node.address.clone();
             status_of(node, config.clone().with_server(at))
         };
         let statuses = others.map(status_of).collect::<JoinSet<_>>().join_all().await;

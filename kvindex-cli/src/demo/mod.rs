@@ -1,5 +1,5 @@
-//! `kvindex demo`: plays recorded engines over real ZeroMQ sockets into a node, and compares every answer with the
-//! engines' own.
+//! `kvindex demo`: routes two requests to simulated engines. Then plays recorded engines over real ZeroMQ sockets into
+//! a node, and compares every answer with the engines' own.
 
 mod ask;
 mod doubts;
@@ -41,7 +41,7 @@ pub(crate) struct DemoArgs {
     listen: SocketAddr,
     /// Number of nodes; with more than one, they form a cluster, and one is killed and restarted during the replay
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=9),
-          conflicts_with = "stay")]
+          conflicts_with_all = ["stay", "listen"])]
     nodes: u16,
 }
 
@@ -49,6 +49,12 @@ pub(crate) struct DemoArgs {
 /// uncertain, or if more answers differ than in the reference model.
 pub(crate) fn run(args: DemoArgs, output: Output) -> anyhow::Result<ExitCode> {
     let DemoArgs { recording, stay, listen, nodes } = args;
+    if recording.is_none() && nodes == 1 && output == Output::Table {
+        let routing = tokio::runtime::Runtime::new()?.block_on(kvindex_gateway::try_out::aggregate())?;
+        crate::output::line(&format!(
+            "{routing}\n\nIs the index right? Real engines were recorded with their own answers."
+        ))?;
+    }
     let mut case = Case::open(recording.as_deref())?;
     let mut setup = DemoSetup::start(&case, listen, nodes)?;
     show::print_intro(output, &case, &setup)?;

@@ -128,7 +128,7 @@ impl Processes {
     ) -> anyhow::Result<v1::ClusterStatusResponse> {
         let address = self.address(number).context("no such node")?;
         let mut client = ClusterServiceClient::connect(format!("http://{address}")).await?;
-        Ok(client.cluster_status(v1::ClusterStatusRequest { digests }).await?.into_inner())
+        Ok(client.cluster_status(v1::ClusterStatusRequest { digests, probe: false }).await?.into_inner())
     }
 
     /// Waits until all nodes have equal digests of every shard. Returns the number of shards.

@@ -47,7 +47,7 @@ impl SampleCommands {
         for command in self.commands() {
             text.push_str(&format!("  {command}\n"));
         }
-        text
+        text + &format!("Status page: {}/ui\n", self.server)
     }
 
     /// Returns the JSON output.
@@ -56,8 +56,10 @@ impl SampleCommands {
     }
 
     fn commands(&self) -> Vec<String> {
-        // As typed, so that the commands also work if the program is not in the PATH.
-        let program = std::env::args().next().unwrap_or_else(|| "kvindex".into());
+        // The whole path, so that the commands work in any folder.
+        let program =
+            std::env::current_exe().map_or_else(|_| "kvindex".into(), |path| path.display().to_string());
+        let program = if program.contains(' ') { format!("\"{program}\"") } else { program };
         let server = &self.server;
         let mut commands = vec![format!("{program} workers --server {server}")];
         if let Some(path) = &self.tokens {

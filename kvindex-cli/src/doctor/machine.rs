@@ -32,7 +32,7 @@ pub(super) async fn check(config: &Config, findings: &mut Findings) {
     else {
         findings.push(Finding::skipped(
             "disk",
-            "the node stores nothing on disk (server.data_dir and server.snapshot_path are not set)",
+            "no server.data_dir or server.snapshot_path; give this command the same settings as the node",
         ));
         return;
     };
@@ -70,7 +70,8 @@ fn memory(config: &Config, findings: &mut Findings) {
     let source = granted.map_or_else(|| "the machine".into(), |(_, file)| file.display().to_string());
     let cap = config.limits.index_bytes as u64;
     let what = format!("{available} bytes ({source}); limits.max_index is {cap} bytes");
-    let next = "set limits.max_index to about half of the memory; logs, snapshots and queries need the rest";
+    let next =
+        "set limits.max_index to about a quarter of the memory; logs, snapshots and queries need the rest";
     findings.push(match cap {
         0 => Finding::warning("memory", format!("{what}: the size of the index is not limited"), next),
         cap if cap > available / 5 * 4 => {
@@ -99,7 +100,9 @@ fn disk(key: &str, folder: &Path) -> Vec<Finding> {
             findings.push(Finding::warning("disk", what, "use a faster disk, or cluster.durability = async"));
         }
         Ok(median) => {
-            let what = format!("{name} is writable; a flush takes {} µs", median.as_micros());
+            let state =
+                if existing == folder { "is writable" } else { "is missing, and the node can create it" };
+            let what = format!("{name} {state}; a flush takes {} µs", median.as_micros());
             findings.push(Finding::ok("disk", what));
         }
         Err(error) => {

@@ -40,6 +40,14 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Findings) {
             return;
         }
     }
+    if let Some(status) = crate::cluster::outage(&client).await {
+        let finding = if crate::cluster::lacks_quorum(&status) { Finding::failed } else { Finding::warning };
+        findings.push(finding(
+            "cluster",
+            status.warning,
+            "restart or replace the node: see docs/operations.md",
+        ));
+    }
     clock(server, timeout, findings).await;
 }
 
@@ -72,7 +80,7 @@ fn streams(worker: &v1::Worker, findings: &mut Findings) {
 
 /// Compares the clocks by the `Date` header of an HTTP response, which is accurate to the second.
 async fn clock(server: &ServerArgs, timeout: Duration, findings: &mut Findings) {
-    let url = format!("{}/healthz", server.server.trim_end_matches('/'));
+    let url = format!("{}/healthz", server.url());
     if !url.starts_with("http://") {
         return findings.push(Finding::skipped("clock", "not compared over TLS"));
     }

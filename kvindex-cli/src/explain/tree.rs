@@ -16,9 +16,6 @@ const NAME_LINES: usize = 4;
 pub(super) fn draw(response: &v1::ExplainResponse, paint: &OutputStyle, now_ms: u64) -> String {
     let summary =
         format!("prompt of {} tokens{}", response.prompt_tokens, tables::timing(response.timing.as_ref()));
-    if response.workers.is_empty() {
-        return format!("{}\n{summary}", tables::NO_WORKER);
-    }
     let tree = Tree { prompt: response.prompt_tokens, paint, now_ms };
     let mut lines = vec![paint.coloured(Colour::Bold, &summary), tree.legend(response), String::new()];
     lines.push(tree.marker_line(tree.prompt, '┬', "end of the prompt"));
@@ -57,8 +54,8 @@ fn branches(workers: &[v1::WorkerExplanation]) -> Vec<Branch<'_>> {
 
 fn same_branch(one: &v1::WorkerExplanation, other: &v1::WorkerExplanation) -> bool {
     let (Some(mine), Some(theirs)) = (&one.matched, &other.matched) else { return false };
-    fn trust_key(matched: &v1::WorkerMatch) -> Option<(i32, &str)> {
-        matched.trust.as_ref().map(|trust| (trust.state, trust.reason.as_str()))
+    fn trust_key(matched: &v1::WorkerMatch) -> Option<(TrustState, &str)> {
+        matched.trust.as_ref().map(|trust| (trust.state(), trust.reason.as_str()))
     }
     (one.prompt_blocks, one.broke_at, one.held_beyond, &one.detail, one.at_ms)
         == (other.prompt_blocks, other.broke_at, other.held_beyond, &other.detail, other.at_ms)

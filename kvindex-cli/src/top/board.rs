@@ -16,6 +16,8 @@ pub(super) struct Dashboard {
     pub(super) hot: Vec<HotRow>,
     /// Data that is missing, and why.
     pub(super) notes: Vec<String>,
+    /// Nodes that are down, and what one more loss would mean.
+    pub(super) warning: Option<String>,
 }
 
 /// The node as a whole.
@@ -103,7 +105,9 @@ impl Dashboard {
         let waits =
             now.cluster.as_ref().ok().map(|cluster| &cluster.waits_for).filter(|text| !text.is_empty());
         let notes = missing.into_iter().flatten().chain(waits).cloned().collect();
-        Self { node, workers, shards, hot: hot_rows(now), notes }
+        let warning =
+            now.cluster.as_ref().ok().map(|cluster| cluster.warning.clone()).filter(|text| !text.is_empty());
+        Self { node, workers, shards, hot: hot_rows(now), notes, warning }
     }
 }
 

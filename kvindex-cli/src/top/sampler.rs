@@ -46,9 +46,9 @@ impl Sampler {
     pub(super) fn new(client: Client, page: Option<&str>, server: &ServerArgs) -> anyhow::Result<Self> {
         let url = match page {
             Some(url) => url.to_owned(),
-            None => format!("{}/metrics", server.server.trim_end_matches('/')),
+            None => format!("{}/metrics", server.url()),
         };
-        let same_host = is_same_host(&url, &server.server);
+        let same_host = is_same_host(&url, &server.url());
         let page = if url.starts_with("http://") {
             // Calls to the node do not use a proxy from the environment either, and the token must not reach one.
             let config = ureq::Agent::config_builder().timeout_global(Some(PAGE_TIMEOUT)).proxy(None).build();
@@ -76,14 +76,13 @@ impl Sampler {
     pub(super) async fn try_sample(&self) -> Result<Sample, CallError> {
         let hot =
             v1::HotPrefixesRequest { limit: Some(HOT_PREFIX_LIMIT), ..v1::HotPrefixesRequest::default() };
-        let (workers, cluster, hot, page) = tokio::join!(
-            self.client.list_workers(v1::ListWorkersRequest::default()),
-            self.client.cluster_status(false),
+        let ((workers, at), cluster, hot, page) = tokio::join!(
+            // Rates are computed between the times of these responses.
+            async { (self.client.list_workers(v1::ListWorkersRequest::default()).await, Instant::now()) },
+            self.client.probe_cluster(false),
             self.client.hot_prefixes(hot),
             self.page(),
         );
-        // Rates are computed between the times of the responses.
-        let at = Instant::now();
         let cluster = cluster.map_err(|error| error.to_string());
         Ok(Sample { at, workers: workers?.workers, cluster, page, hot: hot.ok() })
     }

@@ -5,7 +5,7 @@ use crate::node::{Folder, Node, nowhere, run, run_with_input};
 #[test]
 fn usage_errors_name_the_flag_and_the_limit() {
     let cases: [(&[&str], &[&str]); 18] = [
-        (&["match"], &["--model", "--tokens"]),
+        (&["match"], &["--text", "--tokens"]),
         (&["match", "--model", "m"], &["--tokens", "--engine-hashes"]),
         (&["match", "--model", "m", "--tokens", "1", "--tokens-file", "-"], &["--tokens", "--tokens-file"]),
         (&["match", "--model", "m", "--tokens", ""], &["--tokens", "no token IDs"]),
@@ -80,7 +80,7 @@ fn unreachable_server_exits_with_3_and_suggests_a_remedy() {
 
 #[test]
 fn malformed_server_address_is_a_usage_error() {
-    for server in ["localhost:9590", "https://index:9590", ""] {
+    for server in ["localhost:port", "https://index:9590", ""] {
         let (code, _, err) = run(&["workers", "--server", server]);
         assert_eq!(code, 2, "{err}");
         assert!(err.contains("--server") && err.contains("http://127.0.0.1:9590"), "{err}");

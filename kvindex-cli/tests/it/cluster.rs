@@ -64,6 +64,11 @@ fn status_is_shown_as_table_and_as_json() {
 }
 
 #[test]
+fn clear_goes_through_the_log() {
+    crate::misses::check_clear(&founded(&Folder::new("cluster-clear")));
+}
+
+#[test]
 fn dry_run_prints_the_plan_and_changes_nothing() {
     let folder = Folder::new("cluster-dry-run");
     let node = founded(&folder);

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use crate::node::{Folder, kvindex, run};
 
-const COMMANDS: [&str; 19] = [
+const COMMANDS: [&str; 20] = [
     "serve",
     "demo",
     "match",
@@ -13,6 +13,7 @@ const COMMANDS: [&str; 19] = [
     "workers",
     "register",
     "unregister",
+    "clear",
     "cluster",
     "config",
     "discover",
@@ -92,4 +93,19 @@ fn manual_pages_name_every_command() {
     std::fs::write(&file, "").unwrap();
     let (code, _, err) = run(&["man", "--dir", &file]);
     assert!(code == 1 && err.contains("--dir") && err.contains(&file), "{err}");
+}
+
+/// `.ci/release-checks` runs these files.
+#[test]
+fn readme_shows_the_client_examples_unchanged() {
+    let readme = include_str!("../../../README.md");
+    for (language, file) in [
+        ("python", include_str!("../../../python/examples/quick_start.py")),
+        ("rust", include_str!("../../../kvindex-client/examples/quick_start.rs")),
+    ] {
+        let shown = readme.split("```").find_map(|block| block.strip_prefix(language)).unwrap();
+        for line in shown.lines() {
+            assert!(file.lines().any(|original| original.trim() == line.trim()), "{line}");
+        }
+    }
 }

@@ -8,11 +8,11 @@ use kvindex_client::{Client, ClientConfig, v1};
 use crate::node::{Folder, Node, kvindex, run, run_with_input};
 
 /// Returns token IDs 0, 1, 2 and so on, with 16 per block.
-fn tokens(blocks: u32) -> String {
+pub(crate) fn tokens(blocks: u32) -> String {
     (0..blocks * 16).map(|id| id.to_string()).collect::<Vec<_>>().join(",")
 }
 
-fn stored(blocks: u32) -> v1::PublishEvent {
+pub(crate) fn stored(blocks: u32) -> v1::PublishEvent {
     v1::PublishEvent {
         r#type: "stored".into(),
         block_hashes: (0..u64::from(blocks)).map(|i| 100 + i).collect(),
@@ -22,7 +22,7 @@ fn stored(blocks: u32) -> v1::PublishEvent {
     }
 }
 
-fn removed(hash: u64) -> v1::PublishEvent {
+pub(crate) fn removed(hash: u64) -> v1::PublishEvent {
     v1::PublishEvent { r#type: "removed".into(), block_hashes: vec![hash], ..v1::PublishEvent::default() }
 }
 
@@ -110,8 +110,9 @@ fn match_accepts_text_with_a_tokenizer() {
         assert_eq!(answer["prompt_tokens"], ids.len() as u64);
         assert_eq!(held(&answer), [("b", 1), ("a", 0)]);
     }
-    let without = run(&["match", "--model", "llama", "--text", text]);
-    assert!(without.0 == 2 && without.2.contains("--tokenizer"), "{without:?}");
+    node.ok(&["unregister", "a"]);
+    let without = node.run(&["match", "--model", "llama", "--text", text]);
+    assert!(without.0 == 1 && without.2.contains("--tokenizer"), "{without:?}");
     let wrong = run(&["match", "--model", "llama", "--text", text, "--tokenizer", &path]);
     assert!(
         wrong.0 == 2 && wrong.2.contains("--tokenizer") && wrong.2.contains("tokenizer.json"),
@@ -135,7 +136,10 @@ fn match_filters_workers_and_separates_salts_loras_and_items() {
     ];
     let prompt = tokens(3);
     for (flags, expected) in cases {
-        let answer = node.json(&[&["match", "--model", "llama", "--tokens", &prompt], flags].concat());
+        let (code, out, _) = node
+            .run(&[&["match", "--model", "llama", "--tokens", &prompt, "--output", "json"], flags].concat());
+        assert_eq!(code, if ["--lora", "--tenant"].contains(&flags[0]) { 4 } else { 0 }, "{flags:?}");
+        let answer = serde_json::from_str(&out).unwrap();
         assert_eq!(held(&answer), expected, "{flags:?}");
     }
 }
@@ -153,8 +157,6 @@ fn tables_show_the_main_fields() {
     }
     let before = run(&["--output", "json", "workers", "--server", &node.server]).1;
     assert_eq!(serde_json::from_str::<serde_json::Value>(&before).unwrap(), node.json(&["workers"]));
-    let none = node.ok(&["match", "--model", "gpt", "--tokens", "1"]);
-    assert!(none.contains("no worker matches"), "{none}");
 }
 
 #[test]

@@ -130,3 +130,20 @@ fn configuration_page_matches_config_keys() {
         "docs/configuration.md is not what `kvindex config keys` prints; write it again with it"
     );
 }
+
+#[test]
+fn snapshot_folder_is_created_or_the_node_does_not_start() {
+    let folder = Folder::new("snapshot-folder");
+    let path = folder.file("new/folder/index");
+    let doctor =
+        |path: &str| run(&["doctor", "--offline", "--listen", "127.0.0.1:0", "--snapshot-path", path]).1;
+    assert!(!doctor(&path).contains("cannot be written"));
+    assert!(Node::start(&["--snapshot-path", &path]).end("-TERM").success());
+    assert!(std::path::Path::new(&path).is_file());
+
+    let below_a_file = format!("{path}/folder/index");
+    assert!(doctor(&below_a_file).contains("cannot be written"));
+    let (code, _, err) = run(&["serve", "--listen", "127.0.0.1:0", "--snapshot-path", &below_a_file]);
+    assert!(code == 1 && err.contains("server.snapshot_path"), "{err}");
+    assert_eq!(err.matches("os error").count(), 1, "the cause is printed once: {err}");
+}

@@ -33,7 +33,7 @@ fn rates_cover_the_time_between_two_samples() {
         for _ in 0..40 {
             std::thread::sleep(std::time::Duration::from_millis(100));
             if !top.is_finished() {
-                node.ok(&["match", "--model", "llama", "--tokens", "1,2,3"]);
+                node.ok(&["match", "--model", "llama", "--tokens", &crate::round_trip::tokens(1)]);
             }
         }
         top.join().unwrap()

@@ -207,6 +207,7 @@ impl PreparedQuery {
             worker.doubts.push(SPECULATIVE.to_owned());
         }
         if !longer_matches.is_empty() {
+            answer.no_match = None;
             // The sort order of the nodes.
             answer.workers.sort_by(|one, other| {
                 let by_tokens = other.matched_tokens.cmp(&one.matched_tokens);

@@ -56,7 +56,7 @@ async fn maximum_durations_are_accepted() {
 
 #[tokio::test]
 async fn unreachable_server_gives_unknown() {
-    let client = hasty(&nowhere().await);
+    let client = crate::node::client_of(&nowhere().await);
     let Answer::Unknown { reason } = client.match_tokens(&prompt()).await else { panic!("known") };
     assert!(matches!(reason, UnknownReason::Unreachable { .. }), "{reason:?}");
     assert!(reason.to_string().contains("refused"), "{reason}");
@@ -114,7 +114,7 @@ async fn default_deadline_is_20_ms() {
 
 #[tokio::test]
 async fn admin_errors_have_a_cause_and_are_retryable() {
-    let error = hasty(&nowhere().await).unregister("a").await.unwrap_err();
+    let error = crate::node::client_of(&nowhere().await).unregister("a").await.unwrap_err();
     assert!(matches!(error, CallError::Unreachable { .. }) && error.is_retryable(), "{error:?}");
     let (_held, address) = silent_node().await;
     let error = hasty(&address).list_workers(v1::ListWorkersRequest::default()).await.unwrap_err();
@@ -123,7 +123,7 @@ async fn admin_errors_have_a_cause_and_are_retryable() {
 
 #[tokio::test]
 async fn malformed_addresses_are_rejected_by_connect() {
-    for server in ["", "127.0.0.1:9590", "https://index:9590", "http://", "not an address"] {
+    for server in ["", "127.0.0.1:0", "https://index:9590", "http://", "not an address"] {
         let error = Client::connect(ClientConfig::new(server)).unwrap_err();
         assert!(matches!(&error, ConnectError::Address { server: named, .. } if named == server), "{error}");
         assert!(error.to_string().contains("http://127.0.0.1:9590"), "{error}");

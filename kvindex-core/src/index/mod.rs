@@ -241,6 +241,20 @@ impl Index {
         Some(stream)
     }
 
+    fn clear_stream(
+        &mut self,
+        id: &StreamId,
+        at_ms: u64,
+        on_change: &mut dyn FnMut(ChangeEvent<'_>),
+        outcome: &mut Outcome,
+    ) {
+        let Some(stream) = self.registry.stream_number_of(id) else { return };
+        let Some(state) = self.registry.stream_mut(stream) else { return };
+        let Some(batch) = state.stamp.applied else { return };
+        state.stamp.coverage = Coverage::Incomplete;
+        self.applier(stream, batch, at_ms, on_change, outcome).drop_blocks(None, RemovalCause::Cleared);
+    }
+
     fn apply_gap(
         &mut self,
         id: &StreamId,

@@ -117,7 +117,7 @@ impl fmt::Display for Reason {
                 )
             }
             Self::Cleared { at_ms, batch } => {
-                write!(f, "removed when the engine cleared its cache in batch {batch} at {at_ms} ms")
+                write!(f, "removed when the cache was cleared at batch {batch} at {at_ms} ms")
             }
             Self::LostInGap { at_ms, first, last } => {
                 write!(f, "batches {first} to {last} were lost at {at_ms} ms; the block's state is unknown")

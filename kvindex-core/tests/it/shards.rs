@@ -45,7 +45,9 @@ impl Logs {
             Command::Register(spec, _) => &spec.id,
             Command::Unregister { worker } => worker,
             Command::Events(events) => &events.stream.worker,
-            Command::NewGeneration { stream, .. } | Command::Gap { stream, .. } => &stream.worker,
+            Command::NewGeneration { stream, .. }
+            | Command::Gap { stream, .. }
+            | Command::Clear { stream, .. } => &stream.worker,
             Command::Forget(blocks) => &blocks.stream.worker,
         };
         let shard = self.workers.iter().position(|workers| workers.contains(worker)).unwrap();

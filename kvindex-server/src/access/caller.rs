@@ -182,6 +182,15 @@ impl Caller {
         })
     }
 
+    /// Returns whether the node may call a worker at `host` for this caller. A tenant can choose the address of its own
+    /// workers, so its `engines` apply to them for every token.
+    pub(crate) fn may_call_worker(&self, worker: &kvindex_core::WorkerSpec, host: &Host) -> bool {
+        let is_own =
+            worker.id.as_str().strip_prefix(&worker.tenant).is_some_and(|rest| rest.starts_with('/'));
+        let listed = self.limits_of(&worker.tenant).map(|tenant| tenant.engines.as_slice());
+        self.token.is_none() || !is_own || engines::check_host(listed.unwrap_or_default(), host).is_ok()
+    }
+
     /// Charges queries to the rate limit of the caller's token.
     ///
     /// # Errors

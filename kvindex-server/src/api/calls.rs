@@ -12,8 +12,7 @@ use super::convert::{self, MatchAnswer, ValidatedQuery};
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, QuerySlot, Right, units};
 use crate::net::Endpoint;
-use crate::node::in_place;
-use crate::node::{PublishError, Registered, WorkerOrigin};
+use crate::node::{ChangeAnswer, PublishError, Registered, WorkerChange, WorkerOrigin, in_place, unix_ms};
 use crate::workers::WorkerDefinition;
 
 /// Request size in bytes above which parsing JSON, applying events, a batch of queries, or looking up engine hashes
@@ -193,7 +192,7 @@ impl Api {
         let tenants = self
             .node
             .hot_prefixes(|tenant| named.is_none_or(|named| named == tenant) && caller.can_access(tenant));
-        Ok(convert::hot_response(&tenants, request.model.as_deref(), limit))
+        Ok(convert::hot_response(&tenants, request, limit))
     }
 
     /// Waits for a query slot, at most as long as the caller waits for the answer.
@@ -282,6 +281,32 @@ impl Api {
             }
         };
         Ok(v1::UnregisterResponse { removed })
+    }
+
+    pub(super) async fn clear(
+        self: &Arc<Self>,
+        caller: &Caller,
+        request: v1::ClearRequest,
+    ) -> Result<v1::ClearResponse, ApiError> {
+        caller.require(Right::Admin)?;
+        let worker = WorkerId::new(request.worker_id)
+            .map_err(|error| ApiError::invalid("worker_id", error.to_string()))?;
+        if !self.is_visible_worker(caller, &worker).await? {
+            return Err(PublishError::UnknownWorker(worker).into());
+        }
+        let change = WorkerChange::Clear { worker: worker.clone(), at_ms: unix_ms() };
+        let answer = match &self.cluster {
+            Some(cluster) => cluster.change(change).await?,
+            None => {
+                let api = Arc::clone(self);
+                blocking(move || api.node.apply_unlogged(change)).await?
+            }
+        };
+        let ChangeAnswer::Cleared(blocks) = answer else {
+            return Err(PublishError::UnknownWorker(worker).into());
+        };
+        tracing::info!(%worker, blocks, "worker cleared on request");
+        Ok(v1::ClearResponse { blocks })
     }
 
     /// Returns whether the worker is registered and visible to the caller. Takes the same time for another tenant's

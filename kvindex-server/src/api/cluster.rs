@@ -1,5 +1,6 @@
 //! Cluster calls, and waiting for the consistency that a request asks for.
 
+use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -100,7 +101,7 @@ impl Api {
         self.cluster.as_ref().ok_or_else(not_clustered)
     }
 
-    pub(super) fn cluster_status(
+    pub(super) async fn cluster_status(
         &self,
         caller: &Caller,
         request: v1::ClusterStatusRequest,
@@ -109,12 +110,14 @@ impl Api {
         let cluster = self.require_cluster()?;
         let identity = cluster.replica().map(|replica| replica.identity());
         let directory = cluster.directory();
-        let nodes = directory.nodes().map(|(id, known)| v1::ClusterNode {
+        let nodes = directory.nodes().map(async |(id, known)| v1::ClusterNode {
             node_id: id.0,
             peer_address: known.address.peer.clone(),
             address: known.address.public.clone(),
             voter: known.voter,
+            down: request.probe && !cluster.responds(id, &known.address.peer).await,
         });
+        let nodes = join_all(nodes).await;
         let shards = cluster.status();
         let count = shards.len() as u16;
         // Reads the whole index.
@@ -125,7 +128,8 @@ impl Api {
         Ok(v1::ClusterStatusResponse {
             cluster_id: identity.map(|identity| identity.cluster.to_string()).unwrap_or_default(),
             node_id: identity.map_or(0, |identity| identity.node.0),
-            nodes: nodes.collect(),
+            warning: outage_warning(&nodes),
+            nodes,
             shards: shards
                 .into_iter()
                 .map(|shard| {
@@ -221,6 +225,25 @@ impl Api {
     }
 }
 
+/// Returns which nodes are down and what one more loss would mean; empty if none is down.
+fn outage_warning(nodes: &[v1::ClusterNode]) -> String {
+    let down: Vec<String> =
+        nodes.iter().filter(|node| node.down).map(|node| node.node_id.to_string()).collect();
+    let subject = match down.as_slice() {
+        [] => return String::new(),
+        [node] => format!("node {node} is down"),
+        _ => format!("nodes {} are down", down.join(", ")),
+    };
+    let voters = || nodes.iter().filter(|node| node.voter);
+    let (up, quorum) = (voters().filter(|node| !node.down).count(), voters().count() / 2 + 1);
+    let effect = match up.checked_sub(quorum) {
+        None => "without a quorum, this node's index is not updated",
+        Some(0) => "if one more voter fails, the index is no longer updated",
+        Some(_) => "the cluster survives the loss of one more voter",
+    };
+    format!("{subject}; {effect}")
+}
+
 fn shard_state(shard: ShardStatus, digest: Option<u64>) -> v1::ShardState {
     let role = match shard.role {
         Role::Leader => "leader",
@@ -260,5 +283,34 @@ impl From<ClusterError> for ApiError {
             ClusterError::Refused(_) => ApiErrorKind::Precondition,
         };
         Self::new(kind, error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warning_counts_only_voters_for_the_quorum() {
+        // v: voter, l: learner; upper case: down.
+        let warning = |nodes: &str| {
+            let node = |(node_id, state): (u64, char)| v1::ClusterNode {
+                node_id,
+                voter: state.eq_ignore_ascii_case(&'v'),
+                down: state.is_uppercase(),
+                ..Default::default()
+            };
+            outage_warning(&(1..).zip(nodes.chars()).map(node).collect::<Vec<_>>())
+        };
+        assert_eq!(warning("vvv"), "");
+        for (nodes, start) in [
+            ("vvVll", "node 3 is down; if one more voter fails"),
+            ("vvvV", "node 4 is down; if one more voter fails"),
+            ("vvvL", "node 4 is down; the cluster survives"),
+            ("vvvvV", "node 5 is down; the cluster survives"),
+            ("vVVl", "nodes 2, 3 are down; without a quorum"),
+        ] {
+            assert!(warning(nodes).starts_with(start), "{nodes}: {}", warning(nodes));
+        }
     }
 }

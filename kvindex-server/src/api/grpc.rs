@@ -126,6 +126,14 @@ impl QueryService for Grpc {
         Ok(Reply::new(self.api.explain(&caller, request.get_ref(), arrived).await?))
     }
 
+    async fn tokenize(
+        &self,
+        request: Request<v1::TokenizeRequest>,
+    ) -> Result<Reply<v1::TokenizeResponse>, Status> {
+        let (caller, _) = caller_and_arrival(&request)?;
+        Ok(Reply::new(self.api.tokenize(&caller, request.get_ref()).await?))
+    }
+
     async fn list_workers(
         &self,
         request: Request<v1::ListWorkersRequest>,
@@ -169,6 +177,11 @@ impl IngestService for Grpc {
         Ok(Reply::new(self.api.unregister(&caller, request.into_inner()).await?))
     }
 
+    async fn clear(&self, request: Request<v1::ClearRequest>) -> Result<Reply<v1::ClearResponse>, Status> {
+        let (caller, _) = caller_and_arrival(&request)?;
+        Ok(Reply::new(self.api.clear(&caller, request.into_inner()).await?))
+    }
+
     async fn publish(
         &self,
         request: Request<v1::PublishRequest>,
@@ -185,7 +198,7 @@ impl ClusterService for Grpc {
         request: Request<v1::ClusterStatusRequest>,
     ) -> Result<Reply<v1::ClusterStatusResponse>, Status> {
         let (caller, _) = caller_and_arrival(&request)?;
-        Ok(Reply::new(self.api.cluster_status(&caller, request.into_inner())?))
+        Ok(Reply::new(self.api.cluster_status(&caller, request.into_inner()).await?))
     }
 
     async fn remove_node(

@@ -31,6 +31,8 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
         .route("/v1/workers", get(list_workers).post(register))
         // Ids may contain slashes.
         .route("/v1/workers/{*worker_id}", delete(unregister))
+        .route("/v1/tokenize", post(tokenize))
+        .route("/v1/clear", post(clear))
         .route("/v1/hot", get(hot_prefixes))
         .route("/v1/publish", post(publish))
         .route("/v1/watch", get(watch))
@@ -119,6 +121,22 @@ pub(super) async fn explain(
     api.explain(&caller, &request, arrived).await.map(Json)
 }
 
+/// Converts text to token ids, with the tokenizer of one of the model's engines.
+#[utoipa::path(post, path = "/v1/tokenize", request_body = v1::TokenizeRequest, responses(
+    (status = 401, description = "The token is missing, unknown or expired", body = ErrorBody),
+    (status = 403, description = "The token lacks a right or a tenant", body = ErrorBody),
+    (status = 429, description = "Over a rate limit or overloaded; see the retry-after header", body = ErrorBody),
+    (status = 200, description = "The token ids", body = v1::TokenizeResponse),
+    (status = 404, description = "Unknown model", body = ErrorBody),
+    (status = 412, description = "No engine tokenized the text", body = ErrorBody)))]
+pub(super) async fn tokenize(
+    State(api): State<Arc<Api>>,
+    Extension(caller): Extension<Caller>,
+    JsonQuery(request): JsonQuery<v1::TokenizeRequest>,
+) -> JsonResult<v1::TokenizeResponse> {
+    api.tokenize(&caller, &request).await.map(Json)
+}
+
 /// Returns the registered workers with their event streams.
 #[utoipa::path(get, path = "/v1/workers", params(
     ("model" = Option<String>, Query, description = "Only workers of this model"),
@@ -142,6 +160,7 @@ pub(super) async fn list_workers(
 #[utoipa::path(get, path = "/v1/hot", params(
     ("model" = Option<String>, Query, description = "Only prefixes of this model"),
     ("tenant" = Option<String>, Query, description = "Only prefixes of this tenant"),
+    ("sequence_hash" = Option<u64>, Query, description = "Only this prefix, with the hashes of all its blocks"),
     ("limit" = Option<u32>, Query, description = "Maximum number of prefixes, up to 256; default: 20")),
     responses(
     (status = 401, description = "The token is missing, unknown or expired", body = ErrorBody),
@@ -188,6 +207,20 @@ pub(super) async fn unregister(
     Path(worker_id): Path<String>,
 ) -> JsonResult<v1::UnregisterResponse> {
     api.unregister(&caller, v1::UnregisterRequest { worker_id }).await.map(Json)
+}
+
+/// Removes all blocks of a worker, which stays registered.
+#[utoipa::path(post, path = "/v1/clear", request_body = v1::ClearRequest, responses(
+    (status = 401, description = "The token is missing, unknown or expired", body = ErrorBody),
+    (status = 403, description = "The token lacks a right or a tenant", body = ErrorBody),
+    (status = 200, description = "Cleared", body = v1::ClearResponse),
+    (status = 404, description = "Unknown worker", body = ErrorBody)))]
+pub(super) async fn clear(
+    State(api): State<Arc<Api>>,
+    Extension(caller): Extension<Caller>,
+    JsonBody(request): JsonBody<v1::ClearRequest>,
+) -> JsonResult<v1::ClearResponse> {
+    api.clear(&caller, request).await.map(Json)
 }
 
 /// Publishes one event batch of an engine that has no ZeroMQ publisher.
@@ -249,6 +282,7 @@ pub(super) async fn watch(
 
 /// Returns the nodes and shards of the cluster.
 #[utoipa::path(get, path = "/v1/cluster", params(
+    ("probe" = Option<bool>, Query, description = "Also check which nodes respond"),
     ("digests" = Option<bool>, Query, description = "Also compute a digest of every shard's part of the index")),
     responses(
     (status = 401, description = "The token is missing, unknown or expired", body = ErrorBody),
@@ -261,7 +295,7 @@ pub(super) async fn cluster_status(
     request: Result<Query<v1::ClusterStatusRequest>, axum::extract::rejection::QueryRejection>,
 ) -> JsonResult<v1::ClusterStatusResponse> {
     let Query(request) = request.map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.body_text()))?;
-    api.cluster_status(&caller, request).map(Json)
+    api.cluster_status(&caller, request).await.map(Json)
 }
 
 /// Removes a node permanently.

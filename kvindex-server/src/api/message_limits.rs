@@ -161,6 +161,7 @@ impl MessageLimits {
             "publish" => (&PUBLISH, limits.body_bytes),
             "watch" => (&WATCH, limits.body_bytes),
             "llmd_get_pod_scores" => (&POD_SCORES, limits.body_bytes),
+            "tokenize" => (&LEAF, limits.body_bytes),
             "register" => (&REGISTER, small),
             _ => (&LEAF, small),
         };

@@ -16,6 +16,7 @@ mod observe;
 mod openapi;
 mod routes;
 mod stream;
+mod tokenize;
 mod trace;
 mod wire_scanner;
 
@@ -63,6 +64,8 @@ pub(crate) struct Api {
     gap_policy: kvindex_core::GapPolicy,
     /// One permit for each open match stream or watcher.
     streams: Arc<Semaphore>,
+    /// One permit for each call to an engine's tokenizer.
+    tokenize_calls: Semaphore,
     /// Becomes true when the server stops, which ends long-lived calls.
     stopping: watch::Receiver<bool>,
     ready: AtomicBool,
@@ -94,6 +97,7 @@ impl Api {
             dialect_calls,
             gap_policy: config.ingest.gap_policy,
             streams: Arc::new(Semaphore::new(config.limits.streams)),
+            tokenize_calls: Semaphore::new(tokenize::MAX_CALLS),
             stopping,
             ready: AtomicBool::new(false),
             serves_ui: config.net.ui,

@@ -161,12 +161,11 @@ impl Method {
             return call.right;
         }
         match self.name {
-            "match" | "match_batch" | "match_stream" | "explain" | "list_workers" | "hot_prefixes"
-            | "watch" => Some(Right::Read),
+            "match" | "match_batch" | "match_stream" | "explain" | "tokenize" | "list_workers"
+            | "hot_prefixes" | "watch" => Some(Right::Read),
             "publish" => Some(Right::Publish),
-            "register" | "unregister" | "cluster_status" | "remove_node" | "set_voter" | "hand_over" => {
-                Some(Right::Admin)
-            }
+            "register" | "unregister" | "clear" | "cluster_status" | "remove_node" | "set_voter"
+            | "hand_over" => Some(Right::Admin),
             _ => None,
         }
     }
@@ -188,8 +187,10 @@ impl Method {
 
     /// Returns whether it is a query, which may be refused when the node is overloaded.
     pub(super) fn is_query(self) -> bool {
-        matches!(self.name, "match" | "match_batch" | "explain" | "list_workers" | "hot_prefixes")
-            || self.dialect.is_some_and(|call| call.is_query)
+        matches!(
+            self.name,
+            "match" | "match_batch" | "explain" | "tokenize" | "list_workers" | "hot_prefixes"
+        ) || self.dialect.is_some_and(|call| call.is_query)
     }
 
     /// Returns whether it is a long-lived stream.
@@ -215,9 +216,11 @@ fn name(method: &str, path: &str) -> &'static str {
             "QueryService/Explain" => "explain",
             "QueryService/ListWorkers" => "list_workers",
             "QueryService/HotPrefixes" => "hot_prefixes",
+            "QueryService/Tokenize" => "tokenize",
             "QueryService/Watch" => "watch",
             "IngestService/Register" => "register",
             "IngestService/Unregister" => "unregister",
+            "IngestService/Clear" => "clear",
             "IngestService/Publish" => "publish",
             "ClusterService/ClusterStatus" => "cluster_status",
             "ClusterService/RemoveNode" => "remove_node",
@@ -234,6 +237,8 @@ fn name(method: &str, path: &str) -> &'static str {
         ("GET", "/v1/hot") => "hot_prefixes",
         ("GET", "/v1/watch") => "watch",
         ("POST", "/v1/workers") => "register",
+        ("POST", "/v1/tokenize") => "tokenize",
+        ("POST", "/v1/clear") => "clear",
         ("POST", "/v1/publish") => "publish",
         ("GET", "/v1/cluster") => "cluster_status",
         ("POST", "/v1/cluster/remove_node") => "remove_node",
@@ -244,7 +249,7 @@ fn name(method: &str, path: &str) -> &'static str {
         ("GET", "/readyz") => "readyz",
         ("GET", "/openapi.json") => "openapi",
         ("DELETE", path) if path.starts_with("/v1/workers/") => "unregister",
-        ("GET", path) if path == "/ui" || path.starts_with("/ui/") => "ui",
+        ("GET", path) if matches!(path, "/" | "/ui") || path.starts_with("/ui/") => "ui",
         _ => OTHER,
     }
 }

@@ -19,6 +19,8 @@ use super::http;
         http::hot_prefixes,
         http::register,
         http::unregister,
+        http::clear,
+        http::tokenize,
         http::publish,
         http::watch,
         http::cluster_status,

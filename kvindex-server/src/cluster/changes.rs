@@ -198,7 +198,8 @@ impl Cluster {
             HostCommand::Worker(WorkerChange::Register { .. } | WorkerChange::Unregister { .. }) => {
                 Some(self.pause_for(command).await)
             }
-            HostCommand::Worker(WorkerChange::Publish { .. }) | HostCommand::Directory(_) => None,
+            HostCommand::Worker(WorkerChange::Publish { .. } | WorkerChange::Clear { .. })
+            | HostCommand::Directory(_) => None,
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
         let (_, answer) = replica.propose_as_leader(shard, entry, remaining).await?;
@@ -252,7 +253,7 @@ impl Cluster {
     }
 
     /// Returns true if a node responds at `address` and has the id `node`.
-    async fn responds(&self, node: NodeId, address: &str) -> bool {
+    pub(crate) async fn responds(&self, node: NodeId, address: &str) -> bool {
         let Some(me) = self.replica().map(|replica| replica.identity()) else { return false };
         if me.node == node {
             return true;

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use kvindex_core::{Batch, BatchSeq, Command, Generation, Registration, StreamEvents, WorkerId};
+use kvindex_core::{Batch, BatchSeq, Command, Generation, Registration, StreamEvents, StreamId, WorkerId};
 
 use super::publish::{PublishError, Published};
 use super::registry::{Registered, RegisteredWorker, WorkerOrigin};
@@ -33,6 +33,13 @@ pub enum WorkerChange {
     Publish {
         /// The batch.
         events: Box<StreamEvents>,
+    },
+    /// Removes all blocks of a worker, see [`Command::Clear`].
+    Clear {
+        /// The worker.
+        worker: WorkerId,
+        /// Milliseconds since the Unix epoch.
+        at_ms: u64,
     },
 }
 
@@ -66,6 +73,8 @@ pub enum ChangeAnswer {
     UnknownWorker,
     /// The worker was registered again after the batch was pushed, or just before through another node.
     OtherRegistration,
+    /// Result of [`WorkerChange::Clear`]: the number of removed blocks.
+    Cleared(u64),
 }
 
 impl WorkerChange {
@@ -74,7 +83,7 @@ impl WorkerChange {
     pub fn worker(&self) -> &WorkerId {
         match self {
             Self::Register { definition, .. } => &definition.spec.id,
-            Self::Unregister { worker } => worker,
+            Self::Unregister { worker } | Self::Clear { worker, .. } => worker,
             Self::Publish { events } => &events.stream.worker,
         }
     }
@@ -121,7 +130,17 @@ impl Node {
             }
             WorkerChange::Unregister { worker } => ChangeAnswer::Unregistered(self.remove_worker(&worker)),
             WorkerChange::Publish { events } => self.apply_published(*events),
+            WorkerChange::Clear { worker, at_ms } => self.apply_clear(&worker, at_ms),
         }
+    }
+
+    fn apply_clear(&self, worker: &WorkerId, at_ms: u64) -> ChangeAnswer {
+        let known = self.index.read().reader().workers().find(|known| known.worker.id == *worker);
+        let Some(known) = known else { return ChangeAnswer::UnknownWorker };
+        let streams =
+            known.streams.iter().map(|(dp_rank, ..)| StreamId { worker: worker.clone(), dp_rank: *dp_rank });
+        let commands: Vec<Command> = streams.map(|stream| Command::Clear { stream, at_ms }).collect();
+        ChangeAnswer::Cleared(self.apply(&commands).dropped)
     }
 
     fn apply_register(

@@ -140,6 +140,9 @@ impl Feed {
         let (worker, generation, at_ms) = match command {
             Command::Register(spec, _) => (&spec.id, Generation::default(), unix_ms()),
             Command::Unregister { worker } => (worker, Generation::default(), unix_ms()),
+            Command::Clear { stream, at_ms } => {
+                (&stream.worker, index.reader().stream(stream).unwrap_or_default().generation, *at_ms)
+            }
             Command::Forget(blocks) => (&blocks.stream.worker, blocks.generation, blocks.at_ms),
             Command::Events(events) => (&events.stream.worker, events.generation, events.at_ms),
             Command::NewGeneration { stream, generation, at_ms, .. }

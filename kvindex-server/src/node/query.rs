@@ -6,7 +6,7 @@ use std::time::Instant;
 use prometheus_client::registry::Registry;
 
 use kvindex_core::{
-    DpRank, IndexReader, PreparedQuery, Query, QueryError, Scratch, StreamRef, StreamStamp,
+    DpRank, IndexReader, NoMatch, PreparedQuery, Query, QueryError, Scratch, StreamRef, StreamStamp,
     WorkerExplanation, WorkerMatch,
 };
 
@@ -36,6 +36,8 @@ pub struct FindResult {
     pub workers: Vec<TrustedMatch>,
     /// The best workers of each prefill-decode group, if requested.
     pub groups: Vec<GroupBest>,
+    /// Set if the query cannot match.
+    pub no_match: Option<NoMatch>,
     /// Microseconds spent hashing the prompt.
     pub hash_us: u64,
     /// Microseconds for everything else: waiting for the lock, searching, sorting, stamping.
@@ -49,6 +51,8 @@ pub struct ExplainResult {
     pub prompt_tokens: usize,
     /// Explanations, best match first.
     pub workers: Vec<(WorkerExplanation, Trust)>,
+    /// Set if the query cannot match.
+    pub no_match: Option<NoMatch>,
     /// Microseconds spent hashing the prompt.
     pub hash_us: u64,
     /// Microseconds for everything else.
@@ -96,13 +100,14 @@ impl Node {
             query
         };
         let sample = self.hot.sample(query.tenant);
-        let (matches, hash_us) =
+        let ((matches, no_match), hash_us) =
             self.run_query(effective, PreparedQuery::new, query.is_long(), |prepared, reader, scratch| {
                 let found = prepared.find(reader, scratch);
                 if let Some(sample) = sample {
                     self.hot.record(sample, query, prepared.held_prefix(reader, scratch));
                 }
-                found
+                let is_miss = found.workers.first().is_none_or(|best| best.matched_tokens == 0);
+                (found, if is_miss { NoMatch::of(reader, query) } else { None })
             })?;
         let health = self.health_lookup();
         let trusted = |matched: WorkerMatch| {
@@ -119,7 +124,11 @@ impl Node {
         let best = workers.iter().map(|worker| worker.matched.matched_tokens).max().unwrap_or(0);
         let states = workers.iter().map(|worker| worker.trust.state);
         self.metrics.record_answer(matches.prompt_tokens as u64, best as u64, states);
+        if let Some(reason) = &no_match {
+            self.metrics.record_no_match(reason);
+        }
         Ok(FindResult {
+            no_match,
             prompt_tokens: matches.prompt_tokens,
             workers,
             groups,
@@ -136,19 +145,28 @@ impl Node {
         let started = Instant::now();
         // Hashed without the lock: explaining also needs the hashes of other namespaces, and the engines determine how
         // many there are.
-        let (explanation, hash_us) =
-            self.run_query(query, PreparedQuery::for_explain, true, PreparedQuery::explain)?;
+        let ((explanation, no_match), hash_us) =
+            self.run_query(query, PreparedQuery::for_explain, true, |prepared, reader, scratch| {
+                (prepared.explain(reader, scratch), NoMatch::of(reader, query))
+            })?;
         let health = self.health_lookup();
         let trusted = |worker: WorkerExplanation| {
             let trust = Trust::evaluate(&worker.matched.stream, health(worker.matched.stream_id()));
             (worker, trust)
         };
         Ok(ExplainResult {
+            no_match,
             prompt_tokens: explanation.prompt_tokens,
             workers: explanation.workers.into_iter().map(trusted).collect(),
             hash_us,
             walk_us: micros_since(started).saturating_sub(hash_us),
         })
+    }
+
+    /// Returns [`NoMatch::UnknownModel`] if the tenant has no worker of this model.
+    pub(crate) fn unknown_model(&self, tenant: &str, model: &str) -> Option<NoMatch> {
+        let reason = NoMatch::of(&self.index.read().reader(), &Query { tenant, ..Query::tokens(model, &[]) });
+        reason.filter(|reason| matches!(reason, NoMatch::UnknownModel { .. }))
     }
 
     /// Returns the prefixes that this node's queries contain most often, for each tenant that `is_visible` accepts.

@@ -243,7 +243,7 @@ impl Node {
     }
 
     /// Applies a change on a single node, which has no log and numbers the changes itself.
-    fn apply_unlogged(&self, change: WorkerChange) -> ChangeAnswer {
+    pub(crate) fn apply_unlogged(&self, change: WorkerChange) -> ChangeAnswer {
         let number = self.registry.write().next_number();
         self.apply_change(change, number)
     }

@@ -44,6 +44,16 @@ pub enum LoadError {
         /// Error of the operating system.
         source: io::Error,
     },
+    /// The file's folder cannot be created or written.
+    #[error(
+        "cannot write snapshots to {path}: {source}; set server.snapshot_path to a file in a writable folder"
+    )]
+    Unwritable {
+        /// The file.
+        path: PathBuf,
+        /// Error of the operating system.
+        source: io::Error,
+    },
     /// The file is not a snapshot, or it is damaged.
     #[error("snapshot {path} is damaged: {reason}")]
     Damaged {

@@ -11,10 +11,20 @@ use tokio::time::Instant;
 use super::{LoadError, Node, StoreError};
 use crate::config::{Config, SnapshotConfig};
 
+/// Creates the snapshot's folder and checks that it is writable, so that a wrong path is noticed at the start.
+fn prepare_folder(path: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(path.parent().unwrap_or(path))?;
+    let mut probe = OsString::from(path);
+    probe.push(".probe");
+    std::fs::write(&probe, [])?;
+    std::fs::remove_file(&probe)
+}
+
 /// Loads the snapshot. If it is damaged, renames the file and starts with an empty index, which the engines' events
 /// fill again.
 pub(crate) fn restore(node: &Node, snapshot: &SnapshotConfig, config: &Config) -> Result<(), LoadError> {
     let path = snapshot.path.as_path();
+    prepare_folder(path).map_err(|source| LoadError::Unwritable { path: path.to_owned(), source })?;
     match node.load_snapshot(path, config.index) {
         Ok(true) => {
             let stats = node.stats();

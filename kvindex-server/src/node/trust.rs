@@ -162,10 +162,10 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
     } else if warns(Warning::Unreadable) {
         UNREADABLE
     } else if health.hash_check == HashCheck::Differs {
-        "earlier batches are unknown, or blocks were evicted, so blocks may be missing; and the engine's hashes do \
-         not match its hash_profile: queries by hashes computed with it find nothing"
+        "earlier batches are unknown, or blocks were evicted or cleared, so blocks may be missing; and the engine's \
+         hashes do not match its hash_profile: queries by hashes computed with it find nothing"
     } else {
-        "earlier batches are unknown, or blocks were evicted, so blocks may be missing"
+        "earlier batches are unknown, or blocks were evicted or cleared, so blocks may be missing"
     };
     (TrustState::Rebuilding, reason)
 }

@@ -2,7 +2,7 @@
 
 import { ApiError, callApi, getReadiness, getToken, setToken } from "./calls.js";
 import { byId, el, setText, time, updateChildren } from "./draw.js";
-import { initExplain } from "./explain.js";
+import { explainHotPrefix, initExplain } from "./explain.js";
 import { drawCluster, drawHotPrefixes, drawNotices, drawTiles, drawWorkers, streamsOf } from "./fleet.js";
 
 // Pause between two polls. Listing workers costs the node a few microseconds per stream. The pause grows with their number,
@@ -53,7 +53,7 @@ async function update() {
     getReadiness(),
     load("v1/workers", (response) => ([data.workers, data.streams] = [response.workers, streamsOf(response.workers, now)]), report("Workers unavailable")),
     load("v1/hot?limit=10", (response) => (data.hot = response), report("Hot prefixes unavailable")),
-    standalone ? undefined : load("v1/cluster", (response) => ([data.cluster, data.clusterError] = [response, ""]), onClusterError),
+    standalone ? undefined : load("v1/cluster?probe=true", (response) => ([data.cluster, data.clusterError] = [response, ""]), onClusterError),
   ]);
   const unauthorized = errors.find((error) => error.status === 401);
   if (unauthorized !== undefined) {
@@ -80,7 +80,7 @@ function draw(readiness, problems) {
   drawNotices(data.streams, data.cluster, readiness, problems);
   drawTiles(data.workers, data.streams, data.hot);
   drawWorkers(data.streams, byId("filter").value);
-  drawHotPrefixes(data.hot);
+  drawHotPrefixes(data.hot, explainHotPrefix);
   drawCluster(data.cluster, data.clusterError);
   const node = data.cluster ? `node ${data.cluster.node_id}, cluster of ${data.cluster.nodes.length}, ` : standalone ? "single node, " : "";
   setText("node", node + location.host);

@@ -48,11 +48,12 @@ export async function callApi(path, body) {
 }
 
 /**
- * Parses a response. 64-bit hashes become strings, because JavaScript's numbers are not precise enough. The pattern cannot
+ * Parses a response. Hashes and their lists become strings, because JavaScript's numbers are not precise enough. The pattern cannot
  * match inside strings, where quotes are escaped.
  */
 function parse(text) {
-  return JSON.parse(text.replace(/"(sequence_hash|digest)":(\d+)/g, '"$1":"$2"'));
+  const lists = text.replace(/"sequence_hashes":\[([\d,]*)\]/g, '"sequence_hashes":"$1"');
+  return JSON.parse(lists.replace(/"(sequence_hash|digest)":(\d+)/g, '"$1":"$2"'));
 }
 
 /** Returns whether the node is ready, and the reason if it is not. */

@@ -5,41 +5,73 @@ import { stateLabel } from "./fleet.js";
 import { byId, count, el, number, percent, setText, svg } from "./draw.js";
 
 // Maximum workers shown, best matches first.
-const MAX_WORKERS = 50;
+const MAX_WORKERS = 500;
+// Maximum names in a group of equal workers.
+const MAX_NAMES = 8;
 // Maximum blocks that are drawn separately.
 const MAX_SEPARATE_BLOCKS = 160;
 const WIDTH = 1000;
 const TIERS = ["device", "host", "disk", "external"];
 const UNUSABLE = "cached, but an earlier block is missing";
+const PLACEHOLDERS = {
+  text: "The prompt of a completions request. One of the model's engines tokenizes it.",
+  chat: '{"messages": [{"role": "user", "content": "…"}]}',
+  token_ids: "101 2023 2003, or [101, 2023, 2003]",
+};
 
 /** Runs the query when the form is submitted. */
 export function initExplain() {
-  byId("explain-form").addEventListener("submit", async (event) => {
+  byId("explain-form").addEventListener("submit", (event) => {
     event.preventDefault();
-    const button = event.submitter ?? byId("explain-form").querySelector("button");
-    button.disabled = true;
-    setText("explain-status", "querying …");
-    byId("explain-status").classList.remove("bad");
-    try {
-      const startedAt = performance.now();
-      const response = await callApi("v1/explain", requestBody());
-      const total = (performance.now() - startedAt).toFixed(0);
-      setText("explain-status", `${count(response.workers.length, "stream")}, answered in ${total} ms (index: ${number(response.timing.hash_us + response.timing.walk_us)} µs)`);
-      draw(response);
-    } catch (error) {
-      byId("explain-status").classList.add("bad");
-      setText("explain-status", error instanceof ApiError && error.status === 401 ? "this node requires a token" : error.message);
-      byId("explain-result").replaceChildren();
-    } finally {
-      button.disabled = false;
-    }
+    run();
+  });
+  const setPlaceholder = () => (byId("explain-prompt").placeholder = PLACEHOLDERS[byId("explain-format").value] ?? "One hash per block, decimal or 0x9f3a…");
+  byId("explain-format").addEventListener("change", setPlaceholder);
+  setPlaceholder();
+}
+
+/** Fills the form with a hot prefix and runs the query. */
+export function explainHotPrefix({ tenant, model, lora, hash }) {
+  byId("explain").scrollIntoView();
+  run(async () => {
+    const { prefixes } = await callApi(`v1/hot?${new URLSearchParams({ tenant, model, sequence_hash: hash })}`);
+    const prefix = prefixes.find((prefix) => prefix.sequence_hashes !== "");
+    if (prefix === undefined) throw new Error("the node no longer keeps the hashes of this prefix");
+    const values = { tenant, model, lora, "cache-salt": "", format: "sequence_hashes", "block-size": prefix.block_size, prompt: prefix.sequence_hashes };
+    for (const [name, value] of Object.entries(values)) byId(`explain-${name}`).value = value;
   });
 }
 
+async function run(fillForm) {
+  const button = byId("explain-form").querySelector("button");
+  button.disabled = true;
+  setText("explain-status", "querying …");
+  byId("explain-status").classList.remove("bad");
+  try {
+    await fillForm?.();
+    const response = await callApi("v1/explain", await requestBody());
+    setText("explain-status", `${count(response.workers.length, "stream")}, answered in ${number(response.timing.hash_us + response.timing.walk_us)} µs`);
+    draw(response);
+  } catch (error) {
+    byId("explain-status").classList.add("bad");
+    setText("explain-status", error instanceof ApiError && error.status === 401 ? "this node requires a token" : error.message);
+    byId("explain-result").replaceChildren();
+  } finally {
+    button.disabled = false;
+  }
+}
+
+/** Returns the field of the request that contains the prompt. */
+async function promptField() {
+  const [format, prompt, model, tenant] = ["format", "prompt", "model", "tenant"].map((name) => byId(`explain-${name}`).value);
+  if (format !== "text" && format !== "chat") return `"${format}":[${parseNumbers(prompt, format)}]`;
+  const { token_ids: ids } = await callApi("v1/tokenize", JSON.stringify({ model, tenant, [format]: prompt }));
+  return `"token_ids":[${ids}]`;
+}
+
 /** Returns the request as JSON text, because JavaScript's numbers are not precise enough for 64-bit hashes. */
-function requestBody() {
-  const format = byId("explain-format").value;
-  const fields = [`"model":${JSON.stringify(byId("explain-model").value)}`, `"${format}":[${parseNumbers(byId("explain-numbers").value, format)}]`];
+async function requestBody() {
+  const fields = [`"model":${JSON.stringify(byId("explain-model").value)}`, await promptField()];
   const size = byId("explain-block-size").value.trim();
   if (size !== "" && !/^\d{1,6}$/.test(size)) throw new Error(`block size: ${JSON.stringify(size)} is not a number`);
   if (size !== "") fields.push(`"block_size":${Number(size)}`);
@@ -65,27 +97,42 @@ function parseNumbers(text, format) {
 }
 
 function draw(response) {
+  const notice = response.no_match ? el("p.notice.warn", {}, `This query cannot match: ${response.no_match.message}.`) : "";
+  // The workers' reasons show whether another adapter has the prompt.
+  if (notice && response.no_match.reason !== "unknown_adapter") return byId("explain-result").replaceChildren(notice);
   const used = new Set(response.workers.flatMap((worker) => worker.matched.tiers.map((tier) => tier.tier)));
   const tiers = [...TIERS, ...used].filter((tier, i, all) => used.has(tier) && all.indexOf(tier) === i);
   const sample = (kind) => svg("svg", { viewBox: "0 0 16 12", "aria-hidden": "true" }, svg(`rect.${kind}`, { x: 1, y: 1, width: 14, height: 10, rx: 2 }));
   const entry = ([kind, text]) => el("span", {}, sample(kind), text);
   const legend = [...tiers.map((tier) => [tierClass(tier), tier]), ["t-none", "not cached"], ["t-unusable", UNUSABLE]];
   const intro = el("p.muted", {}, `${number(response.prompt_tokens)} tokens, from left to right. Colours show the slowest tier that is needed to read the prompt up to each block.`);
-  const empty = response.workers.length === 0 && el("p", {}, "No worker of this model and tenant is registered.");
-  byId("explain-result").replaceChildren(intro, el("div.legend", {}, legend.map(entry)), ...response.workers.map((worker) => matchOf(worker, response.prompt_tokens)), empty || "");
+  byId("explain-result").replaceChildren(notice, intro, el("div.legend", {}, legend.map(entry)), ...groupsOf(response.workers).map((group) => matchOf(group, response.prompt_tokens)));
+}
+
+/** Groups workers that differ only in name and address, like `kvindex explain`. */
+function groupsOf(workers) {
+  const key = ({ matched, ...reason }) =>
+    JSON.stringify([reason, matched.matched_tokens, matched.block_size, matched.tiers, matched.doubts, matched.trust?.state, matched.trust?.reason]);
+  return [...Map.groupBy(workers, key).values()];
+}
+
+function namesOf(group) {
+  const names = group.slice(0, MAX_NAMES).map(({ matched }) => (matched.dp_rank > 0 ? `${matched.worker_id} rank ${matched.dp_rank}` : matched.worker_id));
+  return names.join(", ") + (group.length > MAX_NAMES ? ` and ${number(group.length - MAX_NAMES)} more` : "");
 }
 
 const tierClass = (tier) => (TIERS.includes(tier) ? `t-${tier}` : "t-other");
 
-function matchOf(worker, promptTokens) {
+function matchOf(group, promptTokens) {
+  const [worker] = group;
   const { matched } = worker;
   const trust = matched.trust ?? { state: "pending", reason: "" };
   const doubts = matched.doubts.length > 0 && el("div.muted", {}, `Uncertain: ${matched.doubts.join(", ").replaceAll("_", " ")}.`);
   const trustReason = trust.reason !== "" && el("div.muted", {}, `${trust.state}: ${trust.reason}`);
   return el("article.match", {},
     el("div.worker", {},
-      el("b", {}, matched.worker_id),
-      el("span.muted", {}, [`rank ${matched.dp_rank}`, matched.address, matched.role].filter(Boolean).join(" · ")),
+      el("b", {}, namesOf(group)),
+      el("span.muted", {}, group.length > 1 ? count(group.length, "stream") : [matched.address, matched.role].filter(Boolean).join(" · ")),
       stateLabel(trust.state),
       el("span.length", {}, lengthOf(worker, promptTokens))),
     bar(worker, promptTokens),
@@ -112,7 +159,7 @@ function reasonOf(worker) {
 /** Draws the prompt's blocks as a bar, with a mark where the match ends. */
 function bar(worker, promptTokens) {
   const { matched } = worker;
-  const size = matched.block_size || 1;
+  const size = matched.block_size || promptTokens;
   const blocks = Math.max(1, worker.prompt_blocks || Math.floor(promptTokens / size));
   const unit = WIDTH / blocks;
   const gap = blocks <= MAX_SEPARATE_BLOCKS ? Math.min(2, unit * 0.15) : 0;

@@ -78,7 +78,7 @@ function tile({ name, value, details, points = [] }) {
 
 /** Draws the current problems. They are derived from the responses, because the API has no list of alerts. */
 export function drawNotices(streams, cluster, readiness, problems) {
-  const notices = [...problems];
+  const notices = [...problems, ...clusterNotices(cluster)];
   if (!readiness.ready && readiness.reason !== "") notices.push({ level: "bad", text: `This node is not ready: ${readiness.reason}`, details: "" });
   const groups = new Map();
   for (const { worker, stream, trust } of streams) {
@@ -100,7 +100,6 @@ export function drawNotices(streams, cluster, readiness, problems) {
     const details = differing.slice(0, 5).map(({ worker }) => worker.worker_id).join(", ");
     notices.push({ level: "warn", text: `The block hashes of ${count(differing.length, "stream differ", "streams differ")} from the registered hash profile`, details });
   }
-  notices.push(...clusterNotices(cluster));
   updateChildren(byId("notices"), notices.slice(0, 12).map((notice, i) => ({ key: `${i}`, ...notice })), ({ level, text, details }) =>
     el(level === "" ? "li" : `li.${level}`, {}, text, details && el("span.muted", {}, details)));
 }
@@ -112,6 +111,7 @@ function clusterNotices(cluster) {
     const numbers = shards.map((shard) => shard.shard).join(", ");
     if (shards.length > 0) notices.push({ level, text: `${count(shards.length, "shard")} ${text}`, details: `shard ${numbers}` });
   };
+  if (cluster.warning !== "") notices.push({ level: "bad", text: `Cluster: ${cluster.warning}`, details: "" });
   if (cluster.waits_for !== "") notices.push({ level: "bad", text: `This node is not a member of the cluster: ${cluster.waits_for}`, details: "" });
   report("bad", cluster.shards.filter((shard) => shard.stopped !== ""), "stopped on this node");
   report("bad", cluster.shards.filter((shard) => shard.stopped === "" && shard.leader === 0), "without a known leader");
@@ -153,13 +153,13 @@ function workerCells({ worker, stream, trust, rate: batches }) {
 function workerRow(cells) {
   return row(
     ["worker", "", el("span.id", {}, cells.id), el("span.sub", {}, cells.description)],
-    ["rank", "", cells.rank],
+    ["rank", cells.rank === "0" ? ".detail" : "", cells.rank],
     ["state", cells.reason ? ".full" : "", el("div", {}, stateLabel(cells.state), cells.reason && el("span.sub", {}, cells.reason))],
     ["lag", ".num", cells.lag],
     ["blocks", ".num", cells.blocks],
     ["batches/s", ".num", cells.rate],
-    ["last batch", ".num", `${cells.lastBatch}`],
-    ["generation", ".num", `${cells.generation}`],
+    ["last batch", ".num.detail", `${cells.lastBatch}`],
+    ["generation", ".num.detail", `${cells.generation}`],
     ["address", cells.address === "–" && cells.pod === "" ? ".full.none" : ".full", el("div", {}, el("span.mono", {}, cells.address), cells.pod && el("span.sub", {}, cells.pod))],
   );
 }
@@ -167,14 +167,15 @@ function workerRow(cells) {
 /** Creates the label of a trust state, with its colour and shape. */
 export const stateLabel = (state) => el(`span.state.${STATES.includes(state) ? state : "pending"}`, {}, state);
 
-export function drawHotPrefixes(hot) {
+export function drawHotPrefixes(hot, onExplain) {
   const prefixes = hot?.prefixes ?? [];
-  updateChildren(byId("hot-rows"), prefixes.map((prefix) => ({ key: `${prefix.tenant} ${prefix.model} ${prefix.sequence_hash}`, ...hotCells(prefix) })), hotRow);
+  updateChildren(byId("hot-rows"), prefixes.map((prefix) => ({ key: `${prefix.tenant} ${prefix.model} ${prefix.lora_name} ${prefix.sequence_hash}`, ...hotCells(prefix) })), (cells) => hotRow(cells, onExplain));
   setText("hot-note", prefixes.length > 0 ? "" : "No recent query matched a cached prefix.");
 }
 
 function hotCells(prefix) {
   return {
+    id: { tenant: prefix.tenant, model: prefix.model, lora: prefix.lora_name ?? "", hash: prefix.sequence_hash },
     share: Math.round(prefix.share * 1000) / 1000,
     rate: rate(prefix.per_s),
     tokens: `${number(prefix.tokens)} tokens`,
@@ -186,16 +187,19 @@ function hotCells(prefix) {
   };
 }
 
-function hotRow(cells) {
+function hotRow(cells, onExplain) {
+  const button = el("button.small", { type: "button" }, "Explain");
+  button.addEventListener("click", () => onExplain(cells.id));
   const filled = el("i");
   filled.style.width = `${cells.share * 100}%`;
   return row(
     ["share of queries", ".full", el("div.share", {}, el("div.bar", {}, filled), el("b", {}, percent(cells.share)))],
-    ["per second", ".num", cells.rate],
-    ["length", ".num", el("span", {}, cells.tokens, el("span.muted", {}, cells.blocks))],
-    ["cached by", ".num", cells.cachedBy],
+    ["per second", ".num.detail", cells.rate],
+    ["length", ".num.full", el("span", {}, cells.tokens, el("span.muted", {}, cells.blocks))],
+    ["cached by", ".num.full", cells.cachedBy],
     ["model", "", el("span", {}, cells.model, cells.description && el("span.sub", {}, cells.description))],
-    ["prefix", "", el("span.mono", { title: "sequence hash of the last block" }, cells.hash)],
+    ["prefix", ".detail", el("span.mono", { title: "sequence hash of the last block" }, cells.hash)],
+    ["", ".num", button],
   );
 }
 
@@ -210,7 +214,7 @@ export function drawCluster(cluster, error) {
 function nodeCells(node, cluster) {
   const isThisNode = node.node_id === cluster.node_id;
   const leads = cluster.shards.filter((shard) => shard.leader === node.node_id).length;
-  return { key: `${node.node_id}`, id: node.node_id, isThisNode, address: node.address, peerAddress: node.peer_address, voter: node.voter, leads, lag: lagOf(node, cluster, isThisNode) };
+  return { key: `${node.node_id}`, id: node.node_id, isThisNode, down: node.down, address: node.address, peerAddress: node.peer_address, voter: node.voter, leads, lag: lagOf(node, cluster, isThisNode) };
 }
 
 /** Returns how far a node is behind. For other nodes, this node only knows the shards that it leads. */
@@ -233,11 +237,12 @@ function lagOf(node, cluster, isThisNode) {
 function nodeRow(cells) {
   return row(
     ["node", "", el("b", {}, `${cells.id}`), cells.isThisNode ? el("span.sub", {}, "this node") : undefined],
-    ["client address", "", el("span.mono", {}, cells.address)],
-    ["peer address", "", el("span.mono", {}, cells.peerAddress)],
+    ["state", ".full", cells.down ? el("span.state.suspect", {}, "down") : el("span.state.live", {}, "up")],
+    ["client address", ".full", el("span.mono", {}, cells.address)],
+    ["peer address", ".full", el("span.mono", {}, cells.peerAddress)],
     ["voter", "", cells.voter ? "yes" : "no"],
     ["leader of", ".num", count(cells.leads, "shard")],
-    ["lag", "", cells.lag],
+    ["lag", ".full", cells.lag],
   );
 }
 

@@ -43,7 +43,9 @@ static FILES: [(&str, &str, &str); 8] = [
 pub(crate) fn router() -> Router {
     static TAGS: LazyLock<[String; FILES.len()]> =
         LazyLock::new(|| FILES.each_ref().map(|(_, _, content)| tag_of(content)));
-    let page = Router::new().route("/ui/", get(async || Redirect::permanent("../ui")));
+    let page = Router::new()
+        .route("/", get(async || Redirect::temporary("ui")))
+        .route("/ui/", get(async || Redirect::permanent("../ui")));
     FILES.iter().zip(TAGS.iter()).fold(page, |routes, ((path, kind, content), tag)| {
         routes.route(path, get(async move |headers: HeaderMap| file(&headers, kind, tag, content)))
     })

@@ -6,7 +6,7 @@ use tonic::Code;
 
 use crate::api_server::{Server, prompt, stored, tokens};
 
-const ROUTES: [(&str, &str); 17] = [
+const ROUTES: [(&str, &str); 19] = [
     ("post", "/v1/match"),
     ("post", "/v1/match_batch"),
     ("post", "/v1/explain"),
@@ -14,6 +14,8 @@ const ROUTES: [(&str, &str); 17] = [
     ("get", "/v1/hot"),
     ("post", "/v1/workers"),
     ("delete", "/v1/workers/{worker_id}"),
+    ("post", "/v1/tokenize"),
+    ("post", "/v1/clear"),
     ("post", "/v1/publish"),
     ("get", "/v1/watch"),
     ("get", "/v1/cluster"),
@@ -55,8 +57,8 @@ async fn openapi_lists_every_route_and_describes_the_messages() {
     assert_eq!(schemas["Prompt"]["properties"]["token_ids_le"]["format"], "byte");
     let described = schemas["WorkerMatch"]["properties"]["uncached_tokens"]["description"].as_str();
     assert!(described.is_some_and(|text| text.contains("compute")), "{described:?}");
-    let states = schemas["TrustState"]["enum"].as_array().unwrap();
-    assert!(states.contains(&"live".into()), "{states:?}");
+    let states = schemas["Trust"]["properties"]["state"]["description"].as_str().unwrap();
+    assert!(states.contains("`live`"), "{states:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -106,7 +106,7 @@ async fn an_unwritable_snapshot_is_an_error_at_shutdown() {
     let path = folder.path().join("missing").join("node.snapshot");
     let server = Server::with(with_file(&path, None)).await;
     let Server { running, query, ingest } = server;
-    drop((query, ingest));
+    drop((query, ingest, folder));
     let error = running.shutdown().await.unwrap_err().to_string();
     assert!(error.contains("node.snapshot"), "{error}");
 }

@@ -231,7 +231,7 @@ impl Rig {
     }
 
     pub(crate) async fn status(&self, slot: usize) -> v1::ClusterStatusResponse {
-        let request = v1::ClusterStatusRequest { digests: true };
+        let request = v1::ClusterStatusRequest { digests: true, probe: false };
         self.cluster_client(slot).cluster_status(request).await.unwrap().into_inner()
     }
 

@@ -87,6 +87,10 @@ class AsyncClient:
         """Removes a worker and all its blocks. Returns False if it was not registered."""
         return bool((await self._admin(_calls.UNREGISTER, ingest_pb2.UnregisterRequest(worker_id=worker_id))).removed)
 
+    async def clear(self, worker_id: str) -> int:
+        """Removes all blocks of a worker whose engine dropped its cache without an event. Returns their number."""
+        return int((await self._admin(_calls.CLEAR, ingest_pb2.ClearRequest(worker_id=worker_id))).blocks)
+
     async def publish(self, batch: ingest_pb2.PublishRequest) -> ingest_pb2.PublishResponse:
         """Publishes one event batch of an engine that has no ZeroMQ publisher. Idempotent."""
         response: ingest_pb2.PublishResponse = await self._admin(_calls.PUBLISH, batch)

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import logging
+import math
+import time
 from dataclasses import dataclass
-from typing import Any, Sequence, Union
+from typing import Any, Optional, Sequence, Union
 
 import grpc
 
 from .v1 import query_pb2
+
+_log = logging.getLogger("kvindex")
+
+#: Minimum time between two warnings of one kind, in seconds. While the index is down, every request would cause one.
+_WARNING_INTERVAL_S = 60.0
+_last_warnings: dict[str, float] = {}
 
 
 @dataclass(frozen=True)
@@ -20,6 +29,16 @@ class Known:
     def workers(self) -> Sequence[query_pb2.WorkerMatch]:
         """The workers, best first."""
         return self.response.workers
+
+    @property
+    def no_match(self) -> Optional[query_pb2.NoMatch]:
+        """Why the query cannot match, such as an unknown model. None for hits and for ordinary misses."""
+        return self.response.no_match if self.response.HasField("no_match") else None
+
+    def __post_init__(self) -> None:
+        # Short prompts and new adapters are part of normal traffic.
+        if self.response.no_match.reason not in ("", "short_prompt", "unknown_adapter"):
+            _warn("query to kvindex cannot match: %s", self.response.no_match.message)
 
     def __bool__(self) -> bool:
         return True
@@ -38,6 +57,13 @@ class Unknown:
     def workers(self) -> Sequence[query_pb2.WorkerMatch]:
         """Always empty."""
         return ()
+
+    @property
+    def no_match(self) -> None:
+        """Always None."""
+
+    def __post_init__(self) -> None:
+        _warn("no answer from kvindex; routing without it: %s", self.reason)
 
     def __bool__(self) -> bool:
         return False
@@ -90,6 +116,15 @@ def of_result(result: query_pb2.MatchResult) -> Answer:
     if result.HasField("response"):
         return Known(result.response)
     return Unknown(result.error.code or "unknown", result.error.message)
+
+
+def _warn(text: str, reason: str) -> None:
+    """Logs the first event of a kind as a warning, later ones at most once a minute."""
+    now = time.monotonic()
+    is_due = now - _last_warnings.get(text, -math.inf) >= _WARNING_INTERVAL_S
+    if is_due:
+        _last_warnings[text] = now
+    _log.log(logging.WARNING if is_due else logging.DEBUG, text, reason)
 
 
 def _parts(error: Exception) -> tuple[Any, str]:

@@ -48,6 +48,13 @@ UNREGISTER = Call(
     # A retry of a call that took effect would return false.
     repeatable=False,
 )
+CLEAR = Call(
+    _INGEST + "Clear",
+    ingest_pb2.ClearRequest.SerializeToString,
+    ingest_pb2.ClearResponse.FromString,
+    # A retry would also remove blocks that were stored in the meantime.
+    repeatable=False,
+)
 PUBLISH = Call(_INGEST + "Publish", ingest_pb2.PublishRequest.SerializeToString, ingest_pb2.PublishResponse.FromString)
 CLUSTER_STATUS = Call(
     _CLUSTER + "ClusterStatus",

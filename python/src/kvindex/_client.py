@@ -85,6 +85,10 @@ class Client:
         """Removes a worker and all its blocks. Returns False if it was not registered."""
         return bool(self._admin(_calls.UNREGISTER, ingest_pb2.UnregisterRequest(worker_id=worker_id)).removed)
 
+    def clear(self, worker_id: str) -> int:
+        """Removes all blocks of a worker whose engine dropped its cache without an event. Returns their number."""
+        return int(self._admin(_calls.CLEAR, ingest_pb2.ClearRequest(worker_id=worker_id)).blocks)
+
     def publish(self, batch: ingest_pb2.PublishRequest) -> ingest_pb2.PublishResponse:
         """Publishes one event batch of an engine that has no ZeroMQ publisher. Idempotent."""
         response: ingest_pb2.PublishResponse = self._admin(_calls.PUBLISH, batch)

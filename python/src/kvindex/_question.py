@@ -17,7 +17,10 @@ def packed(tokens: Tokens) -> bytes:
     if isinstance(tokens, (bytes, bytearray, memoryview)):
         return bytes(tokens)
     # "I" has 4 bytes on all current platforms; elsewhere "L" has.
-    words = array("I" if array("I").itemsize == 4 else "L", tokens)
+    try:
+        words = array("I" if array("I").itemsize == 4 else "L", tokens)
+    except TypeError as error:
+        raise TypeError("tokens must be a flat sequence of token ids, not text or a batch") from error
     if sys.byteorder == "big":
         words.byteswap()
     return words.tobytes()

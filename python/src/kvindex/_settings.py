@@ -24,7 +24,7 @@ _SERVICE_CONFIG: dict[str, Any] = {"loadBalancingConfig": [{"round_robin": {}}]}
 class Settings:
     """Addresses, timeouts and credentials of a client."""
 
-    #: One address (`10.0.0.1:9590` or `http://10.0.0.1:9590`), several of one address family, or one host name, which
+    #: One address (`host`, `host:9590` or `http://host:9590`), several of one address family, or one host name, which
     #: includes all its addresses. `https://` needs `ca`.
     servers: Union[str, Sequence[str]] = "127.0.0.1:9590"
     #: Timeout of routing calls in seconds. A later answer costs more latency than it saves.
@@ -152,17 +152,20 @@ def _read(path: str) -> Optional[str]:
 
 
 #: Scheme, host and port.
-_SERVER = re.compile(r"(?:(https?)://)?(\[[\w:.%]+\]|[\w.-]+):([0-9]{1,5})/?", re.ASCII)
+_SERVER = re.compile(r"(?:(https?)://)?(\[[\w:.%]+\]|[\w.-]+)(?::([0-9]{1,5}))?/?", re.ASCII)
+
+#: Default port by scheme.
+_DEFAULT_PORTS = {None: 9590, "http": 80, "https": 443}
 
 
 def _address(server: str, is_encrypted: bool) -> str:
     """Returns host and port of a server."""
     found = _SERVER.fullmatch(server)
-    if found is None or not 0 < int(found[3]) < 65536:
+    if found is None or not 0 < int(found[3] or 1) < 65536:
         raise ValueError(f"servers: {server!r} must look like 127.0.0.1:9590, [::1]:9590 or http://index:9590")
     if found[1] is not None and (found[1] == "https") != is_encrypted:
         raise ValueError(f"servers: {server!r}: https:// goes with ca, and http:// without")
-    return f"{found[2]}:{found[3]}"
+    return f"{found[2]}:{found[3] or _DEFAULT_PORTS[found[1]]}"
 
 
 def _family(server: str) -> Optional[int]:

@@ -276,7 +276,7 @@ impl Cluster {
     /// Returns the cluster status as seen by one node.
     pub async fn status(&self, number: usize, digests: bool) -> anyhow::Result<v1::ClusterStatusResponse> {
         let mut client = ClusterServiceClient::new(self.channel(number)?);
-        let call = client.cluster_status(v1::ClusterStatusRequest { digests });
+        let call = client.cluster_status(v1::ClusterStatusRequest { digests, probe: false });
         Ok(tokio::time::timeout(CALL_TIMEOUT, call).await.context("request timed out")??.into_inner())
     }
 

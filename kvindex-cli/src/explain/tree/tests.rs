@@ -29,7 +29,7 @@ fn worker(id: &str, blocks: u64, tiers: Vec<v1::TierMatch>, detail: &str) -> v1:
 }
 
 fn answer(workers: Vec<v1::WorkerExplanation>) -> v1::ExplainResponse {
-    v1::ExplainResponse { workers, prompt_tokens: 100, timing: None }
+    v1::ExplainResponse { workers, prompt_tokens: 100, timing: None, no_match: None }
 }
 
 #[test]
@@ -105,10 +105,4 @@ fn only_own_colour_codes_reach_the_terminal() {
     }
     assert_ne!(stripped, coloured);
     assert_eq!(stripped.trim_end(), plain);
-}
-
-#[test]
-fn empty_answer_suggests_listing_the_workers() {
-    let picture = draw(&answer(Vec::new()), &PLAIN, 0);
-    assert!(picture.contains("kvindex workers") && picture.contains("100 tokens"), "{picture}");
 }

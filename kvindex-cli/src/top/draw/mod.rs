@@ -28,6 +28,7 @@ const BAD: Style = Style::new().fg(Color::Red);
 
 /// Draws the whole screen. `error` is the error to show while the node does not respond.
 pub(super) fn screen(frame: &mut Frame<'_>, board: &Dashboard, view: &mut View, error: Option<&str>) {
+    let error = error.or(board.warning.as_deref());
     let rows = view.rows(board).len();
     let notes = u16::try_from(board.notes.len() + usize::from(error.is_some())).unwrap_or(u16::MAX);
     let third = (frame.area().height / 3).max(3);
@@ -183,7 +184,9 @@ fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View
     if !view.filter.is_empty() || view.typing {
         title += &format!("filter /{}{} ", printable::name(&view.filter), if view.typing { "_" } else { "" });
     }
-    let cells = rows.iter().map(|row| worker_row(row, wide)).collect::<Vec<_>>();
+    let columns = Layout::horizontal(&widths).spacing(1).split(area);
+    let name_widths = [0, 2].map(|column| usize::from(columns[column].width));
+    let cells = rows.iter().map(|row| worker_row(row, name_widths, wide)).collect::<Vec<_>>();
     let table = Table::new(cells, widths)
         .header(heading(&names, &["worker", "model", "trust", "why"]))
         .block(section(title))
@@ -191,7 +194,7 @@ fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View
     frame.render_stateful_widget(table, area, &mut view.cursor);
 }
 
-fn worker_row(row: &WorkerRow, wide: bool) -> Row<'static> {
+fn worker_row(row: &WorkerRow, [id_width, model_width]: [usize; 2], wide: bool) -> Row<'static> {
     let style = match row.trust {
         "live" if row.reason.is_empty() => Style::new().fg(Color::Green),
         "live" | "pending" | "rebuilding" => Style::new().fg(Color::Yellow),
@@ -199,9 +202,9 @@ fn worker_row(row: &WorkerRow, wide: bool) -> Row<'static> {
         _ => DIM,
     };
     let mut cells = vec![
-        Cell::from(printable::name(&row.worker_id).into_owned()),
+        Cell::from(printable::shortened(&row.worker_id, id_width)),
         right(row.dp_rank.map_or_else(|| "-".into(), |rank| rank.to_string())),
-        Cell::from(printable::name(&row.model).into_owned()),
+        Cell::from(printable::shortened(&row.model, model_width)),
         Cell::from(Span::styled(row.trust, style)),
         right(count(row.lag_ms)),
         right(row.generation.to_string()),

@@ -35,6 +35,7 @@ fn board(workers: usize) -> Dashboard {
         ..NodeLine::default()
     };
     Dashboard {
+        warning: None,
         node,
         workers: (0..workers).map(row).collect(),
         shards: vec![shard],

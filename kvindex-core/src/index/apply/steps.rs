@@ -154,6 +154,7 @@ impl Index {
                 self.apply_gap(stream, (*registration, *generation), gap, on_change, outcome);
             }
             Command::Forget(blocks) => self.queue_eviction(blocks, outcome),
+            Command::Clear { stream, at_ms } => self.clear_stream(stream, *at_ms, on_change, outcome),
             Command::Events(_) => {}
         }
         true

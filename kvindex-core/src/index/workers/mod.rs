@@ -175,6 +175,11 @@ impl Registry {
         Some((WorkerRef::first(workers), entries))
     }
 
+    /// Returns the names of a tenant's models, sorted.
+    pub(crate) fn models_of(&self, tenant: &str) -> impl ExactSizeIterator<Item = &String> {
+        self.models.names(tenant)
+    }
+
     fn entry(&self, entry: u32) -> Option<&WorkerEntry> {
         self.entries.get(entry as usize)?.as_ref()
     }

@@ -49,6 +49,10 @@ impl Models {
         self.0.get(tenant)?.get(model)
     }
 
+    pub(super) fn names(&self, tenant: &str) -> impl ExactSizeIterator<Item = &String> {
+        self.0.get(tenant).map(BTreeMap::keys).unwrap_or_default()
+    }
+
     pub(super) fn heap_bytes(&self) -> usize {
         let bytes = |(model, workers): (&String, &Arc<ModelWorkers>)| {
             model.len() + 2 * size_of::<ModelWorkers>() + vec_bytes::<Member>(workers.0.capacity())

@@ -69,7 +69,11 @@ impl Decoder<'_> {
                 return Ok(ShardCommand::Host(Bytes::copy_from_slice(self.head.bytes("a host's command")?)));
             }
             11 => Command::Forget(read_msgpack(self.head.bytes("blocks to forget")?)?),
-            value => return Err(CodecError::TooLarge { what: "a command's tag", value, most: 11 }),
+            13 => {
+                let (stream, at_ms) = read_msgpack(self.head.bytes("a stream to clear")?)?;
+                Command::Clear { stream, at_ms }
+            }
+            value => return Err(CodecError::TooLarge { what: "a command's tag", value, most: 13 }),
         }))
     }
 

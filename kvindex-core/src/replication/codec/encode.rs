@@ -108,6 +108,7 @@ impl EntryEncoder {
                 self.put_msgpack(1, spec)?;
                 put_number(&mut self.head, registration.0);
             }
+            Command::Clear { stream, at_ms } => self.put_msgpack(13, &(stream, at_ms))?,
             Command::Unregister { worker } => {
                 put_number(&mut self.head, 3);
                 put_bytes(&mut self.head, worker.as_str().as_bytes());

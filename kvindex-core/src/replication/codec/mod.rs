@@ -70,6 +70,7 @@
 //! | 7 | gap | stream, generation (delta), first lost batch (delta from the next one), last lost batch (delta from the first), policy (0 purge, 1 keep), time (delta) |
 //! | 9 | command of the host application | bytes |
 //! | 11 | forget | the owner and its blocks as msgpack (bytes) |
+//! | 13 | clear | stream and time as msgpack (bytes) |
 //!
 //! # Decoding
 //!

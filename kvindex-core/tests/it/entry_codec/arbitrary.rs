@@ -181,6 +181,7 @@ pub(super) fn command() -> impl Strategy<Value = ShardCommand> {
         1 => forget.prop_map(ShardCommand::Index),
         1 => Just(ShardCommand::Index(Command::register(described("a")))),
         1 => Just(ShardCommand::Index(Command::Unregister { worker: worker("b") })),
+        1 => (streams(), number()).prop_map(|(stream, at_ms)| Command::Clear { stream, at_ms }.into()),
         1 => host,
     ]
 }

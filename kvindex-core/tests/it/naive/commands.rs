@@ -65,6 +65,7 @@ impl Step {
             }
             Step::Register(spec) => Command::Register(spec.clone(), Registration::default()),
             Step::Unregister(worker) => Command::Unregister { worker: worker.clone() },
+            Step::Clear(stream) => Command::Clear { stream: streams[*stream].clone(), at_ms: 7 },
             Step::Evict { .. } | Step::Fork => return None,
         })
     }

@@ -46,6 +46,8 @@ pub(crate) enum Step {
     /// Registers a worker, or changes its registration.
     Register(Box<WorkerSpec>),
     Unregister(WorkerId),
+    /// Clears a stream without an event.
+    Clear(usize),
     /// Evicts this share of all entries.
     Evict {
         percent: usize,
@@ -104,6 +106,7 @@ impl Generator {
         let stream = self.dice.below(self.fleet.streams.len());
         let worker = self.dice.below(self.fleet.workers.len());
         match self.dice.below(200) {
+            199 => Step::Clear(stream),
             0..=1 => Step::Unregister(self.fleet.workers[worker].id.clone()),
             2..=5 => {
                 let mut spec = self.fleet.workers[worker].clone();

@@ -110,6 +110,13 @@ impl Naive {
                     stream.gap(*first, *last, *policy, &mut outcome);
                 }
             }
+            Command::Clear { stream: id, .. } => {
+                let stream =
+                    self.workers.get_mut(&id.worker).and_then(|worker| worker.streams.get_mut(&id.dp_rank));
+                if let Some(stream) = stream.filter(|stream| stream.applied.is_some()) {
+                    stream.clear(None, &mut outcome);
+                }
+            }
             Command::Forget(blocks) => self.forget(blocks, &mut outcome),
         }
         outcome

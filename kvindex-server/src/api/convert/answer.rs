@@ -1,6 +1,6 @@
 //! Converts answers to protocol messages.
 
-use kvindex_core::{GroupKind, Reason, TierMatch, WorkerMatch, WorkerSpec};
+use kvindex_core::{GroupKind, NoMatch, Reason, TierMatch, WorkerMatch, WorkerSpec};
 use kvindex_proto::{Encoded, v1};
 use prost::Message;
 
@@ -59,6 +59,7 @@ impl MatchAnswer {
         v1::MatchResponse {
             freshness: self.freshness.clone(),
             workers: Vec::new(),
+            no_match: found.no_match.as_ref().map(no_match),
             prompt_tokens: found.prompt_tokens as u64,
             groups: found.groups.iter().map(group).collect(),
             timing: Some(v1::Timing { decode_us, hash_us: found.hash_us, walk_us: found.walk_us }),
@@ -88,19 +89,27 @@ pub(crate) fn explain_response(explained: ExplainResult, decode_us: u64) -> v1::
         workers: explained.workers.into_iter().map(worker).collect(),
         prompt_tokens: tokens as u64,
         timing: Some(timing),
+        no_match: explained.no_match.as_ref().map(no_match),
     }
+}
+
+fn no_match(reason: &NoMatch) -> v1::NoMatch {
+    v1::NoMatch { reason: reason.name().into(), message: reason.to_string() }
 }
 
 /// Returns the most frequently queried prefixes of all these tenants together, in descending order.
 pub(crate) fn hot_response(
     tenants: &[HotTenant],
-    model: Option<&str>,
+    request: &v1::HotPrefixesRequest,
     limit: usize,
 ) -> v1::HotPrefixesResponse {
     let queries_per_s = tenants.iter().map(|tenant| tenant.per_s).sum();
     let all =
         tenants.iter().flat_map(|of| of.prefixes.iter().map(move |prefix| (of.tenant.as_str(), prefix)));
-    let matching = all.filter(|(_, prefix)| model.is_none_or(|model| *model == *prefix.model));
+    let matching = all.filter(|(_, prefix)| {
+        request.model.as_deref().is_none_or(|model| *model == *prefix.model)
+            && request.sequence_hash.is_none_or(|hash| hash == prefix.hash.0)
+    });
     let mut hottest: Vec<(&str, &HotPrefix)> = matching.collect();
     // Stable: equally frequent prefixes keep their order.
     hottest.sort_by(|(_, a), (_, b)| b.per_s.total_cmp(&a.per_s));
@@ -117,6 +126,10 @@ pub(crate) fn hot_response(
         share: prefix.share,
         per_s: prefix.per_s,
         held_by: prefix.held_by as u64,
+        sequence_hashes: match (request.sequence_hash, &prefix.hashes) {
+            (Some(_), Some(hashes)) => hashes.iter().map(|hash| hash.0).collect(),
+            _ => Vec::new(),
+        },
     });
     let prefixes = encoded.collect();
     v1::HotPrefixesResponse { prefixes, queries_per_s }
@@ -212,7 +225,7 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
     }
     worker.message(14, |fields| {
         let Trust { state, generation, applied, lag_ms, reason } = &found.trust;
-        fields.number(1, i32::from(v1::TrustState::from(*state)).unsigned_abs().into());
+        fields.text(6, state.name());
         fields.number(2, generation.0);
         fields.optional(3, applied.map(|seq| seq.0));
         fields.number(4, *lag_ms);
@@ -228,7 +241,7 @@ fn pod(pod: &kvindex_core::PodRef) -> v1::Pod {
 
 fn trust(trust: &Trust) -> v1::Trust {
     v1::Trust {
-        state: v1::TrustState::from(trust.state).into(),
+        state: trust.state.name().into(),
         generation: trust.generation.0,
         applied_seq: trust.applied.map(|seq| seq.0),
         lag_ms: trust.lag_ms,
@@ -360,7 +373,14 @@ mod tests {
     fn encoded_answer_decodes_to_its_message() {
         let workers = vec![found("a", 2), found("b", 1), found("c", 0)];
         let best = GroupBest { pd_group: "g".into(), prefill: Some(workers[0].clone()), decode: None };
-        let found = FindResult { prompt_tokens: 40, workers, groups: vec![best], hash_us: 1, walk_us: 2 };
+        let found = FindResult {
+            prompt_tokens: 40,
+            workers,
+            groups: vec![best],
+            no_match: Some(NoMatch::FilteredOut),
+            hash_us: 1,
+            walk_us: 2,
+        };
         let freshness = Some(v1::Freshness { age_ms: Some(1), ..Default::default() });
         let answer = MatchAnswer { found, freshness, decode_us: 3 };
         let descriptions = DescriptionCache::default();

@@ -15,7 +15,7 @@ use kvindex_core::{HeldPrefix, Query};
 pub use sketch::HotPrefix;
 use sketch::{SampledQuery, Sketch};
 
-/// Maximum number of tenants; each needs up to about 30 KiB. A tenant is only added once a worker holds a prefix of one
+/// Maximum number of tenants; each needs up to about 300 KiB. A tenant is only added once a worker holds a prefix of one
 /// of its prompts, so invented tenant names use no memory.
 const MAX_TENANTS: usize = 1024;
 

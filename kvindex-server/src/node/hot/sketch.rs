@@ -13,6 +13,9 @@ const COUNTERS: usize = 256;
 /// Maximum number of new prefixes per query. Chains branch in few places, and the end of a prompt is mostly unique.
 const MAX_NEW_PER_QUERY: usize = 4;
 
+/// Maximum number of block hashes that a tenant's counters keep, so that their prefixes can be explained: 256 KiB.
+const MAX_KEPT_HASHES: usize = 1 << 15;
+
 /// Time after which the weight of a query has halved.
 const HALF_LIFE: Duration = Duration::from_secs(60);
 
@@ -51,6 +54,7 @@ struct PrefixCounter {
     held_by: usize,
     /// Hash of the next shorter prefix that has a counter.
     parent: Option<SequenceHash>,
+    hashes: Option<Arc<[SequenceHash]>>,
 }
 
 /// A frequent prompt prefix.
@@ -66,6 +70,8 @@ pub struct HotPrefix {
     pub blocks: usize,
     /// Sequence hash of the last block.
     pub hash: SequenceHash,
+    /// Sequence hashes of all blocks; `None` if more frequent prefixes needed the memory.
+    pub hashes: Option<Arc<[SequenceHash]>>,
     /// Share of the tenant's queries in about the last minute that begin with the prefix; a lower bound.
     pub share: f64,
     /// Number of these queries per second.
@@ -126,6 +132,25 @@ impl Sketch {
             }
         }
         self.link(query, &mut known);
+        self.keep_hashes(query);
+    }
+
+    /// Keeps the block hashes of the most frequent prefixes, as far as they fit into [`MAX_KEPT_HASHES`].
+    fn keep_hashes(&mut self, query: &SampledQuery<'_>) {
+        // Fast, because the order changes little from one query to the next.
+        self.counters.sort_by(|a, b| b.lower_bound().total_cmp(&a.lower_bound()));
+        let mut free = MAX_KEPT_HASHES;
+        for counter in &mut self.counters {
+            let Some(left) = free.checked_sub(counter.blocks) else {
+                counter.hashes = None;
+                continue;
+            };
+            free = left;
+            if counter.hashes.is_none() {
+                let prefix = query.held.hashes.get(..counter.blocks);
+                counter.hashes = prefix.filter(|prefix| prefix.last() == Some(&counter.hash)).map(Arc::from);
+            }
+        }
     }
 
     /// Returns the hot prefixes, most frequent first, and the number of queries per second.
@@ -144,6 +169,7 @@ impl Sketch {
             block_size: counter.block_size,
             blocks: counter.blocks,
             hash: counter.hash,
+            hashes: counter.hashes.clone(),
             share: (counter.lower_bound() / self.total).min(1.0),
             per_s: per_s(counter.lower_bound()),
             held_by: counter.held_by,
@@ -217,6 +243,7 @@ impl Sketch {
             error: 0.0,
             held_by: query.held.holder_count(blocks),
             parent: None,
+            hashes: None,
         };
         if self.counters.len() < COUNTERS {
             self.counters.push(counter);

@@ -200,6 +200,11 @@ impl Metrics {
         self.inner.queries.record(prompt_tokens, matched_tokens, states);
     }
 
+    /// Counts a query that cannot match.
+    pub(crate) fn record_no_match(&self, reason: &kvindex_core::NoMatch) {
+        self.inner.queries.record_no_match(reason);
+    }
+
     pub(crate) fn stream_opened(&self) {
         self.inner.open_streams.inc();
     }

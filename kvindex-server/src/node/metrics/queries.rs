@@ -1,6 +1,7 @@
 //! Metrics of queries: queried and matched tokens, which give the hit ratio, and the trust states of the workers in
 //! answers.
 
+use kvindex_core::NoMatch;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -18,11 +19,17 @@ struct TrustLabels {
     state: &'static str,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct NoMatchLabels {
+    reason: &'static str,
+}
+
 /// Metrics of queries.
 #[derive(Debug)]
 pub(super) struct QueryMetrics {
     tokens: Family<KindLabels, Counter>,
     answers: Family<TrustLabels, Counter>,
+    no_match: Family<NoMatchLabels, Counter>,
     /// Members of the families, stored here so that a query needs no lock to find them.
     queried: Counter,
     matched: Counter,
@@ -39,7 +46,11 @@ impl Default for QueryMetrics {
         );
         let by_state =
             TrustState::ALL.map(|state| answers.get_or_create_owned(&TrustLabels { state: state.name() }));
-        Self { tokens, answers, queried, matched, by_state }
+        let no_match = Family::<NoMatchLabels, Counter>::default();
+        for reason in NoMatch::NAMES {
+            drop(no_match.get_or_create(&NoMatchLabels { reason }));
+        }
+        Self { tokens, answers, no_match, queried, matched, by_state }
     }
 }
 
@@ -59,7 +70,12 @@ impl QueryMetrics {
         }
     }
 
+    pub(super) fn record_no_match(&self, reason: &NoMatch) {
+        self.no_match.get_or_create(&NoMatchLabels { reason: reason.name() }).inc();
+    }
+
     pub(super) fn register(&self, registry: &mut Registry) {
+        registry.register("query_no_match", "Queries that cannot match, by reason", self.no_match.clone());
         registry.register(
             "query_tokens",
             "Tokens of queried prompts (asked), and those cached by the best worker of each answer (matched)",

@@ -52,3 +52,29 @@ async fn tenant_tokens_can_register_only_allowed_engines() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_token_makes_the_node_call_an_address_that_a_tenant_may_not_use() {
+    let node = Guarded::start(&[token("a", ALL, "a", ""), token("root", ALL, "*", "")].concat()).await;
+    node.call(WAYS[0], "a", "register", registration("a", &json!({"address": "127.0.0.1:9"}))).await.unwrap();
+    for caller in ["a", "root"] {
+        let request = r#"{"model": "llama", "tenant": "a", "text": "x"}"#;
+        let (status, _, body) = node.raw(caller, "POST", "/v1/tokenize", request).await;
+        assert!(status == 412 && body.contains("`engines`"), "{caller}: {body}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_admin_of_its_tenant_clears_a_worker() {
+    let tokens =
+        [token("a", ALL, "a", ""), token("b", ALL, "b", ""), token("router", "read publish", "a", "")];
+    let node = Guarded::start(&tokens.concat()).await;
+    node.call(WAYS[0], "a", "register", registration("a", &json!({}))).await.unwrap();
+    for (caller, status) in [("", 401), ("router", 403), ("b", 404), ("a", 200)] {
+        assert_eq!(
+            node.raw(caller, "POST", "/v1/clear", r#"{"worker_id": "a/w"}"#).await.0,
+            status,
+            "{caller}"
+        );
+    }
+}

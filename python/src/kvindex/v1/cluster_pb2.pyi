@@ -6,36 +6,42 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ClusterStatusRequest(_message.Message):
-    __slots__ = ("digests",)
+    __slots__ = ("digests", "probe")
     DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    PROBE_FIELD_NUMBER: _ClassVar[int]
     digests: bool
-    def __init__(self, digests: bool = ...) -> None: ...
+    probe: bool
+    def __init__(self, digests: bool = ..., probe: bool = ...) -> None: ...
 
 class ClusterStatusResponse(_message.Message):
-    __slots__ = ("cluster_id", "node_id", "nodes", "shards", "waits_for")
+    __slots__ = ("cluster_id", "node_id", "nodes", "shards", "waits_for", "warning")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    WARNING_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     node_id: int
     nodes: _containers.RepeatedCompositeFieldContainer[ClusterNode]
     shards: _containers.RepeatedCompositeFieldContainer[ShardState]
     waits_for: str
-    def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardState, _Mapping]]] = ..., waits_for: _Optional[str] = ...) -> None: ...
+    warning: str
+    def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardState, _Mapping]]] = ..., waits_for: _Optional[str] = ..., warning: _Optional[str] = ...) -> None: ...
 
 class ClusterNode(_message.Message):
-    __slots__ = ("node_id", "peer_address", "address", "voter")
+    __slots__ = ("node_id", "peer_address", "address", "voter", "down")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     PEER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VOTER_FIELD_NUMBER: _ClassVar[int]
+    DOWN_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     peer_address: str
     address: str
     voter: bool
-    def __init__(self, node_id: _Optional[int] = ..., peer_address: _Optional[str] = ..., address: _Optional[str] = ..., voter: bool = ...) -> None: ...
+    down: bool
+    def __init__(self, node_id: _Optional[int] = ..., peer_address: _Optional[str] = ..., address: _Optional[str] = ..., voter: bool = ..., down: bool = ...) -> None: ...
 
 class ShardState(_message.Message):
     __slots__ = ("shard", "role", "leader", "term", "applied", "entries_behind", "age_ms", "last", "snapshot", "members", "changing", "stopped", "digest")

@@ -1,23 +1,9 @@
 from google.protobuf.internal import containers as _containers
-from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
-
-class TrustState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    TRUST_STATE_UNSPECIFIED: _ClassVar[TrustState]
-    TRUST_STATE_LIVE: _ClassVar[TrustState]
-    TRUST_STATE_SUSPECT: _ClassVar[TrustState]
-    TRUST_STATE_REBUILDING: _ClassVar[TrustState]
-    TRUST_STATE_PENDING: _ClassVar[TrustState]
-TRUST_STATE_UNSPECIFIED: TrustState
-TRUST_STATE_LIVE: TrustState
-TRUST_STATE_SUSPECT: TrustState
-TRUST_STATE_REBUILDING: TrustState
-TRUST_STATE_PENDING: TrustState
 
 class Prompt(_message.Message):
     __slots__ = ("model", "tenant", "lora_name", "cache_salt", "token_ids", "token_ids_le", "sequence_hashes", "engine_block_hashes", "block_size", "items")
@@ -87,18 +73,28 @@ class MatchRequest(_message.Message):
     def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., min_matched_blocks: _Optional[int] = ..., group_rollup: bool = ..., consistency: _Optional[str] = ..., report_applied: bool = ...) -> None: ...
 
 class MatchResponse(_message.Message):
-    __slots__ = ("workers", "prompt_tokens", "groups", "timing", "freshness")
+    __slots__ = ("workers", "prompt_tokens", "groups", "timing", "freshness", "no_match")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     TIMING_FIELD_NUMBER: _ClassVar[int]
     FRESHNESS_FIELD_NUMBER: _ClassVar[int]
+    NO_MATCH_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[WorkerMatch]
     prompt_tokens: int
     groups: _containers.RepeatedCompositeFieldContainer[GroupMatch]
     timing: Timing
     freshness: Freshness
-    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerMatch, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupMatch, _Mapping]]] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ...) -> None: ...
+    no_match: NoMatch
+    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerMatch, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupMatch, _Mapping]]] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., no_match: _Optional[_Union[NoMatch, _Mapping]] = ...) -> None: ...
+
+class NoMatch(_message.Message):
+    __slots__ = ("reason", "message")
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    reason: str
+    message: str
+    def __init__(self, reason: _Optional[str] = ..., message: _Optional[str] = ...) -> None: ...
 
 class Freshness(_message.Message):
     __slots__ = ("age_ms", "entries_behind", "applied")
@@ -206,12 +202,12 @@ class Trust(_message.Message):
     APPLIED_SEQ_FIELD_NUMBER: _ClassVar[int]
     LAG_MS_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    state: TrustState
+    state: str
     generation: int
     applied_seq: int
     lag_ms: int
     reason: str
-    def __init__(self, state: _Optional[_Union[TrustState, str]] = ..., generation: _Optional[int] = ..., applied_seq: _Optional[int] = ..., lag_ms: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, state: _Optional[str] = ..., generation: _Optional[int] = ..., applied_seq: _Optional[int] = ..., lag_ms: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class GroupMatch(_message.Message):
     __slots__ = ("pd_group", "prefill", "decode")
@@ -311,14 +307,16 @@ class ExplainRequest(_message.Message):
     def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., consistency: _Optional[str] = ...) -> None: ...
 
 class ExplainResponse(_message.Message):
-    __slots__ = ("workers", "prompt_tokens", "timing")
+    __slots__ = ("workers", "prompt_tokens", "timing", "no_match")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     TIMING_FIELD_NUMBER: _ClassVar[int]
+    NO_MATCH_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[WorkerExplanation]
     prompt_tokens: int
     timing: Timing
-    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerExplanation, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ...) -> None: ...
+    no_match: NoMatch
+    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerExplanation, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ..., no_match: _Optional[_Union[NoMatch, _Mapping]] = ...) -> None: ...
 
 class WorkerExplanation(_message.Message):
     __slots__ = ("matched", "prompt_blocks", "broke_at", "held_beyond", "reason", "detail", "at_ms", "seq", "tier")
@@ -341,6 +339,24 @@ class WorkerExplanation(_message.Message):
     seq: int
     tier: str
     def __init__(self, matched: _Optional[_Union[WorkerMatch, _Mapping]] = ..., prompt_blocks: _Optional[int] = ..., broke_at: _Optional[int] = ..., held_beyond: _Optional[int] = ..., reason: _Optional[str] = ..., detail: _Optional[str] = ..., at_ms: _Optional[int] = ..., seq: _Optional[int] = ..., tier: _Optional[str] = ...) -> None: ...
+
+class TokenizeRequest(_message.Message):
+    __slots__ = ("model", "tenant", "text", "chat")
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    CHAT_FIELD_NUMBER: _ClassVar[int]
+    model: str
+    tenant: str
+    text: str
+    chat: str
+    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., text: _Optional[str] = ..., chat: _Optional[str] = ...) -> None: ...
+
+class TokenizeResponse(_message.Message):
+    __slots__ = ("token_ids",)
+    TOKEN_IDS_FIELD_NUMBER: _ClassVar[int]
+    token_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, token_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ListWorkersRequest(_message.Message):
     __slots__ = ("model", "tenant")
@@ -424,14 +440,16 @@ class WorkerStream(_message.Message):
     def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[str] = ...) -> None: ...
 
 class HotPrefixesRequest(_message.Message):
-    __slots__ = ("model", "tenant", "limit")
+    __slots__ = ("model", "tenant", "limit", "sequence_hash")
     MODEL_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_HASH_FIELD_NUMBER: _ClassVar[int]
     model: str
     tenant: str
     limit: int
-    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
+    sequence_hash: int
+    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., limit: _Optional[int] = ..., sequence_hash: _Optional[int] = ...) -> None: ...
 
 class HotPrefixesResponse(_message.Message):
     __slots__ = ("prefixes", "queries_per_s")
@@ -442,7 +460,7 @@ class HotPrefixesResponse(_message.Message):
     def __init__(self, prefixes: _Optional[_Iterable[_Union[HotPrefix, _Mapping]]] = ..., queries_per_s: _Optional[float] = ...) -> None: ...
 
 class HotPrefix(_message.Message):
-    __slots__ = ("tenant", "model", "lora_name", "block_size", "blocks", "tokens", "sequence_hash", "share", "per_s", "held_by")
+    __slots__ = ("tenant", "model", "lora_name", "block_size", "blocks", "tokens", "sequence_hash", "share", "per_s", "held_by", "sequence_hashes")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     LORA_NAME_FIELD_NUMBER: _ClassVar[int]
@@ -453,6 +471,7 @@ class HotPrefix(_message.Message):
     SHARE_FIELD_NUMBER: _ClassVar[int]
     PER_S_FIELD_NUMBER: _ClassVar[int]
     HELD_BY_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_HASHES_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     model: str
     lora_name: str
@@ -463,7 +482,8 @@ class HotPrefix(_message.Message):
     share: float
     per_s: float
     held_by: int
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., lora_name: _Optional[str] = ..., block_size: _Optional[int] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., sequence_hash: _Optional[int] = ..., share: _Optional[float] = ..., per_s: _Optional[float] = ..., held_by: _Optional[int] = ...) -> None: ...
+    sequence_hashes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., lora_name: _Optional[str] = ..., block_size: _Optional[int] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., sequence_hash: _Optional[int] = ..., share: _Optional[float] = ..., per_s: _Optional[float] = ..., held_by: _Optional[int] = ..., sequence_hashes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
     __slots__ = ("worker_ids", "model")

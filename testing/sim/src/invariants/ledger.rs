@@ -178,7 +178,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Converts a worker change into index commands. Simulated workers never change their event source.
+    /// Converts a worker change into index commands. Simulated workers never change their event source, and are never
+    /// cleared.
     fn resolve(&mut self, change: HostCommand, at: LogPosition) -> Vec<Command> {
         match change {
             HostCommand::Worker(WorkerChange::Register { definition, replace, .. }) => {
@@ -196,7 +197,8 @@ impl Ledger {
                 self.registered.remove(&worker);
                 vec![Command::Unregister { worker }]
             }
-            HostCommand::Worker(WorkerChange::Publish { .. }) | HostCommand::Directory(_) => Vec::new(),
+            HostCommand::Worker(WorkerChange::Publish { .. } | WorkerChange::Clear { .. })
+            | HostCommand::Directory(_) => Vec::new(),
         }
     }
 

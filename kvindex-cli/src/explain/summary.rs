@@ -1,0 +1,126 @@
+//! `explain --prompts`: sums up, over many prompts, what the best worker has cached and why the rest is missing.
+
+use kvindex_client::v1;
+use kvindex_core::{SequenceHash, local_hash_of_le_bytes};
+use serde::Serialize;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashSet};
+
+use crate::tables::{cell, lines, percentage, table};
+
+/// Where the tokens of many prompts are. Each token is counted once, as cached or as missing.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Summary {
+    pub(super) prompts: u64,
+    /// Prompts that cannot match.
+    pub(super) no_match: u64,
+    tokens: u64,
+    cached_tokens: u64,
+    /// By the reason for the first missing block. All later blocks count for it too.
+    missing_tokens: BTreeMap<String, u64>,
+    /// Tokens in blocks with which an earlier prompt also begins. A prompt that was already sent finds its own blocks in
+    /// the caches, so only this shows what it could reuse.
+    repeated_tokens: u64,
+    #[serde(skip)]
+    seen_blocks: HashSet<SequenceHash>,
+    /// By the position from which prompts differ from all earlier ones: their tokens from there on, and their lines.
+    #[serde(skip)]
+    new_from: BTreeMap<u64, (u64, Vec<u64>)>,
+}
+
+impl Summary {
+    /// Adds the prompt in `line`, with its packed token IDs.
+    pub(super) fn add(&mut self, line: u64, token_ids: &[u8], response: &v1::ExplainResponse) {
+        self.prompts += 1;
+        self.tokens += response.prompt_tokens;
+        if let Some(no_match) = &response.no_match {
+            self.no_match += 1;
+            return self.add_missing(&no_match.reason, response.prompt_tokens);
+        }
+        let workers = response.workers.iter().filter_map(|worker| Some((worker, worker.matched.as_ref()?)));
+        // On a tie, prefer the most recent removal.
+        let best = workers
+            .max_by_key(|(worker, matched)| (matched.matched_tokens, worker.at_ms, matched.block_size));
+        let Some((worker, matched)) = best else { return };
+        self.compare_with_earlier(line, token_ids, matched.block_size.max(1));
+        self.cached_tokens += matched.matched_tokens;
+        let in_blocks = match matched.block_size {
+            0 => response.prompt_tokens,
+            size => worker.prompt_blocks * u64::from(size),
+        };
+        self.add_missing(&worker.reason, in_blocks.saturating_sub(matched.matched_tokens));
+        self.add_missing("partial_block", response.prompt_tokens.saturating_sub(in_blocks));
+    }
+
+    fn compare_with_earlier(&mut self, line: u64, token_ids: &[u8], block_size: u32) {
+        let (mut parent, mut repeated, mut new) = (None, 0, 0);
+        for block in token_ids.chunks_exact(4 * block_size as usize) {
+            let hash = SequenceHash::chain(parent, local_hash_of_le_bytes(block));
+            parent = Some(hash);
+            let count = if self.seen_blocks.insert(hash) { &mut new } else { &mut repeated };
+            *count += u64::from(block_size);
+        }
+        self.repeated_tokens += repeated;
+        if new > 0 && self.prompts > 1 {
+            let (tokens, lines) = self.new_from.entry(repeated).or_default();
+            *tokens += new;
+            lines.push(line);
+        }
+    }
+
+    fn repetition_text(&self) -> String {
+        let share = percentage(self.repeated_tokens, self.tokens);
+        let mut text = format!("{share} of the tokens repeat the start of an earlier prompt in the file.");
+        let frequent = self.new_from.iter().filter(|(_, (_, lines))| lines.len() > 1);
+        if let Some((position, (_, lines))) = frequent.max_by_key(|(_, (tokens, _))| tokens) {
+            let (count, examples) = (lines.len(), &lines[lines.len() - 2..]);
+            text += &format!(
+                "\n{count} prompts differ from all earlier ones in the block at token {position}; compare lines {} and {}.",
+                examples[0], examples[1]
+            );
+        }
+        text
+    }
+
+    fn add_missing(&mut self, reason: &str, tokens: u64) {
+        if tokens > 0 {
+            *self.missing_tokens.entry(reason.into()).or_default() += tokens;
+        }
+    }
+
+    pub(super) fn text(&self) -> String {
+        let Self { prompts, tokens, cached_tokens, .. } = *self;
+        let share = percentage(cached_tokens, tokens);
+        let head = format!(
+            "{prompts} prompts, {tokens} tokens; the best worker of each now holds {cached_tokens} ({share})"
+        );
+        let mut missing: Vec<_> = self.missing_tokens.iter().collect();
+        if missing.is_empty() {
+            return format!("{head}\n{}", self.repetition_text());
+        }
+        missing.sort_by_key(|(_, count)| Reverse(**count));
+        let mut rows = table(&[">missing tokens", ">share", "why the match ends"]);
+        for (reason, count) in missing {
+            rows.add_row([cell(count), cell(percentage(*count, tokens)), cell(description(reason))]);
+        }
+        format!("{head}\n\n{}\n\n{}", lines(&rows), self.repetition_text())
+    }
+}
+
+fn description(reason: &str) -> &str {
+    match reason {
+        "never_stored" => "never stored",
+        "before_journal" => "not stored recently",
+        "removed" => "removed by the engine (cache full)",
+        "evicted" => "evicted from the index (limits.max_index)",
+        "cleared" => "cache cleared",
+        "generation_changed" => "engine restarted",
+        "lost_in_gap" => "events lost",
+        "no_events" => "no events from the engine yet",
+        "other_namespace" => "cached with another adapter, salt or image",
+        "group_lacks" => "a KV-cache group of the hybrid model lacks its data",
+        "partial_block" => "last block not full",
+        "short_prompt" => "prompt shorter than one block",
+        other => other,
+    }
+}

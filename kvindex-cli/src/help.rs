@@ -1,0 +1,212 @@
+//! Layout of the help: the sections of the command list, the flags that `-h` leaves out, and examples.
+
+use clap::{Command, CommandFactory};
+
+use crate::args::Cli;
+
+/// Sections of the command list.
+const SECTIONS: [(&str, &[&str]); 5] = [
+    ("Run", &["demo", "serve", "router"]),
+    ("Query", &["match", "explain", "top", "watch"]),
+    ("Workers", &["workers", "register", "unregister", "clear", "discover"]),
+    ("Operate", &["doctor", "cluster", "config", "token"]),
+    ("Tools", &["replay", "dump", "completions", "man"]),
+];
+
+/// Flags that only `--help` shows.
+const ADVANCED_FLAGS: &str = "ca client-cert client-key server-name timeout token-file text-file tokenizer \
+    sequence-hashes engine-hashes item block-size salt label group tier consistency min-blocks rollup service copies \
+    gap-policy topic";
+
+/// Examples by command and subcommand.
+const EXAMPLES: [(&[&str], &str); 32] = [
+    (&["serve"], "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml"),
+    (&["demo"], "kvindex demo --stay --listen 127.0.0.1:9590"),
+    (
+        &["match"],
+        "kvindex match --request chat.json\n  \
+         kvindex match --model llama --tokens-file prompt.json --top 3 --output json\n  \
+         kvindex match --model llama --text-file prompt.txt --tokenizer tokenizer.json",
+    ),
+    (
+        &["explain"],
+        "kvindex explain --model llama --tokens-file prompt.json\n  \
+         kvindex explain --model llama --tokens-file prompt.json --worker vllm-0 --table\n  \
+         kvindex explain --model llama --prompts requests.jsonl",
+    ),
+    (&["top"], "kvindex top --sort lag\n  kvindex top --once --filter suspect"),
+    (&["router"], "kvindex router try"),
+    (&["router", "try"], "kvindex router try"),
+    (&["router", "serve"], "kvindex router serve --index http://127.0.0.1:9590 --listen 127.0.0.1:8080"),
+    (&["router", "engine"], "kvindex router engine --id engine-0"),
+    (&["workers"], "kvindex workers --model llama"),
+    (
+        &["register"],
+        "kvindex register vllm-0 --model llama --address 10.0.0.7:8000 --endpoint tcp://10.0.0.7:5557 \
+         --replay-endpoint tcp://10.0.0.7:5558",
+    ),
+    (&["unregister"], "kvindex unregister vllm-0"),
+    (&["clear"], "kvindex clear vllm-0"),
+    (&["cluster"], "kvindex cluster status"),
+    (&["cluster", "status"], "kvindex cluster status --digests"),
+    (&["cluster", "remove"], "kvindex cluster remove 3 --dry-run"),
+    (&["cluster", "promote"], "kvindex cluster promote 4"),
+    (&["cluster", "demote"], "kvindex cluster demote 4 --yes"),
+    (&["cluster", "transfer"], "kvindex cluster transfer 0 --to 2"),
+    (&["config"], "kvindex config show --changed"),
+    (&["config", "show"], "kvindex config show server.listen limits.max_index --config kvindex.toml"),
+    (&["config", "check"], "kvindex config check --config kvindex.toml"),
+    (&["config", "keys"], "kvindex config keys > configuration.md"),
+    (&["doctor"], "kvindex doctor --config kvindex.toml"),
+    (&["discover"], "kvindex discover --discovery-pod-selector openfuyao.com/engine=vllm --explain"),
+    (&["watch"], "kvindex watch --worker vllm-0 --count 10"),
+    (&["replay"], "kvindex replay recording/cases/basic --linger 600 --register http://127.0.0.1:9590"),
+    (&["dump"], "kvindex dump --snapshot data/index.snapshot --totals"),
+    (&["token"], "kvindex token new --name router --tenants acme --rights read"),
+    (&["token", "new"], "kvindex token new --name router --tenants acme --rights read"),
+    (&["completions"], "kvindex completions bash > /etc/bash_completion.d/kvindex"),
+    (&["man"], "kvindex man --dir /usr/local/share/man/man1"),
+];
+
+/// Returns the definition of the command line, with an example for each command.
+pub(crate) fn command() -> Command {
+    let mut command = Cli::command();
+    for (path, text) in EXAMPLES {
+        command = with_example(command, path, text);
+    }
+    let template = format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n{}\n{{options}}{{after-help}}",
+        sections(&command)
+    );
+    for name in ["match", "explain"] {
+        let usage = format!("kvindex {name} <--tokens IDS | --text TEXT | --request PATH | …> [OPTIONS]");
+        command = command.mut_subcommand(name, |command| command.override_usage(usage));
+    }
+    hide_advanced_flags(command).help_template(template)
+}
+
+/// Returns the list of commands in sections, which clap does not support, and the heading of the options.
+fn sections(command: &Command) -> String {
+    let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let mut text = String::new();
+    for (title, names) in SECTIONS {
+        text += &format!("\n{header}{title}:{header:#}\n");
+        for name in names {
+            let about =
+                command.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
+            text += &format!("  {literal}{name:<12}{literal:#} {about}\n");
+        }
+    }
+    text + &format!("\n{header}Options:{header:#}")
+}
+
+fn hide_advanced_flags(command: Command) -> Command {
+    let is_advanced = |long: &str| ADVANCED_FLAGS.split(' ').any(|flag| flag == long);
+    command
+        .mut_args(|arg| if arg.get_long().is_some_and(is_advanced) { arg.hide_short_help(true) } else { arg })
+        .mut_subcommands(hide_advanced_flags)
+}
+
+fn with_example(command: Command, path: &[&str], text: &str) -> Command {
+    match path {
+        [] => command.after_help(format!("Examples:\n  {text}")),
+        [name, rest @ ..] => command.mut_subcommand(*name, |command| with_example(command, rest, text)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(command: &Command, path: &str) {
+        for command in command.get_subcommands() {
+            let path = format!("{path} {}", command.get_name());
+            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            assert!(help.contains(&path), "`{path}` has no example: {help:?}");
+            check(command, &path);
+        }
+    }
+
+    #[test]
+    fn every_command_has_an_example() {
+        check(&command(), "kvindex");
+    }
+
+    #[test]
+    fn every_command_is_in_a_section() {
+        for command in command().get_subcommands() {
+            assert!(SECTIONS.iter().any(|(_, names)| names.contains(&command.get_name())), "{command}");
+        }
+    }
+
+    /// Returns the `kvindex` command in a line of shell code, as words.
+    fn command_in(line: &str) -> Option<Vec<String>> {
+        let words =
+            shlex::split(&line.replace("$1", "1").replace("\"$@\";", "workers |").replace(" 2>", " >"))?;
+        let is_program = |at: &usize| {
+            let before = words[..*at].last();
+            words[*at].rsplit('/').next() == Some("kvindex")
+                && before.is_none_or(|word| {
+                    ["$", "--", "|", "&&"].contains(&word.as_str()) || word.starts_with("KVINDEX_")
+                })
+        };
+        let start = (0..words.len()).find(is_program)?;
+        Some(
+            words
+                .into_iter()
+                .skip(start)
+                .take_while(|word| !word.starts_with(['>', '<', '|', '&']))
+                .collect(),
+        )
+    }
+
+    #[test]
+    #[allow(clippy::unwrap_used)]
+    fn every_command_in_the_documentation_parses() {
+        use clap::error::ErrorKind::{DisplayHelp, DisplayVersion, InvalidSubcommand, UnknownArgument};
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let folders = [".", "docs", "docs/how-to", "docs/benchmarks", "deploy"];
+        let files = folders
+            .iter()
+            .flat_map(|folder| root.join(folder).read_dir().unwrap())
+            .map(|file| file.unwrap().path());
+        let (mut cli, mut checked, mut wrong) = (command(), 0, Vec::new());
+        for file in
+            files.filter(|file| file.extension() == Some("md".as_ref()) && !file.ends_with("CHANGELOG.md"))
+        {
+            let text = std::fs::read_to_string(&file).unwrap().replace("\\\n", " ");
+            for (number, part) in text.split("```").enumerate() {
+                let is_block = number % 2 == 1;
+                let lines: Vec<&str> = match is_block {
+                    true if part.starts_with("text") => continue,
+                    true => part.lines().collect(),
+                    false => {
+                        part.split('`').skip(1).step_by(2).filter(|code| !code.contains("COMMAND")).collect()
+                    }
+                };
+                for words in lines.into_iter().filter_map(command_in) {
+                    checked += 1;
+                    match cli.try_get_matches_from_mut(&words).err().map(|error| error.kind()) {
+                        None | Some(DisplayHelp | DisplayVersion) => {}
+                        // A sentence may name a command or flag without its values.
+                        Some(kind) if !is_block && ![InvalidSubcommand, UnknownArgument].contains(&kind) => {}
+                        Some(kind) => wrong.push(format!("{}: {}: {kind}", file.display(), words.join(" "))),
+                    }
+                }
+            }
+        }
+        assert!(wrong.is_empty() && checked > 50, "{checked} commands: {wrong:#?}");
+    }
+
+    /// Parses each line of each example, split at white space.
+    #[test]
+    fn every_example_is_a_valid_command_line() {
+        for (_, text) in EXAMPLES {
+            for line in text.lines() {
+                let line = line.split(" > ").next().unwrap_or_default();
+                let parsed = command().try_get_matches_from(line.split_whitespace());
+                assert!(parsed.is_ok(), "{line}: {parsed:?}");
+            }
+        }
+    }
+}
