@@ -327,7 +327,7 @@ class WithoutANode(unittest.TestCase):
             self.assertFalse(writes.is_alive(), "the file was not read again")
 
     def test_invalid_settings_are_rejected(self) -> None:
-        for servers, part in ((["a:1", "b:2"], "one name"), ("index", "must look like"), ([], "servers is empty")):
+        for servers, part in ((["a:1", "b:2"], "one name"), ("index:x", "must look like"), ([], "servers is empty")):
             with self.assertRaisesRegex(ValueError, part):
                 Client(servers)
         with self.assertRaisesRegex(ValueError, "ca: needed"):
