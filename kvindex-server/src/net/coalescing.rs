@@ -1,8 +1,8 @@
 //! Combines the writes of a connection into one system call.
 //!
 //! HTTP/2 writes the head, body and trailers of a response separately, and a system call takes longer than computing
-//! the response. Therefore a connection writes to a buffer, which is sent after all tasks that are ready have run.
-//! Responses that are ready at the same time are sent together.
+//! the response. Therefore a connection writes to a buffer. If some of its calls have their own tasks, all tasks that
+//! are ready run before the buffer is sent. Responses that are ready at the same time are sent together.
 
 use parking_lot::Mutex;
 use std::future::poll_fn;
