@@ -102,14 +102,15 @@ async fn watch_that_ends_immediately_is_restarted_with_backoff() {
     tokio::spawn(async move { axum::serve(listener, routes).await });
     let mut follower = client.follow(v1::WatchRequest::default());
     let since = Instant::now();
-    while since.elapsed() < Duration::from_millis(1_500) {
+    while begun.load(Ordering::Relaxed) < 2 || since.elapsed() < Duration::from_millis(1_500) {
+        assert!(since.elapsed() < SOON, "the watch was not restarted");
         // Cancelling `next` must not shorten the pause.
         if let Ok(followed) = tokio::time::timeout(Duration::from_millis(20), follower.next()).await {
             assert!(matches!(followed.unwrap(), Followed::Resync { .. }));
         }
     }
     let begun = begun.load(Ordering::Relaxed);
-    assert!((2..=8).contains(&begun), "{begun} watches in 1.5 s");
+    assert!(begun <= 8, "{begun} watches in 1.5 s");
 }
 
 /// Returns a worker's matched blocks, and whether the match is speculative.

@@ -101,7 +101,7 @@ async fn calls_to_a_stalled_node_are_answered_by_another() {
 async fn slow_node_gets_few_calls() {
     let (_nodes, links) = nodes(2).await;
     let client = Client::connect(config(&links)).unwrap();
-    links[0].set(Way::Slow(Duration::from_millis(150)));
+    links[0].set(Way::Slow(Duration::from_millis(500)));
     ask_until(&client, "both nodes answered", |stats| stats.endpoints.iter().all(|e| e.answered > 0)).await;
     let before = client.stats();
     for _ in 0..200 {

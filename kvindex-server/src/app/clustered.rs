@@ -139,6 +139,7 @@ fn cluster_deps(
         streams: Arc::new(EngineStreams::new(Arc::clone(node))),
         observer: None,
         process_nonce: run,
+        clock: crate::node::unix_ms,
     })
 }
 

@@ -86,7 +86,7 @@ impl Cluster {
         let barrier = replica.barrier(led.iter().copied(), ReadLevel::Linearizable, TIMEOUT).await;
         barrier.map_err(|error| error.to_string())?;
         let has_leader = |worker: &WorkerId| led.contains(&replica.shard_of(worker));
-        let commands = self.node.plan_eviction(keep, MAX_BLOCKS_PER_ROUND, has_leader);
+        let commands = self.node.plan_eviction(keep, MAX_BLOCKS_PER_ROUND, (self.clock)(), has_leader);
         if commands.is_empty() {
             return Ok(());
         }

@@ -66,6 +66,10 @@ async fn calls_to_a_silent_listener_share_one_connection() {
     for error in join_all((0..100).map(|_| call_error(&transport, &address, within))).await {
         assert!(matches!(error, TransportError::Timeout { .. }), "{error}");
     }
+    let began = Instant::now();
+    while seen.load(Ordering::Relaxed) == 0 && began.elapsed() < SOON {
+        call_error(&transport, &address, within).await;
+    }
     assert_eq!(seen.load(Ordering::Relaxed), 1);
 }
 
@@ -77,9 +81,10 @@ async fn only_silent_peers_are_blocked() {
     let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
     assert!(transport.admits(&mute), "an address that was never called is admitted");
     let began = Instant::now();
-    while began.elapsed() < Duration::from_millis(2400) {
+    while began.elapsed() < Duration::from_millis(2400) || transport.admits(&mute) {
+        assert!(began.elapsed() < SOON, "the silent peer is still admitted");
         let short = Duration::from_millis(100);
-        tokio::join!(call_error(&transport, &mute, short), call_error(&transport, &free, short));
+        tokio::join!(call_error(&transport, &mute, short), call_error(&transport, &free, SOON));
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert!(!transport.admits(&mute) && transport.admits(&free));
@@ -185,8 +190,15 @@ async fn a_dropped_transport_closes_its_connections() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let transport = GrpcTransport::default();
-    call_error(&transport, &address, Duration::from_millis(50)).await;
-    let (mut stream, _) = listener.accept().await.unwrap();
+    let connected = async {
+        let (stream, _) = listener.accept().await.unwrap();
+        stream.peek(&mut [0]).await.unwrap();
+        stream
+    };
+    let mut stream = tokio::select! {
+        error = call_error(&transport, &address, SOON) => panic!("{error}"),
+        stream = connected => stream,
+    };
     drop(transport);
     let mut sent = Vec::new();
     tokio::time::timeout(SOON, stream.read_to_end(&mut sent)).await.unwrap().unwrap();

@@ -111,6 +111,8 @@ pub struct ClusterDeps {
     pub observer: Option<Arc<dyn ApplyObserver>>,
     /// Random number drawn at each start; tells two processes apart.
     pub process_nonce: u64,
+    /// Returns the Unix time in milliseconds, for log entries that record it.
+    pub clock: fn() -> u64,
 }
 
 /// This node's membership in a cluster.
@@ -123,6 +125,7 @@ pub struct Cluster {
     transport: Arc<dyn Transport>,
     observer: Option<Arc<dyn ApplyObserver>>,
     process_nonce: u64,
+    clock: fn() -> u64,
     /// Serializes attempts to become a member.
     join_lock: tokio::sync::Mutex<()>,
     member: OnceLock<MemberState>,
@@ -187,8 +190,17 @@ impl Cluster {
     /// Creates a node that is not a member yet.
     #[must_use]
     pub fn new(deps: ClusterDeps) -> Arc<Self> {
-        let ClusterDeps { settings, node, storage, durability, transport, streams, observer, process_nonce } =
-            deps;
+        let ClusterDeps {
+            settings,
+            node,
+            storage,
+            durability,
+            transport,
+            streams,
+            observer,
+            process_nonce,
+            clock,
+        } = deps;
         let (joined, _) = watch::channel(false);
         Arc::new(Self {
             assignment: StreamAssignment::new(streams, settings.standby),
@@ -199,6 +211,7 @@ impl Cluster {
             transport,
             observer,
             process_nonce,
+            clock,
             join_lock: tokio::sync::Mutex::default(),
             member: OnceLock::new(),
             joined,

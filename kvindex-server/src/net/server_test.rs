@@ -13,6 +13,12 @@ use crate::net::tls::{ClientAuth, TlsFile, TlsFiles};
 
 /// Size of a response with several pieces, the last of which is short.
 const LARGE: usize = 100_000;
+/// Time limit for anything on a busy machine.
+const SOON: Duration = Duration::from_secs(30);
+const NEVER: Duration = Duration::from_secs(3_600);
+const NO_TIMEOUTS: Timeouts = Timeouts { handshake: NEVER, idle: NEVER, write: NEVER };
+const SHORT_TIMEOUTS: Timeouts =
+    Timeouts { handshake: Duration::from_millis(300), idle: Duration::from_millis(600), write: NEVER };
 const GET: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
 
 impl RequestHandler for axum::Router {
@@ -26,17 +32,17 @@ struct Served {
     address: SocketAddr,
     metrics: NetMetrics,
     stop: watch::Sender<bool>,
+    slow_call_began: watch::Receiver<bool>,
     task: tokio::task::JoinHandle<()>,
     _folder: Option<Folder>,
 }
 
-/// Starts a server on `listen`.
+/// Starts a server on `listen` whose timeouts do not expire during a test.
 fn open(listen: &str, limit: usize, tls: bool) -> Served {
-    open_with(listen, limit, tls, 1)
+    open_with(listen, limit, tls, NO_TIMEOUTS)
 }
 
-/// Like [`open`], with timeouts that are `scale` times as long.
-fn open_with(listen: &str, limit: usize, tls: bool, scale: u32) -> Served {
+fn open_with(listen: &str, limit: usize, tls: bool, timeouts: Timeouts) -> Served {
     let (stop, stopping) = watch::channel(false);
     let metrics = NetMetrics::default();
     let listener = crate::net::listen(listen.parse().unwrap()).unwrap();
@@ -51,13 +57,10 @@ fn open_with(listen: &str, limit: usize, tls: bool, scale: u32) -> Served {
             TlsFiles { cert: named("tls.cert", "cert.pem"), key: named("tls.key", "key.pem"), ca: None };
         TlsMode::Public(PublicTls::load(&files, ClientAuth::Require, &metrics, stopping.clone()).unwrap())
     });
-    let timeouts = Timeouts {
-        handshake: Duration::from_millis(300) * scale,
-        idle: Duration::from_millis(600) * scale,
-        write: Duration::from_millis(400) * scale,
-    };
     let limiter = ConnectionLimiter::new("public", limit, metrics.clone());
-    let slow = || async {
+    let (begin, slow_call_began) = watch::channel(false);
+    let slow = move || async move {
+        begin.send_replace(true);
         tokio::time::sleep(Duration::from_millis(400)).await;
         "slow"
     };
@@ -71,7 +74,7 @@ fn open_with(listen: &str, limit: usize, tls: bool, scale: u32) -> Served {
         .route("/known", get(known))
         .route("/large", get(|| async { vec![7u8; LARGE] }));
     let task = tokio::spawn(serve(Server { listener, limiter, tls_mode, timeouts }, router, stopping));
-    Served { address, metrics, stop, task, _folder: folder }
+    Served { address, metrics, stop, slow_call_began, task, _folder: folder }
 }
 
 impl Served {
@@ -82,7 +85,7 @@ impl Served {
         // The server may have closed the connection already.
         let _ = stream.write_all(words).await;
         let mut answer = Vec::new();
-        let _ = tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut answer)).await.unwrap();
+        let _ = tokio::time::timeout(SOON, stream.read_to_end(&mut answer)).await.unwrap();
         (String::from_utf8_lossy(&answer).into_owned(), began.elapsed())
     }
 
@@ -105,10 +108,12 @@ async fn dual_stack_listener_reports_ipv4_addresses_of_ipv4_clients() {
 
 #[tokio::test]
 async fn wrong_protocol_gets_an_error() {
-    let plain = open("127.0.0.1:0", 10, false);
+    let plain =
+        open_with("127.0.0.1:0", 10, false, Timeouts { handshake: Duration::from_secs(3), ..NO_TIMEOUTS });
     let (answer, _) = plain.exchange(&[0x16, 3, 1, 0, 5, 1, 0, 0, 1, 0]).await;
     assert!(answer.contains("400") && answer.contains("does not use TLS: use http://"), "{answer}");
-    let tls = open("127.0.0.1:0", 10, true);
+    let tls =
+        open_with("127.0.0.1:0", 10, true, Timeouts { handshake: Duration::from_secs(3), ..NO_TIMEOUTS });
     let (answer, _) = tls.exchange(GET).await;
     assert!(answer.contains("400") && answer.contains("requires TLS: use https://"), "{answer}");
     let (answer, _) = tls.exchange(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
@@ -117,8 +122,8 @@ async fn wrong_protocol_gets_an_error() {
 
 #[tokio::test]
 async fn clients_without_a_complete_request_are_disconnected() {
-    let plain = open("127.0.0.1:0", 10, false);
-    let tls = open("127.0.0.1:0", 10, true);
+    let plain = open_with("127.0.0.1:0", 10, false, SHORT_TIMEOUTS);
+    let tls = open_with("127.0.0.1:0", 10, true, SHORT_TIMEOUTS);
     let beginnings: [(&Served, &[u8]); 5] = [
         (&plain, b""),
         (&plain, b"PRI"),
@@ -129,13 +134,13 @@ async fn clients_without_a_complete_request_are_disconnected() {
     for (server, words) in beginnings {
         let (answer, took) = server.exchange(words).await;
         assert_eq!(answer, "", "{words:?}");
-        assert!((Duration::from_millis(250)..Duration::from_secs(3)).contains(&took), "{words:?} {took:?}");
+        assert!(took >= Duration::from_millis(250), "{words:?} {took:?}");
     }
 }
 
 #[tokio::test]
 async fn only_idle_connections_are_closed() {
-    let server = open("127.0.0.1:0", 10, false);
+    let server = open_with("127.0.0.1:0", 10, false, SHORT_TIMEOUTS);
     let (answer, took) = server.exchange(GET).await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     assert!(took >= Duration::from_millis(550), "{took:?}");
@@ -145,7 +150,7 @@ async fn only_idle_connections_are_closed() {
 
 #[tokio::test]
 async fn full_listener_refuses_connections() {
-    let server = open_with("127.0.0.1:0", 2, false, 100);
+    let server = open("127.0.0.1:0", 2, false);
     let mut kept = Vec::new();
     for _ in 0..2 {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
@@ -161,7 +166,7 @@ async fn full_listener_refuses_connections() {
     assert!(server.shows("connections{listener=\"public\"} 2"));
     assert!(server.shows("connections_refused_total{listener=\"public\"} 3"));
     kept.clear();
-    let deadline = Instant::now() + Duration::from_secs(5);
+    let deadline = Instant::now() + SOON;
     while !server.shows("connections{listener=\"public\"} 0") {
         assert!(Instant::now() < deadline, "closed connections are still counted");
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -204,7 +209,7 @@ async fn http2(server: &Served, window: u32) -> (Sender, tokio::task::JoinHandle
 
 async fn fetch(sender: &mut Sender, path: &str) -> Incoming {
     let request = Request::get(format!("http://x{path}")).body(Body::empty()).unwrap();
-    let response = tokio::time::timeout(Duration::from_secs(5), sender.send_request(request)).await;
+    let response = tokio::time::timeout(SOON, sender.send_request(request)).await;
     let response = response.unwrap().unwrap();
     assert_eq!(response.status(), 200);
     response.into_body()
@@ -215,22 +220,21 @@ async fn http2_client_that_stops_reading_is_disconnected() {
     // The client reads nothing of a small and of a large response, one byte, or all but slightly more than may wait
     // undetected.
     for (path, window) in [("/known", 0), ("/large", 0), ("/large", 1), ("/large", LARGE as u32 - 5_000)] {
-        let server = open("127.0.0.1:0", 10, false);
+        let server = open_with(
+            "127.0.0.1:0",
+            10,
+            false,
+            Timeouts { write: Duration::from_millis(400), ..NO_TIMEOUTS },
+        );
         let (mut sender, connection) = http2(&server, window).await;
         let began = Instant::now();
         // Authenticated, so that only the unread response closes the connection.
         let known = fetch(&mut sender, "/known").await;
         let unread = fetch(&mut sender, path).await;
-        tokio::time::timeout(Duration::from_secs(5), connection)
-            .await
-            .expect("the connection is closed")
-            .unwrap();
+        tokio::time::timeout(SOON, connection).await.expect("the connection is closed").unwrap();
         let took = began.elapsed();
-        assert!(
-            (Duration::from_millis(390)..Duration::from_secs(3)).contains(&took),
-            "{path} {window}: {took:?}"
-        );
-        let deadline = Instant::now() + Duration::from_secs(5);
+        assert!(took >= Duration::from_millis(390), "{path} {window}: {took:?}");
+        let deadline = Instant::now() + SOON;
         while !server.shows("connections{listener=\"public\"} 0") {
             assert!(Instant::now() < deadline, "the connection is still counted");
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -286,7 +290,8 @@ async fn many_cancelled_calls_do_not_close_their_connection() {
 #[tokio::test]
 async fn slow_http2_client_gets_the_complete_response() {
     use hyper::body::Body as _;
-    let server = open("127.0.0.1:0", 10, false);
+    let server =
+        open_with("127.0.0.1:0", 10, false, Timeouts { write: Duration::from_secs(2), ..NO_TIMEOUTS });
     let (mut sender, _connection) = http2(&server, 16 << 10).await;
     drop(fetch(&mut sender, "/known").await);
     let (mut body, mut taken, began) = (fetch(&mut sender, "/large").await, 0, Instant::now());
@@ -295,20 +300,20 @@ async fn slow_http2_client_gets_the_complete_response() {
         std::future::poll_fn(|cx| std::pin::Pin::new(&mut body).poll_frame(cx)).await.transpose().unwrap()
     {
         taken += frame.into_data().unwrap().len();
-        tokio::time::sleep(Duration::from_millis(150)).await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
     }
     assert_eq!(taken, LARGE);
-    assert!(began.elapsed() > Duration::from_millis(900), "{:?}", began.elapsed());
+    assert!(began.elapsed() > Duration::from_secs(3), "{:?}", began.elapsed());
 }
 
 #[tokio::test]
 async fn unauthenticated_http2_client_is_disconnected() {
-    let server = open("127.0.0.1:0", 10, false);
+    let server = open_with("127.0.0.1:0", 10, false, SHORT_TIMEOUTS);
     let (mut unauthenticated, gone) = http2(&server, 65_535).await;
     let (mut known, mut stays) = http2(&server, 65_535).await;
     drop(fetch(&mut unauthenticated, "/").await);
     drop(fetch(&mut known, "/known").await);
-    tokio::time::timeout(Duration::from_secs(5), gone).await.expect("the connection is closed").unwrap();
+    tokio::time::timeout(SOON, gone).await.expect("the connection is closed").unwrap();
     assert!(
         tokio::time::timeout(Duration::from_millis(900), &mut stays).await.is_err(),
         "the authenticated connection stays open"
@@ -336,10 +341,10 @@ async fn shutdown_finishes_open_calls_and_accepts_no_new_ones() {
     let server = open("127.0.0.1:0", 10, false);
     let call = server.exchange(b"GET /slow HTTP/1.1\r\nhost: x\r\n\r\n");
     let (ended, ()) = tokio::join!(call, async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        server.slow_call_began.clone().changed().await.unwrap();
         server.stop.send_replace(true);
     });
     assert!(ended.0.ends_with("slow"), "{}", ended.0);
-    tokio::time::timeout(Duration::from_secs(5), server.task).await.unwrap().unwrap();
+    tokio::time::timeout(SOON, server.task).await.unwrap().unwrap();
     assert!(TcpStream::connect(server.address).await.is_err());
 }

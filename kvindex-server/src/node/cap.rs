@@ -72,7 +72,7 @@ impl Node {
                     "evicting all blocks: even an empty index exceeds limits.max_index; raise it"
                 );
             }
-            let commands = self.plan_eviction(keep, usize::MAX, |_| true);
+            let commands = self.plan_eviction(keep, usize::MAX, unix_ms(), |_| true);
             let mut changes = self.lock_changes();
             for command in &commands {
                 self.apply_one(command);
@@ -107,6 +107,7 @@ impl Node {
         &self,
         keep: u64,
         max_evicted: usize,
+        now_ms: u64,
         filter: impl Fn(&WorkerId) -> bool,
     ) -> Vec<Command> {
         self.with_index(|index| {
@@ -117,7 +118,7 @@ impl Node {
             if eviction_budget.is_empty() {
                 Vec::new()
             } else {
-                reader.plan_eviction(&eviction_budget, unix_ms(), filter)
+                reader.plan_eviction(&eviction_budget, now_ms, filter)
             }
         })
     }

@@ -11,7 +11,7 @@ use kvindex_server::ingest::sequencer::Phase;
 use crate::ingest_bad_input::{RawEngine, removed};
 use crate::ingest_rig::{LED, Rig, quick, subscription};
 
-/// A replay socket that answers each request with an endless series of batches, one every 200 ms.
+/// A replay socket that answers each request with an endless series of batches, one every 20 ms.
 struct SlowReplay {
     endpoint: String,
     ended: Arc<AtomicBool>,
@@ -30,7 +30,7 @@ impl SlowReplay {
         let thread = std::thread::spawn(move || {
             let mut request: Option<(Vec<u8>, u64)> = None;
             while !end.load(Ordering::Relaxed) {
-                if socket.poll(zmq::POLLIN, 200).unwrap() > 0 {
+                if socket.poll(zmq::POLLIN, 20).unwrap() > 0 {
                     let frames = socket.recv_multipart(0).unwrap();
                     let from = u64::from_be_bytes(frames[2].as_slice().try_into().unwrap());
                     request = Some((frames[0].clone(), from));
@@ -91,7 +91,7 @@ fn slow_replay_is_not_cancelled_before_its_time_limit() {
     rig.ingest.subscribe(subscription(0, &endpoint, Some(&replay.endpoint)), LED).unwrap();
     // Twice the pause that is allowed between two batches.
     let pause = quick().replay_timeout * 2;
-    rig.wait("the replay continues", |rig| rig.view(0).next() as u128 * 200 > pause.as_millis());
+    rig.wait("the replay continues", |rig| rig.view(0).next() as u128 * 20 > pause.as_millis());
     assert_eq!(rig.status(0).phase, Phase::CatchingUp);
-    assert!(Duration::from_millis(200) < quick().replay_timeout);
+    assert!(Duration::from_millis(20) < quick().replay_timeout);
 }

@@ -157,6 +157,8 @@ fn build(world: &Arc<World>, node: &Node, process: &Arc<ProcessRun>, streams: in
         }),
         streams: Arc::new(streams),
         observer: Some(Arc::new(RecorderAdapter(Arc::clone(&recorder)))),
+        // The time is only shown in explanations. A real clock would change the digests of the logs.
+        clock: || 0,
         process_nonce: Rng::of(plan.seed, &format!("run {} of node {}", process.number, node.number)).next(),
     });
     Running { process: Arc::clone(process), cluster, server, recorder }

@@ -130,7 +130,8 @@ impl StateMachine for RecordedMachine {
             (before, *progress)
         };
         self.recorder.with_replica(&*self.machine, shard, progress, |replica| {
-            self.recorder.checker.applied(&Applied { replica, at, before, commands: &recorded });
+            let positions = self.recorder.positions();
+            self.recorder.checker.applied(&Applied { replica, at, before, commands: &recorded, positions });
         });
         Ok(answer)
     }

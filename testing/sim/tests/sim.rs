@@ -28,7 +28,7 @@ fn check(seeds: std::ops::RangeInclusive<u64>) {
 #[cfg(tokio_unstable)]
 #[test]
 fn same_seed_gives_the_same_trace() {
-    for seed in [1, 2, 3, 5, 8, 13] {
+    for seed in [1, 2, 3, 5, 8, 13, 660] {
         let [first, second] = [(); 2].map(|()| Run { seed, ..Run::default() }.execute());
         assert_eq!(first.trace, second.trace, "seed {seed}: {}", first.plan);
     }

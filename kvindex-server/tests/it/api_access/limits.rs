@@ -18,6 +18,19 @@ fn is_limited(refusal: &Refusal, whose: &str) {
     assert!((1..=7).contains(&retry_after), "{refusal:?}");
 }
 
+/// Repeats `attempt` until it takes less than a second, so that no query was refilled while it ran.
+async fn without_refill<T>(file: &str, attempt: impl AsyncFn(&Guarded) -> T) -> T {
+    for _ in 0..20 {
+        let node = Guarded::start(file).await;
+        let began = std::time::Instant::now();
+        let results = attempt(&node).await;
+        if began.elapsed() < Duration::from_secs(1) {
+            return results;
+        }
+    }
+    panic!("20 attempts took more than a second each");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn token_rate_limit_does_not_affect_other_tokens() {
     for way in WAYS {
@@ -60,15 +73,24 @@ async fn token_rate_limit_does_not_affect_other_tokens() {
 async fn rate_limit_counts_each_query_of_a_batch() {
     for way in WAYS {
         let limit = "queries_per_s = 1\nburst = 10";
-        let node = Guarded::start(&token("t", ALL, "*", limit)).await;
         let batch = |questions: usize| json!({"requests": vec![question(); questions]});
-        let never = node.call(way, "t", "match_batch", batch(11)).await.unwrap_err();
+        let [never, seven, seven_more, three, one] =
+            without_refill(&token("t", ALL, "*", limit), async |node| {
+                [
+                    node.call(way, "t", "match_batch", batch(11)).await,
+                    node.call(way, "t", "match_batch", batch(7)).await,
+                    node.call(way, "t", "match_batch", batch(7)).await,
+                    node.call(way, "t", "match_batch", batch(3)).await,
+                    node.call(way, "t", "match", question()).await,
+                ]
+            })
+            .await;
+        let never = never.unwrap_err();
         assert_eq!((never.code.as_str(), never.retry_after), ("resource_exhausted", None));
         assert!(never.message.contains("11 in one call exceed the burst"), "{}", never.message);
-        node.call(way, "t", "match_batch", batch(7)).await.unwrap();
-        is_limited(&node.call(way, "t", "match_batch", batch(7)).await.unwrap_err(), "token \"t\"");
-        node.call(way, "t", "match_batch", batch(3)).await.unwrap();
-        is_limited(&node.call(way, "t", "match", question()).await.unwrap_err(), "token \"t\"");
+        seven.and(three).unwrap();
+        is_limited(&seven_more.unwrap_err(), "token \"t\"");
+        is_limited(&one.unwrap_err(), "token \"t\"");
     }
 }
 
@@ -77,17 +99,22 @@ async fn tokens_of_one_tenant_share_its_rate_limit() {
     for way in WAYS {
         let tenants = "[[tenants]]\nname = \"a\"\nqueries_per_s = 1\nburst = 2\n";
         let tokens = ["a1", "a2"].map(|name| token(name, "read", "a", "")).concat();
-        let node = Guarded::start(&[tenants, &tokens, &token("b", "read", "b", "")].concat()).await;
-        node.call(way, "a1", "match", question()).await.unwrap();
-        node.call(way, "a2", "explain", question()).await.unwrap();
-        is_limited(&node.call(way, "a1", "match", question()).await.unwrap_err(), "tenant \"a\"");
-        let batch = json!({"requests": [question(), question()]});
-        let answer = node.call(way, "a2", "match_batch", batch).await.unwrap();
+        let file = [tenants, &tokens, &token("b", "read", "b", "")].concat();
+        let (third, answer) = without_refill(&file, async |node| {
+            node.call(way, "a1", "match", question()).await.unwrap();
+            node.call(way, "a2", "explain", question()).await.unwrap();
+            let third = node.call(way, "a1", "match", question()).await;
+            let batch = json!({"requests": [question(), question()]});
+            let answer = node.call(way, "a2", "match_batch", batch).await.unwrap();
+            for _ in 0..5 {
+                node.call(way, "b", "match", question()).await.unwrap();
+            }
+            (third, answer)
+        })
+        .await;
+        is_limited(&third.unwrap_err(), "tenant \"a\"");
         for result in answer["results"].as_array().unwrap() {
             assert_eq!(result["error"]["code"], "resource_exhausted", "{answer}");
-        }
-        for _ in 0..5 {
-            node.call(way, "b", "match", question()).await.unwrap();
         }
     }
 }

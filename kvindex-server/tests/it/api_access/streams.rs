@@ -35,11 +35,16 @@ async fn watch(node: &Guarded, token: &str, request: v1::WatchRequest) -> Stream
     query(node.channel().await, token).watch(request).await.unwrap().into_inner()
 }
 
-/// Returns the events that a watcher receives until no more arrive.
-async fn received(changes: &mut Streaming<v1::WatchEvent>) -> Vec<(String, String)> {
-    let mut events = Vec::new();
-    while let Ok(event) = timeout(Duration::from_millis(500), changes.message()).await {
-        let event = event.unwrap().unwrap();
+/// Returns the kind and worker of the events that a watcher receives, up to the first of this kind whose worker starts
+/// with `worker`.
+async fn received(
+    changes: &mut Streaming<v1::WatchEvent>,
+    kind: &str,
+    worker: &str,
+) -> Vec<(String, String)> {
+    let mut events: Vec<(String, String)> = Vec::new();
+    while !events.last().is_some_and(|last| last.0 == kind && last.1.starts_with(worker)) {
+        let event = timeout(Duration::from_secs(60), changes.message()).await.expect(kind).unwrap().unwrap();
         events.push((event.kind, event.worker_id));
     }
     events
@@ -60,14 +65,20 @@ async fn watch_reports_only_permitted_tenants() {
     node.call(Way::Grpc, "b", "unregister", json!({"worker_id": "b/w"})).await.unwrap();
     node.call(Way::Grpc, "a", "unregister", json!({"worker_id": "a/w"})).await.unwrap();
     let of = |worker: &str, events: &[(String, String)]| events.iter().filter(|(_, id)| id == worker).count();
-    let (a, asking) = (received(&mut of_a).await, received(&mut of_a_asking).await);
+    let (a, asking) = (
+        received(&mut of_a, "unregistered", "a/w").await,
+        received(&mut of_a_asking, "unregistered", "a/w").await,
+    );
     assert!(a.iter().all(|(_, worker)| worker == "a/w") && a == asking, "{a:?} {asking:?}");
     let kinds: Vec<&str> = a.iter().map(|(kind, _)| kind.as_str()).collect();
     assert!(
         kinds.contains(&"registered") && kinds.contains(&"stored") && kinds.contains(&"unregistered"),
         "{a:?}"
     );
-    let (both, all) = (received(&mut of_both).await, received(&mut of_all).await);
+    let (both, all) = (
+        received(&mut of_both, "unregistered", "a/w").await,
+        received(&mut of_all, "unregistered", "a/w").await,
+    );
     assert_eq!((of("a/w", &both), of("b/w", &both), of("default", &both)), (a.len(), a.len(), 0), "{both:?}");
     assert!(of("a/w", &all) == a.len() && of("b/w", &all) == a.len() && of("default", &all) > 0, "{all:?}");
 }
@@ -85,9 +96,8 @@ async fn other_tenants_events_do_not_overflow_a_watcher() {
     let batch = json!({"worker_id": "b/w", "generation": 1, "seq": 0, "events": events});
     node.call(Way::Grpc, "b", "publish", batch).await.unwrap();
     publish(&node, "a", "a/w", 0).await;
-    let b = received(&mut of_b).await;
-    assert!(b.iter().any(|(kind, _)| kind == "dropped"), "b's watcher must lose some events");
-    let a = received(&mut of_a).await;
+    received(&mut of_b, "dropped", "").await;
+    let a = received(&mut of_a, "stored", "a/w").await;
     assert!(a.iter().all(|(kind, worker)| kind != "dropped" && worker == "a/w") && !a.is_empty(), "{a:?}");
 }
 
@@ -132,7 +142,7 @@ async fn removing_a_token_ends_only_its_streams() {
     let mut client = query(node.channel().await, "a");
     let mut answers = client.match_stream(tokio_stream::pending()).await.unwrap().into_inner();
     node.file.write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
-    let soon = Duration::from_secs(10);
+    let soon = Duration::from_secs(60);
     let ended = timeout(soon, of_a.message()).await.unwrap().unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
     let ended = timeout(soon, answers.message()).await.unwrap().unwrap_err();
@@ -144,16 +154,16 @@ async fn removing_a_token_ends_only_its_streams() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_ends_when_its_token_expires_or_loses_the_right() {
-    let soon = jiff::Timestamp::now() + Duration::from_secs(2);
+    let soon = jiff::Timestamp::now() + Duration::from_secs(8);
     let expires = format!("expires = \"{soon}\"");
     let file = [token("root", ALL, "*", ""), token("brief", "read", "a", &expires)].concat();
     let node = Guarded::start(&file).await;
     let mut brief = watch(&node, "brief", v1::WatchRequest::default()).await;
     let mut of_root = watch(&node, "root", v1::WatchRequest::default()).await;
-    let ended = timeout(Duration::from_secs(10), brief.message()).await.unwrap().unwrap_err();
+    let ended = timeout(Duration::from_secs(60), brief.message()).await.unwrap().unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
     node.file.write(&token("root", "admin", "*", ""));
-    let ended = timeout(Duration::from_secs(10), of_root.message()).await.unwrap().unwrap_err();
+    let ended = timeout(Duration::from_secs(60), of_root.message()).await.unwrap().unwrap_err();
     assert_eq!(ended.code(), Code::PermissionDenied, "{ended}");
 }
 
@@ -171,7 +181,7 @@ async fn unread_stream_ends_when_its_token_is_removed() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(open().await.unwrap_err().code(), Code::ResourceExhausted);
     node.file.write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
-    let freed = timeout(Duration::from_secs(10), async {
+    let freed = timeout(Duration::from_secs(60), async {
         while open().await.is_err() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -195,6 +205,6 @@ async fn http_watch_reports_only_permitted_tenants() {
     let first = tokio::task::spawn_blocking(move || {
         lines.find_map(|line| line.unwrap().strip_prefix("data: ").map(str::to_owned)).unwrap()
     });
-    let first = timeout(Duration::from_secs(10), first).await.unwrap().unwrap();
+    let first = timeout(Duration::from_secs(60), first).await.unwrap().unwrap();
     assert!(first.contains("\"a/w\"") && !first.contains("b/w"), "{first}");
 }

@@ -23,14 +23,16 @@ impl Invariant for BelowCap {
     }
 
     /// Evictions aim at 5 % below the lowest cap. Entry sizes are estimates and tables shrink by half, so only an index
-    /// below half of the lowest cap counts as over-evicted.
+    /// below half of the lowest cap counts as over-evicted. A node that joins or restarts is small for another reason:
+    /// it lacks entries of other shards.
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
         let (replica, at) = (applied.replica, applied.at.index);
         let Some(lowest) = self.caps.lowest() else { return Ok(()) };
         let evicts = |command: &Command| matches!(command, Command::Forget(_));
         let left = replica.index.reader().bytes();
+        let is_current = |shard| applied.positions.get(shard).is_some_and(|at| ledger.is_latest(*shard, *at));
         if left < lowest / 2
-            && ledger.is_latest(replica.shard, at)
+            && ledger.logs.keys().all(is_current)
             && ledger.commands(replica.shard, at).iter().any(evicts)
         {
             let node = replica.node;

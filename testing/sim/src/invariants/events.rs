@@ -44,6 +44,8 @@ pub(crate) struct Applied<'a> {
     pub before: Option<LogPosition>,
     /// Commands of the entry.
     pub commands: &'a [ShardCommand],
+    /// Last entry of each shard that this process has applied.
+    pub positions: BTreeMap<ShardId, u64>,
 }
 
 /// A node acknowledged an applied entry to its proposer.
