@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use kvindex_server::config::{ClusterConfig, Config, DiscoveryConfig, TlsConfig};
 use kvindex_server::{App, RunningApp, StartError};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -22,7 +24,7 @@ use crate::ingest_node::free_ports;
 /// Few shards keep the tests fast; as many as nodes, so that each node leads one.
 pub(crate) const SHARDS: u16 = 3;
 /// Timeout for anything on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A temporary folder, deleted on drop.
 #[derive(Debug)]
@@ -64,6 +66,22 @@ impl std::fmt::Debug for Server {
     }
 }
 
+/// Blocks until fewer tests use clusters than the machine has cores. With more, heartbeats starve and elections repeat.
+fn wait_for_a_core() {
+    static CORES: LazyLock<Semaphore> =
+        LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().unwrap().get()));
+    thread_local! {
+        /// Released when the test's thread ends.
+        static CORE: SemaphorePermit<'static> = loop {
+            match CORES.try_acquire() {
+                Ok(permit) => break permit,
+                Err(_) => std::thread::sleep(Duration::from_millis(50)),
+            }
+        };
+    }
+    CORE.with(|_| ());
+}
+
 /// The slots of a cluster. Nodes can be started and stopped on them.
 #[derive(Debug)]
 pub(crate) struct Rig {
@@ -77,6 +95,7 @@ pub(crate) struct Rig {
 impl Rig {
     /// Creates a rig with `slots` slots and no running nodes.
     pub(crate) fn of(slots: usize) -> Self {
+        wait_for_a_core();
         let mut rig = Self { slots: Vec::new(), discovery: None, tls: TlsConfig::default() };
         rig.add_slots(slots);
         rig
