@@ -7,8 +7,8 @@ use std::process::ExitCode;
 
 pub(crate) use crate::demo::Output;
 use crate::{
-    ask, cluster, config, connect, demo, discover, doctor, dump, explain, help, man, output, replay, router,
-    serve, token, top, watch, workers,
+    ask, cluster, config, connect, demo, discover, doctor, dump, explain, help, man, output, pool, replay,
+    router, serve, token, top, watch, workers,
 };
 
 /// KV-cache index for LLM inference routers: shows how much of a prompt each worker has cached.
@@ -65,6 +65,8 @@ pub(crate) enum Command {
     Config(config::ConfigArgs),
     /// Check a node's configuration, machine, network and engines
     Doctor(Box<doctor::DoctorArgs>),
+    /// Check the settings of a Mooncake pool against its keys
+    Pool(Box<pool::PoolArgs>),
     /// Show which pods Kubernetes discovery accepts as engines
     Discover(Box<discover::DiscoverArgs>),
     /// Print changes of the index as they happen

@@ -39,6 +39,7 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
         group_rollup: args.rollup,
         consistency: args.filter.consistency.unwrap_or_default(),
         report_applied: false,
+        pool: true,
     };
     let answer = with_client(&args.server, async |client| {
         let prompt = Some(args.prompt.message(&client, &args.server).await?);

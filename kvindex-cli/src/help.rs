@@ -9,7 +9,7 @@ const SECTIONS: [(&str, &[&str]); 5] = [
     ("Run", &["demo", "serve", "router"]),
     ("Query", &["match", "explain", "top", "watch"]),
     ("Workers", &["workers", "register", "unregister", "clear", "discover"]),
-    ("Operate", &["doctor", "cluster", "config", "token"]),
+    ("Operate", &["doctor", "cluster", "config", "pool", "token"]),
     ("Tools", &["replay", "dump", "completions", "man"]),
 ];
 
@@ -19,7 +19,7 @@ const ADVANCED_FLAGS: &str = "ca client-cert client-key server-name timeout toke
     gap-policy topic";
 
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 32] = [
+const EXAMPLES: [(&[&str], &str); 34] = [
     (&["serve"], "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml"),
     (&["demo"], "kvindex demo --stay --listen 127.0.0.1:9590"),
     (
@@ -59,6 +59,8 @@ const EXAMPLES: [(&[&str], &str); 32] = [
     (&["config", "keys"], "kvindex config keys > configuration.md"),
     (&["doctor"], "kvindex doctor --config kvindex.toml"),
     (&["discover"], "kvindex discover --discovery-pod-selector openfuyao.com/engine=vllm --explain"),
+    (&["pool"], "kvindex pool check --config kvindex.toml --request chat.json"),
+    (&["pool", "check"], "kvindex pool check --config kvindex.toml --request chat.json"),
     (&["watch"], "kvindex watch --worker vllm-0 --count 10"),
     (&["replay"], "kvindex replay recording/cases/basic --linger 600 --register http://127.0.0.1:9590"),
     (&["dump"], "kvindex dump --snapshot data/index.snapshot --totals"),
@@ -82,6 +84,15 @@ pub(crate) fn command() -> Command {
         let usage = format!("kvindex {name} <--tokens IDS | --text TEXT | --request PATH | …> [OPTIONS]");
         command = command.mut_subcommand(name, |command| command.override_usage(usage));
     }
+    let unused =
+        ["sequence_hashes", "engine_hashes", "model", "tenant", "lora", "salt", "items", "block_size"];
+    command = command.mut_subcommand("pool", |pool| {
+        pool.mut_subcommand("check", |check| {
+            check
+                .override_usage("kvindex pool check [ID] --config PATH <--tokens IDS | --request PATH | …>")
+                .mut_args(|arg| if unused.contains(&arg.get_id().as_str()) { arg.hide(true) } else { arg })
+        })
+    });
     hide_advanced_flags(command).help_template(template)
 }
 

@@ -17,6 +17,7 @@ mod help;
 mod man;
 mod output;
 mod paint;
+mod pool;
 mod printable;
 mod prompt;
 mod replay;
@@ -58,6 +59,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Clear(args) => workers::clear(&args, output),
         Command::Config(args) => config::run(&args, output),
         Command::Cluster(args) => cluster::run(args, output),
+        Command::Pool(args) => pool::run(*args, output),
         Command::Doctor(args) => doctor::run(&args, output),
         Command::Discover(args) => discover::run(&args, output),
         Command::Watch(args) => watch::run(args, output),

@@ -5,6 +5,7 @@ use clap::{ArgGroup, Args};
 use kvindex_client::v1::{self, PromptItem};
 use kvindex_client::{CallError, Client, PromptHashes, PromptTokens};
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_PROMPT_TOKENS};
+use kvindex_server::config::PoolConfig;
 use kvindex_server::tokenizer::{MAX_TEXT_BYTES, TextTokenizer};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -151,6 +152,23 @@ impl PromptArgs {
     pub(crate) async fn message(&self, client: &Client, server: &ServerArgs) -> anyhow::Result<v1::Prompt> {
         let input = self.input()?;
         self.converter(client, server).await?.message(input).await
+    }
+
+    /// Returns the token IDs of a prompt for a pool's model.
+    pub(crate) async fn plain_tokens(
+        self,
+        pool: &PoolConfig,
+        client: &Client,
+        server: &ServerArgs,
+    ) -> anyhow::Result<Vec<u32>> {
+        let others = [&self.model, &self.tenant, &self.lora, &self.salt];
+        if others.iter().any(|flag| flag.is_some()) || self.block_size.is_some() || !self.items.is_empty() {
+            return Err(failure::usage(
+                "give the prompt only as token IDs, text or request; the other flags of a prompt do not apply",
+            ));
+        }
+        let args = Self { model: Some(pool.model.clone()), tenant: Some(pool.tenant.clone()), ..self };
+        Ok(kvindex_core::Tokens::LeBytes(&args.message(client, server).await?.token_ids_le).to_vec())
     }
 
     pub(crate) async fn converter<'a>(

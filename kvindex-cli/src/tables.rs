@@ -37,7 +37,8 @@ pub(crate) fn lines(table: &Table) -> String {
 
 /// Formats the response to `match`.
 pub(crate) fn matches(response: &v1::MatchResponse) -> String {
-    let summary = format!("prompt of {} tokens{}", response.prompt_tokens, timing(response.timing.as_ref()));
+    let summary = format!("prompt of {} tokens{}", response.prompt_tokens, timing(response.timing.as_ref()))
+        + &pool_line(response.pool.as_ref());
     if response.workers.is_empty() {
         return format!("no worker has as many blocks as --min-blocks\n{summary}");
     }
@@ -52,7 +53,7 @@ pub(crate) fn matches(response: &v1::MatchResponse) -> String {
             cell(percentage(worker.matched_tokens, response.prompt_tokens)),
             cell(worker.uncached_tokens),
             cell(worker.matched_blocks),
-            cell(tiers(worker)),
+            cell(tiers(worker) + &with_pool(worker)),
             cell(trust(worker.trust.as_ref(), &worker.doubts)),
         ]);
     }
@@ -68,9 +69,30 @@ pub(crate) fn matches(response: &v1::MatchResponse) -> String {
     text
 }
 
+/// Returns a further line about the pool's prefix, or nothing if the model has no pool.
+pub(crate) fn pool_line(pool: Option<&v1::PoolMatch>) -> String {
+    let Some(v1::PoolMatch { pool_id, state, reason, matched_tokens, age_ms, .. }) = pool else {
+        return String::new();
+    };
+    let text = match matched_tokens {
+        Some(tokens) if reason.is_empty() => {
+            format!("pool {pool_id} holds {tokens} tokens, as of {age_ms} ms ago")
+        }
+        _ => format!("pool {pool_id} is {state}: {reason}"),
+    };
+    format!("\n{}", printable::name(&text))
+}
+
+/// Returns a remark if the pool changes what a worker can reuse.
+pub(crate) fn with_pool(worker: &v1::WorkerMatch) -> String {
+    let changed = worker.with_pool_tokens.filter(|tokens| *tokens != worker.matched_tokens);
+    changed.map_or_else(String::new, |tokens| format!(" ({tokens} tokens with the pool)"))
+}
+
 /// Formats the response to `explain`.
 pub(crate) fn explanations(response: &v1::ExplainResponse) -> String {
-    let summary = format!("prompt of {} tokens{}", response.prompt_tokens, timing(response.timing.as_ref()));
+    let summary = format!("prompt of {} tokens{}", response.prompt_tokens, timing(response.timing.as_ref()))
+        + &pool_line(response.pool.as_ref());
     let mut rows = table(&[
         "worker",
         ">rank",
@@ -90,7 +112,7 @@ pub(crate) fn explanations(response: &v1::ExplainResponse) -> String {
             cell(worker.prompt_blocks),
             cell(worker.broke_at.map_or_else(|| "-".into(), |_| matched.matched_tokens.to_string())),
             cell(worker.held_beyond),
-            cell(&worker.detail),
+            cell(worker.detail.clone() + &with_pool(&matched)),
             cell(trust(matched.trust.as_ref(), &matched.doubts)),
         ]);
     }

@@ -14,6 +14,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The result of a routing call.
 #[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::large_enum_variant)] // the large variant is the usual one
 pub enum Answer {
     /// The index answered. If the query cannot match, `no_match` says why.
     Known(v1::MatchResponse),

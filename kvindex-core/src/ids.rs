@@ -186,7 +186,7 @@ pub enum Tier {
 impl Tier {
     /// Converts an engine's medium name, in any case, to a tier. `None` means device memory, because old events carry
     /// no medium. Known names: vLLM `GPU`, `CPU`, `STORAGE`, `FS`, `OBJ`; SGLang `CPU_PINNED`, `DISK`, `EXTERNAL`;
-    /// Mooncake's connector `cpu`. An unknown name is kept, truncated to [`MAX_NAME_BYTES`].
+    /// the indexer standard's `cpu`. An unknown name is kept, truncated to [`MAX_NAME_BYTES`].
     #[must_use]
     pub fn from_medium(medium: Option<&str>) -> Self {
         let Some(medium) = medium else {

@@ -116,7 +116,9 @@ pub use query::{
     PromptItem, Query, QueryError, Reason, Score, ScoreQuery, Scorer, Scratch, StreamSlot, TierMatch, Tokens,
     WorkerExplanation, WorkerMatch, explain, find_matches, score,
 };
-pub use worker::{CopyPolicy, DEFAULT_TENANT, HashScheme, ItemForm, Namespace, PodRef, WorkerSpec};
+pub use worker::{
+    CopyPolicy, DEFAULT_TENANT, HashScheme, ItemForm, Namespace, PodRef, WorkerSpec, parse_version,
+};
 
 /// Compiles and runs the example in `docs/embedding.md`.
 #[cfg(doctest)]

@@ -147,7 +147,8 @@ impl WorkerSpec {
 }
 
 /// Parses `0.33.0`, `v0.5.4.post1` or `0.11`. Returns `None` if the text does not start with two numbers.
-fn parse_version(text: &str) -> Option<(u32, u32, u32)> {
+#[must_use]
+pub fn parse_version(text: &str) -> Option<(u32, u32, u32)> {
     let mut parts = text.trim_start_matches('v').split('.').map(|part| {
         let digits = part.find(|c: char| !c.is_ascii_digit()).unwrap_or(part.len());
         part[..digits].parse::<u32>().ok()

@@ -14,6 +14,7 @@ pub mod fuzz;
 pub mod ingest;
 pub mod net;
 pub mod node;
+pub mod pool;
 mod ui;
 mod workers;
 

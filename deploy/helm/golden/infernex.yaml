@@ -52,6 +52,7 @@ spec:
         - {port: 6557, endPort: 6620, protocol: TCP}
         - {port: 8000, endPort: 8000, protocol: TCP}
         - {port: 30000, endPort: 30000, protocol: TCP}
+        - {port: 9003, endPort: 9003, protocol: TCP}
     # The API server, which no pod selector matches.
     - ports:
         - {port: 443, protocol: TCP}
@@ -116,10 +117,13 @@ data:
     peers = "dns:kvindex-peers.ai-inference.svc:9591"
     size = 3
     
+    [compat]
+    infernex = true
+    
     [discovery]
-    pod_selector = "inference-backend=true,openfuyao.com/engine=vllm"
+    pod_selector = "openfuyao.com/engine=vllm"
     resync = "10s"
-    service_selector = "inference-backend=true,openfuyao.com/engine=vllm"
+    service_selector = "openfuyao.com/engine=vllm"
     source = "kubernetes"
     
     [server]
@@ -260,7 +264,7 @@ spec:
         app.kubernetes.io/name: kvindex
         app.kubernetes.io/instance: kvindex
       annotations:
-        kvindex/restart-when-changed: 6ab98363ec5e95e699ff35fb7da5456535f46b4f2b2ddcf0f0ddd0df1de54761
+        kvindex/restart-when-changed: eb24e6ac0cd4d6d9c474e72eaade9930b6fe36c231e4ddb43872b596c5aa5417
     spec:
       serviceAccountName: kvindex
       # Only discovery uses the API server.

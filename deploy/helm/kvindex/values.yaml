@@ -35,6 +35,9 @@ config:
 # Static workers, written as [[workers]]: engines outside the cluster, or all engines if config.discovery.source is "off".
 staticWorkers: []
 
+# Mooncake stores that engines share, written as [[pools]]: see docs/pools.md and values-infernex.yaml.
+pools: []
+
 service:
   name: ""                  # default: the full name of the release
   type: ClusterIP
@@ -102,6 +105,7 @@ networkPolicy:
     - {from: 6557, to: 6620}
     - {from: 8000, to: 8000}      # /tokenize, for prompts as text in the command line and the status page
     - {from: 30000, to: 30000}    # the same for SGLang
+    - {from: 9003, to: 9003}      # a pool's master
   # Addresses of engines outside of the watched namespace: pods on the host's network, external machines.
   engineCIDRs: []
   # Addresses of the API server. Empty: any address with these ports.

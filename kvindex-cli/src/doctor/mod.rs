@@ -59,6 +59,16 @@ async fn run_checks(args: &DoctorArgs) -> Findings {
         network::check(&config, &mut findings).await;
         kubernetes::check(&config.discovery, &mut findings).await;
         engines::check(&config.workers, &mut findings).await;
+        for pool in &config.pools {
+            findings.push(match kvindex_server::pool::check_master(pool).await {
+                Ok(()) => Finding::ok("pools", format!("pool {}: the master responds", pool.id)),
+                Err(error) => Finding::failed(
+                    "pools",
+                    format!("pool {}: {error}", pool.id),
+                    "start the master, or correct `masters`: see docs/pools.md",
+                ),
+            });
+        }
     }
     if args.offline {
         findings.push(Finding::skipped("node", "not checked (--offline)"));

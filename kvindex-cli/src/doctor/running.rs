@@ -26,6 +26,22 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Findings) {
         Ok(listed) => {
             findings.push(Finding::ok("node", format!("{} responds", server.server)));
             listed.workers.iter().for_each(|worker| streams(worker, findings));
+            for v1::Pool { pool_id, state, reason, tenant, model } in &listed.pools {
+                if !listed.workers.iter().any(|worker| (&worker.tenant, &worker.model) == (tenant, model)) {
+                    let what = format!("pool {pool_id}: tenant {tenant} has no worker of model {model}");
+                    findings.push(Finding::warning(
+                        "pools",
+                        what,
+                        "use the model's name that `kvindex workers` shows",
+                    ));
+                }
+                let what = format!("pool {pool_id} is {state}");
+                findings.push(if reason.is_empty() {
+                    Finding::ok("pools", what)
+                } else {
+                    Finding::warning("pools", format!("{what}: {reason}"), "see docs/pools.md")
+                });
+            }
             if listed.workers.is_empty() {
                 let next = "register workers, list them in the configuration file, or enable discovery";
                 findings.push(Finding::warning("workers", "no workers are registered", next));

@@ -17,7 +17,11 @@ pub(super) fn draw(response: &v1::ExplainResponse, paint: &OutputStyle, now_ms: 
     let summary =
         format!("prompt of {} tokens{}", response.prompt_tokens, tables::timing(response.timing.as_ref()));
     let tree = Tree { prompt: response.prompt_tokens, paint, now_ms };
-    let mut lines = vec![paint.coloured(Colour::Bold, &summary), tree.legend(response), String::new()];
+    let mut lines = vec![
+        paint.coloured(Colour::Bold, &summary) + &tables::pool_line(response.pool.as_ref()),
+        tree.legend(response),
+        String::new(),
+    ];
     lines.push(tree.marker_line(tree.prompt, '┬', "end of the prompt"));
     for branch in branches(&response.workers) {
         lines.push(tree.trunk_line(""));
@@ -61,6 +65,7 @@ fn same_branch(one: &v1::WorkerExplanation, other: &v1::WorkerExplanation) -> bo
         == (other.prompt_blocks, other.broke_at, other.held_beyond, &other.detail, other.at_ms)
         && (mine.matched_blocks, mine.block_size, &mine.tiers, &mine.doubts)
             == (theirs.matched_blocks, theirs.block_size, &theirs.tiers, &theirs.doubts)
+        && mine.with_pool_tokens == theirs.with_pool_tokens
         && trust_key(mine) == trust_key(theirs)
 }
 
@@ -121,7 +126,7 @@ impl Tree<'_> {
         let drawn = bar::bar(&matched, self.prompt, cells, self.paint);
         let share = tables::percentage(matched.matched_tokens, self.prompt);
         lines.push(self.trunk_line(&format!("[{drawn}] {share:>5}")));
-        self.text(None, &match_summary(first, &matched), lines);
+        self.text(None, &(match_summary(first, &matched) + &tables::with_pool(&matched)), lines);
         self.text(Some(Colour::Bold), &format!("why: {}", self.reason(first)), lines);
         if let Some(trust) = matched.trust.as_ref().filter(|trust| !trust.reason.is_empty()) {
             self.text(Some(Colour::Yellow), &format!("trust: {}", trust.reason), lines);

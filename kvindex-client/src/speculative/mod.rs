@@ -203,6 +203,7 @@ impl PreparedQuery {
             worker.block_size = *block_size;
             worker.matched_tokens = blocks * u64::from(worker.block_size);
             worker.uncached_tokens = answer.prompt_tokens.saturating_sub(worker.matched_tokens);
+            worker.with_pool_tokens = worker.with_pool_tokens.map(|tokens| tokens.max(worker.matched_tokens));
             worker.ambiguous = true;
             worker.doubts.push(SPECULATIVE.to_owned());
         }

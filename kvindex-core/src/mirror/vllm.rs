@@ -251,8 +251,8 @@ pub(super) fn mirror_hash(digest: Digest) -> MirrorHash {
 
 /// Returns the items that overlap `start..end`, with their offsets from `start`.
 fn items_between<'a>(items: &'a [MirrorItem<'a>], start: usize, end: usize) -> impl Iterator<Item = Key<'a>> {
-    let overlapping =
-        items.iter().filter(move |item| item.offset < end && item.offset.saturating_add(item.length) > start);
+    let first = items.partition_point(|item| item.offset.saturating_add(item.length) <= start);
+    let overlapping = items[first..].iter().take_while(move |item| item.offset < end);
     overlapping.map(move |item| Key::Item {
         identifier: item.identifier,
         offset: item.offset as i64 - start as i64, // no overflow: both are indexes into a slice

@@ -30,10 +30,13 @@ pub enum Doubt {
     /// The query's hashes cover a different number of tokens than the engine's blocks, so they cannot be found. The
     /// match may be too short. Only for queries by hashes.
     OtherBlockSize,
+    /// The match needs blocks in a shared store, which may evict them without an event from this engine. The match may
+    /// be too long.
+    ExternalStore,
 }
 
 /// All doubts, in the order of their definition.
-const ALL: [Doubt; 8] = [
+const ALL: [Doubt; 9] = [
     Doubt::HiddenIdentity,
     Doubt::ContentHashes,
     Doubt::RepeatedReports,
@@ -42,6 +45,7 @@ const ALL: [Doubt; 8] = [
     Doubt::SilentClear,
     Doubt::GuessedChunk,
     Doubt::OtherBlockSize,
+    Doubt::ExternalStore,
 ];
 
 impl Doubt {
@@ -57,6 +61,7 @@ impl Doubt {
             Self::SilentClear => "silent_clear",
             Self::GuessedChunk => "guessed_chunk",
             Self::OtherBlockSize => "other_block_size",
+            Self::ExternalStore => "external_store",
         }
     }
 
@@ -88,6 +93,7 @@ impl Doubt {
                 "the number of blocks that a tier moves as one unit is a guess from its events"
             }
             Self::OtherBlockSize => "the query's hashes have another block size than the engine's",
+            Self::ExternalStore => "the blocks were written to a shared store, which may have evicted them",
         }
     }
 
@@ -103,7 +109,7 @@ impl Doubt {
     /// Returns true if the match may be shorter than the prefix that the engine can serve.
     #[must_use]
     pub fn may_be_too_short(self) -> bool {
-        self != Self::HiddenIdentity
+        !matches!(self, Self::HiddenIdentity | Self::ExternalStore)
     }
 }
 
@@ -115,7 +121,7 @@ impl fmt::Display for Doubt {
 
 /// A set of [`Doubt`]s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Doubts(u8);
+pub struct Doubts(u16);
 
 impl Doubts {
     /// Returns true if the set is empty.
@@ -140,7 +146,7 @@ impl Doubts {
         self.0 |= if applies { Self::bit(doubt) } else { 0 };
     }
 
-    fn bit(doubt: Doubt) -> u8 {
+    fn bit(doubt: Doubt) -> u16 {
         1 << (doubt as u8)
     }
 }

@@ -143,6 +143,17 @@ impl WorkerMatch {
         StreamRef { worker: &self.worker.id, dp_rank: self.dp_rank }
     }
 
+    /// Returns the length of the prefix that needs no block on [`Tier::External`], in tokens.
+    #[must_use]
+    pub fn local_tokens(&self) -> usize {
+        match self.tiers.iter().position(|part| part.tier == Tier::External) {
+            None => self.matched_tokens,
+            Some(at) => {
+                self.tiers[..at].last().map_or(0, |part| part.prefix_blocks * self.block_size as usize)
+            }
+        }
+    }
+
     fn empty(worker: WorkerRef, dp_rank: DpRank, stream: StreamStamp) -> Self {
         Self {
             worker,
@@ -389,6 +400,7 @@ fn doubts(
     let beyond = query.filter.tier.is_none_or(|name| name != Tier::Device.name());
     let affected = if spec.cleared == ClearPolicy::AllTiers { beyond } else { lengthened };
     doubts.add(Doubt::SilentClear, stream.silent_clear && affected);
+    doubts.add(Doubt::ExternalStore, lengthened && found.local_tokens() < found.matched_tokens);
     if matches!(query.prompt, Prompt::EngineHashes(_)) {
         return doubts;
     }

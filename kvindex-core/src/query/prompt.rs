@@ -42,7 +42,9 @@ impl<'a> Tokens<'a> {
         }
     }
 
-    fn to_vec(self) -> Vec<u32> {
+    /// Returns the token ids.
+    #[must_use]
+    pub fn to_vec(self) -> Vec<u32> {
         match self {
             Self::Ids(ids) => ids.to_vec(),
             Self::LeBytes(bytes) => {

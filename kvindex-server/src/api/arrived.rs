@@ -41,6 +41,11 @@ impl Arrived {
         u64::try_from(self.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
+    /// Returns half of the time until the caller's deadline, so that an answer without the pool still arrives in time.
+    pub(super) fn pool_wait_limit(self) -> Option<Duration> {
+        Some(self.timeout?.saturating_sub(self.elapsed()) / 2)
+    }
+
     /// Returns how long a query that has just been received completely may wait for its slot.
     pub(super) fn wait_limit(self) -> WaitLimit {
         WaitLimit::new(self.at, self.timeout)

@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use kvindex_core::WorkerId;
+use futures_util::future::join_all;
+use kvindex_core::{Query, WorkerId};
 use kvindex_proto::{Encoded, v1};
 
 use super::Api;
@@ -13,6 +14,7 @@ use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, QuerySlot, Right, units};
 use crate::net::Endpoint;
 use crate::node::{ChangeAnswer, PublishError, Registered, WorkerChange, WorkerOrigin, in_place, unix_ms};
+use crate::pool::PoolLookup;
 use crate::workers::WorkerDefinition;
 
 /// Request size in bytes above which parsing JSON, applying events, a batch of queries, or looking up engine hashes
@@ -60,8 +62,14 @@ impl Api {
         let decode_us = arrived.micros();
         self.wait_fresh(&request.consistency).await?;
         let bytes = query_bytes(request.prompt.as_ref(), &request.candidates);
-        let _slot = self.query_slot(1, bytes, arrived).await?;
-        self.find_now(caller, request, decode_us)
+        let slot = self.query_slot(1, bytes, arrived).await?;
+        let (answer, lookup) = self.find_now(caller, request, decode_us)?;
+        drop(slot);
+        match lookup {
+            None => Ok(answer),
+            // Boxed, so that its size does not add to the future of every query.
+            Some(lookup) => Ok(Box::pin(with_pool(answer, lookup, arrived)).await),
+        }
     }
 
     /// Answers a batch of queries. They share one query slot, because their caller waits for all of them.
@@ -80,18 +88,30 @@ impl Api {
         self.charge(caller, found)?;
         self.wait_fresh_batch(request).await?;
         let bytes = request.requests.iter().map(|r| query_bytes(r.prompt.as_ref(), &r.candidates)).sum();
-        let _slot = self.query_slot(found, bytes, arrived).await?;
+        let slot = self.query_slot(found, bytes, arrived).await?;
         let find = |request: &v1::MatchRequest| {
             super::cluster::parse_consistency(&request.consistency)?;
             self.find_now(caller, request, decode_us)
         };
-        let answer = |request| match find(request) {
-            Ok(answer) => v1::MatchResult { response: Some(answer.message()), error: None },
-            Err(error) => v1::MatchResult { response: None, error: Some(error.to_message()) },
-        };
+        let result = |answer: &MatchAnswer| v1::MatchResult { response: Some(answer.message()), error: None };
+        let (mut results, mut lookups) = (Vec::with_capacity(found), Vec::new());
         // Queries that are long by themselves move other tasks in `find_now`.
-        let results =
-            run_maybe_blocking(bytes > LONG_BYTES, || request.requests.iter().map(answer).collect());
+        run_maybe_blocking(bytes > LONG_BYTES, || {
+            for (i, request) in request.requests.iter().enumerate() {
+                results.push(match find(request) {
+                    Ok((answer, None)) => result(&answer),
+                    Ok((answer, Some(lookup))) => {
+                        lookups.push(async move { (i, with_pool(answer, lookup, arrived).await) });
+                        v1::MatchResult::default()
+                    }
+                    Err(error) => v1::MatchResult { response: None, error: Some(error.to_message()) },
+                });
+            }
+        });
+        drop(slot);
+        for (i, answer) in join_all(lookups).await {
+            results[i] = result(&answer);
+        }
         Ok(v1::MatchBatchResponse { results })
     }
 
@@ -117,13 +137,13 @@ impl Api {
         }
     }
 
-    /// Runs a query. The caller must hold a query slot.
+    /// Queries the index, and prepares the lookup in the pool if the request has one. The caller must hold a query slot.
     fn find_now(
         &self,
         caller: &Caller,
         request: &v1::MatchRequest,
         decode_us: u64,
-    ) -> Result<MatchAnswer, ApiError> {
+    ) -> Result<(MatchAnswer, Option<PoolLookup>), ApiError> {
         let validated = ValidatedQuery::from_match(request, &self.limits, caller)?;
         self.charge_tenant(caller, validated.tenant, 1)?;
         if request.report_applied {
@@ -133,7 +153,13 @@ impl Api {
         // Read before the index is queried, so the answer is at least as fresh.
         let freshness = self.freshness(caller, request.report_applied);
         let found = run_maybe_blocking(long, || self.node.find(&validated.query(), validated.group_rollup))?;
-        Ok(MatchAnswer { found, freshness, decode_us })
+        let lookup =
+            if request.pool { self.prepare_pool(&validated.query(), found.prompt_tokens) } else { None };
+        Ok((MatchAnswer { found, pool: None, freshness, decode_us }, lookup))
+    }
+
+    fn prepare_pool(&self, query: &Query<'_>, tokens: usize) -> Option<PoolLookup> {
+        run_maybe_blocking(tokens * 4 > LONG_BYTES, || self.pools.prepare(query))
     }
 
     pub(super) async fn explain(
@@ -145,12 +171,19 @@ impl Api {
         let decode_us = arrived.micros();
         self.wait_fresh(&request.consistency).await?;
         let bytes = query_bytes(request.prompt.as_ref(), &request.candidates);
-        let _slot = self.query_slot(1, bytes, arrived).await?;
+        let slot = self.query_slot(1, bytes, arrived).await?;
         let validated = ValidatedQuery::from_explain(request, &self.limits, caller)?;
         self.charge_tenant(caller, validated.tenant, 1)?;
         let long = is_long(request.prompt.as_ref(), &request.candidates);
         let explained = run_maybe_blocking(long, || self.node.explain(&validated.query()))?;
-        Ok(convert::explain_response(explained, decode_us))
+        let lookup = self.prepare_pool(&validated.query(), explained.prompt_tokens);
+        drop(slot);
+        let mut pool = None;
+        if let Some(lookup) = lookup {
+            let workers = explained.workers.iter().map(|(worker, _)| &worker.matched).collect();
+            pool = Some(Box::pin(lookup.run(workers, arrived.pool_wait_limit())).await);
+        }
+        Ok(convert::explain_response(explained, pool.as_ref(), decode_us))
     }
 
     pub(crate) async fn list_workers(
@@ -163,14 +196,19 @@ impl Api {
         let tenant =
             request.tenant.as_deref().map(|tenant| caller.tenant(Right::Read, tenant)).transpose()?;
         let _slot = self.query_slot(1, 0, arrived).await?;
+        let is_listed = |its_tenant: &str, its_model: &str| {
+            request.model.as_ref().is_none_or(|model| model == its_model)
+                && tenant.is_none_or(|tenant| tenant == its_tenant)
+                && caller.can_access(its_tenant)
+        };
         let workers = self.node.list_workers().into_iter();
-        let workers = workers.filter(|listed| {
-            let spec = &listed.definition.spec;
-            request.model.as_ref().is_none_or(|model| *model == spec.model)
-                && tenant.is_none_or(|tenant| tenant == spec.tenant)
-                && caller.can_access(&spec.tenant)
-        });
-        Ok(v1::ListWorkersResponse { workers: workers.map(convert::worker).collect() })
+        let workers =
+            workers.filter(|listed| is_listed(&listed.definition.spec.tenant, &listed.definition.spec.model));
+        let pools = self.pools.states().filter(|(pool, _)| is_listed(&pool.tenant, &pool.model));
+        Ok(v1::ListWorkersResponse {
+            workers: workers.map(convert::worker).collect(),
+            pools: pools.map(convert::pool).collect(),
+        })
     }
 
     pub(super) async fn hot_prefixes(
@@ -348,6 +386,14 @@ impl Api {
         };
         Ok(v1::PublishResponse { applied_seq: published.applied.0, duplicate: published.duplicate })
     }
+}
+
+/// Adds the pool's part to an answer. Waiting for the master needs no query slot.
+async fn with_pool(answer: MatchAnswer, lookup: PoolLookup, arrived: Arrived) -> MatchAnswer {
+    let of_groups = answer.found.groups.iter().flat_map(|group| group.prefill.iter().chain(&group.decode));
+    let workers = answer.found.workers.iter().chain(of_groups).map(|worker| &worker.matched).collect();
+    let pool = lookup.run(workers, arrived.pool_wait_limit()).await;
+    MatchAnswer { pool: Some(Box::new(pool)), ..answer }
 }
 
 /// Returns the size of a query's input to hash or look up, in bytes.

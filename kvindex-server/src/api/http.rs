@@ -360,8 +360,16 @@ pub(super) async fn metrics(
 
 /// Returns 200 while the process runs.
 #[utoipa::path(get, path = "/healthz", responses((status = 200, description = "Running", body = String)))]
-pub(super) async fn healthz() -> &'static str {
-    "ok\n"
+pub(super) async fn healthz(State(api): State<Arc<Api>>) -> Response {
+    healthy(&api, "ok\n")
+}
+
+fn healthy(api: &Api, text: &'static str) -> Response {
+    if api.dialects.infernex {
+        Json(serde_json::json!({"status": "ok"})).into_response()
+    } else {
+        text.into_response()
+    }
 }
 
 /// Returns 200 while the node accepts calls: after it has loaded its snapshot and, in a cluster, has applied everything
@@ -369,12 +377,12 @@ pub(super) async fn healthz() -> &'static str {
 #[utoipa::path(get, path = "/readyz", responses(
     (status = 200, description = "Ready", body = String),
     (status = 503, description = "Not ready; the text contains the reason", body = String)))]
-pub(super) async fn readyz(State(api): State<Arc<Api>>) -> (StatusCode, String) {
+pub(super) async fn readyz(State(api): State<Arc<Api>>) -> Response {
     let waits_for = api.waits_for();
     if api.is_ready() && waits_for.is_empty() {
-        return (StatusCode::OK, "ready\n".into());
+        return healthy(&api, "ready\n");
     }
     let reason =
         if waits_for.is_empty() { "the node is starting, catching up or stopping" } else { &waits_for };
-    (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n"))
+    (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")).into_response()
 }

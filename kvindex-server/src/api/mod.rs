@@ -30,6 +30,7 @@ use crate::access::{Access, AdmissionQueue, Caller};
 use crate::cluster::Cluster;
 use crate::config::{ApiLimits, Config, DialectsConfig};
 use crate::node::{Node, metrics};
+use crate::pool::Pools;
 use crate::workers::WorkerDefinition;
 pub(crate) use arrived::Arrived;
 pub(crate) use body::{parse as parse_json, read_query_body, read_small_body};
@@ -49,6 +50,7 @@ pub(crate) struct Api {
     node: Arc<Node>,
     /// `None` if the node is not part of a cluster.
     cluster: Option<Arc<Cluster>>,
+    pools: Pools,
     access: Arc<Access>,
     /// Limits the number of queries running at the same time.
     admission: AdmissionQueue,
@@ -87,6 +89,7 @@ impl Api {
         Self {
             node,
             cluster,
+            pools: Pools::start(&config.pools, &stopping),
             access,
             admission: AdmissionQueue::new(config.access.slots()),
             scrape: tokio::sync::Mutex::default(),
@@ -143,7 +146,7 @@ impl Api {
     /// Returns all metrics as text. Concurrent scrapes wait for each other, so they never occupy more than one thread.
     async fn render_metrics(&self) -> String {
         let _one_at_a_time = self.scrape.lock().await;
-        let mut others = vec![metrics::process::registry(self.data_dir.as_deref())];
+        let mut others = vec![metrics::process::registry(self.data_dir.as_deref()), self.pools.registry()];
         others.extend(self.cluster.as_deref().map(crate::cluster::metrics::registry));
         self.node.render_metrics(&others)
     }

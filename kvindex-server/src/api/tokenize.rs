@@ -3,7 +3,6 @@
 
 use axum::body::{Body, Bytes};
 use axum::http::{Request, header};
-use hyper_util::rt::TokioIo;
 use kvindex_proto::v1;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -12,7 +11,7 @@ use std::time::Duration;
 use super::Api;
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, RETRY_AFTER, Right};
-use crate::net::{HostPort, dial};
+use crate::net::{HostPort, HttpClient};
 
 /// Maximum number of concurrent calls, which bounds their memory and the load on the engines.
 pub(super) const MAX_CALLS: usize = 8;
@@ -115,22 +114,14 @@ async fn call_engine(address: &str, body: Bytes) -> Result<Vec<u32>, axum::BoxEr
     struct Tokenized {
         tokens: Vec<u32>,
     }
-    let stream = dial(address, ENGINE_TIMEOUT).await?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let request = Request::post("/tokenize")
-        .header(header::HOST, address)
+    let request = Request::post(format!("http://{address}/tokenize"))
         .header(header::CONTENT_TYPE, "application/json")
         .body(Body::from(body))?;
-    // The connection ends when `sender` is dropped.
-    let exchange = async move {
-        let response = sender.send_request(request).await?;
-        if !response.status().is_success() {
-            return Err(format!("status {}", response.status()).into());
-        }
-        let bytes = axum::body::to_bytes(Body::new(response.into_body()), MAX_RESPONSE_BYTES).await?;
-        Ok(serde_json::from_slice::<Tokenized>(&bytes).map_err(|_| "the response has no token ids")?.tokens)
-    };
-    tokio::join!(exchange, connection).0
+    let (status, bytes) = HttpClient::new().send(request, MAX_RESPONSE_BYTES).await?;
+    if !status.is_success() {
+        return Err(format!("status {status}").into());
+    }
+    Ok(serde_json::from_slice::<Tokenized>(&bytes).map_err(|_| "the response has no token ids")?.tokens)
 }
 
 #[cfg(test)]

@@ -123,8 +123,9 @@ fn score(worker: &v1::WorkerMatch) -> f64 {
     let is_device = |tier: &&v1::TierMatch| tier.tier == "device";
     let device = worker.tiers.iter().find(is_device).map_or(0, |tier| tier.blocks);
     let off_device = worker.tiers.iter().filter(|tier| !is_device(tier) && tier.blocks > 0);
-    let min_weight =
-        off_device.map(|tier| if tier.tier == "host" { HOST_WEIGHT } else { 1.0 }).fold(1.0, f64::min);
+    let min_weight = off_device
+        .map(|tier| if matches!(&*tier.tier, "host" | "external") { HOST_WEIGHT } else { 1.0 })
+        .fold(1.0, f64::min);
     device as f64 + worker.matched_blocks.saturating_sub(device) as f64 * min_weight
 }
 

@@ -8,8 +8,8 @@
 mod dynamo;
 mod fields;
 mod fold;
-mod hitrate;
 mod indexer;
+mod infernex;
 mod instances;
 mod llmd;
 mod lmcache;
@@ -37,12 +37,12 @@ pub(crate) use texts::Tokenizers;
 pub(crate) use wire::WireFormat;
 
 /// HTTP method, path and call.
-type Route<'a> = (&'static str, &'a str, CallSpec);
+type Route = (&'static str, &'static str, CallSpec);
 
 /// Returns the calls of all enabled dialects.
 pub(crate) fn calls(config: &DialectsConfig) -> Vec<DialectCall> {
     let served: [(bool, &[Route]); 6] = [
-        (!config.hitrate.path.is_empty(), &[("POST", &config.hitrate.path, hitrate::CALL)]),
+        (config.infernex, &infernex::ROUTES),
         (config.mooncake.is_some(), &mooncake::ROUTES),
         (config.dynamo, &dynamo::ROUTES),
         (config.sglang, &sglang::ROUTES),
@@ -69,8 +69,8 @@ pub(crate) fn router(api: &Arc<Api>, tokenizers: Tokenizers) -> Router {
     if config.lmcache {
         routes = routes.merge(lmcache::router(api));
     }
-    if !config.hitrate.path.is_empty() {
-        routes = routes.merge(hitrate::router(api));
+    if config.infernex {
+        routes = routes.merge(infernex::router(api));
     }
     routes.method_not_allowed_fallback(method_not_allowed)
 }

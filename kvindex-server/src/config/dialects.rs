@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use super::ConfigError;
 use super::forms::{BoundedName, Count, OneOf, Switch, Text, ValueSyntax};
-use super::hitrate::HitRateConfig;
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 
@@ -29,6 +28,12 @@ section! {
         pub tokenizers: Vec<TokenizerFile> = "compat.llmd_tokenizers", "", TokenizerList;
         /// Serve POST /lookup of LMCache's controller; needs model.
         pub lmcache: bool = "compat.lmcache", "false", Switch;
+        /// Serve POST /kv-cache/hit-rate of InferNex's cache-indexer, and its bodies of /healthz and /readyz.
+        pub infernex: bool = "compat.infernex", "false", Switch;
+        /// What InferNex's l3_hit_ratio counts: pool (the prefix in the whole pool) or segment (only in the pod's own
+        /// part of it, as in InferNex).
+        pub infernex_l3: L3Source =
+            "compat.infernex_l3", "pool", OneOf(&[("pool", L3Source::Pool), ("segment", L3Source::Segment)]);
         /// Model for dialect requests that name none.
         pub model: String = "compat.model", "", Text;
         /// Tenant for dialect requests that name none. Without a value: the token's only tenant, or default.
@@ -36,9 +41,16 @@ section! {
         /// Block size in tokens for dialect requests that name none, used for SGLang's hashes and llm-d's scores; 0 for
         /// any.
         pub block_size: u32 = "compat.block_size", "0", Count(0..=MAX_BLOCK_SIZE as u64);
-        /// Path and format of the hit-rate API.
-        pub hitrate: HitRateConfig;
     }
+}
+
+/// The blocks that count for a pod in InferNex's `l3_hit_ratio`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum L3Source {
+    /// All blocks in the pool.
+    Pool,
+    /// The blocks in the memory that the pod contributes to the pool.
+    Segment,
 }
 
 /// A tokenizer file and its model.
@@ -117,7 +129,7 @@ impl DialectsConfig {
         ];
         match needs.into_iter().find(|(lacks, _, _)| *lacks) {
             Some((_, switch, what)) => Err(from.invalid(switch, "true", &format!("needs {what}"))),
-            None => self.hitrate.check(from),
+            None => Ok(()),
         }
     }
 }

@@ -70,7 +70,12 @@ impl Config {
             before.iter().any(|old| old.key == setting.key && old.value != setting.value)
         };
         let is_live = |setting: &Setting| Key::find(setting.key).is_some_and(|key| key.is_live);
-        let (applied, needs_restart) = settings.iter().filter(differs).cloned().partition(is_live);
+        let (applied, mut needs_restart): (Vec<_>, _) =
+            settings.iter().filter(differs).cloned().partition(is_live);
+        if self.pools != new.pools {
+            let value = format!("{:?}", new.pools.iter().map(|pool| &pool.id).collect::<Vec<_>>());
+            needs_restart.push(Setting { key: "pools", value, origin: "file".into() });
+        }
         let missing = |these: &[WorkerDefinition], those: &[WorkerDefinition]| {
             these.iter().filter(|worker| !those.contains(worker)).count()
         };

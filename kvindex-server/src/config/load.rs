@@ -12,6 +12,7 @@ use super::forms::ValueSyntax;
 use super::ingest::BACKLOG;
 use super::keys::{Flags, Key, Section, Shown};
 use super::limits::INDEX_CAP;
+use super::pools::RawPool;
 use super::{Config, ConfigError, DiscoveryConfig, LoadedConfig, Setting};
 use crate::workers::RawWorker;
 
@@ -32,6 +33,9 @@ const OTHER_VARIABLES: [&str; 10] = [
     "SERVER_NAME",
 ];
 
+/// Lists of tables, which exist only in the file.
+const LISTS: [&str; 2] = ["workers", "pools"];
+
 /// A value as written.
 #[derive(Debug)]
 struct RawSetting {
@@ -45,6 +49,7 @@ struct RawSetting {
 pub struct Reader {
     written: BTreeMap<&'static str, RawSetting>,
     pub(super) workers: Vec<RawWorker>,
+    pub(super) pools: Vec<RawPool>,
     file: String,
 }
 
@@ -75,14 +80,17 @@ impl Reader {
         struct FileOnly {
             #[serde(default)]
             workers: Vec<RawWorker>,
+            #[serde(default)]
+            pools: Vec<RawPool>,
         }
         let malformed =
             |error: figment::Error| ConfigError::Malformed { file: file.clone(), error: error.into() };
         let figment = Figment::from(Toml::string(text));
-        let workers = figment.extract::<FileOnly>().map_err(malformed)?.workers;
+        let FileOnly { workers, pools } = figment.extract().map_err(malformed)?;
         let sections: Map<String, Value> = figment.extract().map_err(malformed)?;
-        let mut reader = Self { written: BTreeMap::new(), workers, file };
-        for (section, value) in sections.into_iter().filter(|(section, _)| section != "workers") {
+        let mut reader = Self { written: BTreeMap::new(), workers, pools, file };
+        for (section, value) in sections.into_iter().filter(|(section, _)| !LISTS.contains(&section.as_str()))
+        {
             match value {
                 Value::Object(keys) => {
                     for (key, value) in keys {
@@ -131,7 +139,8 @@ impl Reader {
     }
 
     pub(super) fn invalid(&self, key: &str, value: &str, reason: &str) -> ConfigError {
-        let origin = if key.starts_with("workers") { self.file.clone() } else { self.origin(key) };
+        let origin =
+            if LISTS.iter().any(|list| key.starts_with(list)) { self.file.clone() } else { self.origin(key) };
         ConfigError::Invalid { key: key.into(), value: value.into(), origin, reason: reason.into() }
     }
 

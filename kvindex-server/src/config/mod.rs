@@ -10,12 +10,12 @@ mod cluster;
 mod dialects;
 mod discovery;
 mod forms;
-mod hitrate;
 mod ingest;
 mod keys;
 mod limits;
 mod live;
 mod load;
+mod pools;
 pub mod selector;
 mod server;
 mod tls;
@@ -30,16 +30,17 @@ use kvindex_core::limits::IndexLimits;
 
 use crate::workers::{RawWorker, WorkerDefinition};
 pub use cluster::{ClusterConfig, DEFAULT_SHARDS};
-pub use dialects::{DialectsConfig, MooncakeJson, TokenizerFile};
+pub use dialects::{DialectsConfig, L3Source, MooncakeJson, TokenizerFile};
 pub use discovery::{DiscoveryConfig, LabelKeys, PortSettings};
 use forms::{Listen, Time};
-pub use hitrate::{HitRateConfig, HitRateKey, HitRateValue};
 pub use ingest::IngestConfig;
 pub use keys::{Flags, Key};
 use keys::{Section, Shown, section};
 pub use limits::{AccessConfig, ApiLimits};
 pub use live::{ConfigChanges, LiveConfig};
 use load::Reader;
+pub use pools::PoolConfig;
+pub(crate) use pools::{HASH_PLACEHOLDER, PoolKeyForm, PoolKeys};
 pub use server::{LogConfig, LogFormat, NetConfig, SnapshotConfig, TraceConfig};
 pub use tls::{PeerTlsConfig, PublicTlsConfig, TlsConfig};
 
@@ -77,6 +78,8 @@ section! {
         pub discovery: DiscoveryConfig;
         /// Static workers.
         pub workers: Vec<WorkerDefinition>;
+        /// Stores that engines share.
+        pub pools: Vec<PoolConfig>;
     }
 }
 
@@ -222,6 +225,9 @@ impl LoadedConfig {
         for worker in &self.config.workers {
             let (spec, streams) = (&worker.spec, worker.streams.len());
             let _ = writeln!(text, "#   {} ({}, {streams} streams)", spec.id, spec.model);
+        }
+        for pool in &self.config.pools {
+            let _ = writeln!(text, "# pool {} ({})", pool.id, pool.model);
         }
         text
     }

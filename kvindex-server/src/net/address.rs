@@ -132,6 +132,11 @@ impl HostPort {
         Ok(Self { host, port: explicit_port.unwrap_or(port) })
     }
 
+    /// Like [`Self::parse_or`], and also accepts `http://host:port/`.
+    pub(crate) fn from_http_url(text: &str, port: u16) -> Result<Self, AddressError> {
+        Self::parse_or(text.trim_start_matches("http://").trim_end_matches('/'), port)
+    }
+
     /// Returns the socket address. Looks up the number of the interface of a link-local address.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 import { ApiError, callApi, getReadiness, getToken, setToken } from "./calls.js";
 import { byId, el, setText, time, updateChildren } from "./draw.js";
 import { explainHotPrefix, initExplain } from "./explain.js";
-import { drawCluster, drawHotPrefixes, drawNotices, drawTiles, drawWorkers, streamsOf } from "./fleet.js";
+import { drawCluster, drawHotPrefixes, drawNotices, drawPools, drawTiles, drawWorkers, streamsOf } from "./fleet.js";
 
 // Pause between two polls. Listing workers costs the node a few microseconds per stream. The pause grows with their number,
 // so that an open page uses well below 1 % of a core.
@@ -14,7 +14,7 @@ const POLL_PAUSE_AFTER_ERROR_MS = 10_000;
 const NO_CLUSTER = 412;
 
 // Last responses.
-const data = { streams: [], workers: [], hot: undefined, cluster: undefined, clusterError: "" };
+const data = { streams: [], workers: [], pools: [], hot: undefined, cluster: undefined, clusterError: "" };
 let timer;
 let polling = false;
 let updatedAt = 0;
@@ -51,7 +51,7 @@ async function update() {
   const now = Date.now();
   const [readiness] = await Promise.all([
     getReadiness(),
-    load("v1/workers", (response) => ([data.workers, data.streams] = [response.workers, streamsOf(response.workers, now)]), report("Workers unavailable")),
+    load("v1/workers", (response) => ([data.workers, data.pools, data.streams] = [response.workers, response.pools, streamsOf(response.workers, now)]), report("Workers unavailable")),
     load("v1/hot?limit=10", (response) => (data.hot = response), report("Hot prefixes unavailable")),
     standalone ? undefined : load("v1/cluster?probe=true", (response) => ([data.cluster, data.clusterError] = [response, ""]), onClusterError),
   ]);
@@ -80,6 +80,7 @@ function draw(readiness, problems) {
   drawNotices(data.streams, data.cluster, readiness, problems);
   drawTiles(data.workers, data.streams, data.hot);
   drawWorkers(data.streams, byId("filter").value);
+  drawPools(data.pools);
   drawHotPrefixes(data.hot, explainHotPrefix);
   drawCluster(data.cluster, data.clusterError);
   const node = data.cluster ? `node ${data.cluster.node_id}, cluster of ${data.cluster.nodes.length}, ` : standalone ? "single node, " : "";

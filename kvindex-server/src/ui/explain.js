@@ -106,13 +106,19 @@ function draw(response) {
   const entry = ([kind, text]) => el("span", {}, sample(kind), text);
   const legend = [...tiers.map((tier) => [tierClass(tier), tier]), ["t-none", "not cached"], ["t-unusable", UNUSABLE]];
   const intro = el("p.muted", {}, `${number(response.prompt_tokens)} tokens, from left to right. Colours show the slowest tier that is needed to read the prompt up to each block.`);
-  byId("explain-result").replaceChildren(notice, intro, el("div.legend", {}, legend.map(entry)), ...groupsOf(response.workers).map((group) => matchOf(group, response.prompt_tokens)));
+  byId("explain-result").replaceChildren(notice, intro, poolOf(response), el("div.legend", {}, legend.map(entry)), ...groupsOf(response.workers).map((group) => matchOf(group, response.prompt_tokens)));
+}
+
+function poolOf({ pool }) {
+  if (!pool) return "";
+  if (pool.reason !== "") return el("p.notice.warn", {}, `Pool ${pool.pool_id} is ${pool.state}: ${pool.reason}.`);
+  return el("p", {}, `Pool ${pool.pool_id} holds the first ${number(pool.matched_tokens)} tokens.`);
 }
 
 /** Groups workers that differ only in name and address, like `kvindex explain`. */
 function groupsOf(workers) {
   const key = ({ matched, ...reason }) =>
-    JSON.stringify([reason, matched.matched_tokens, matched.block_size, matched.tiers, matched.doubts, matched.trust?.state, matched.trust?.reason]);
+    JSON.stringify([reason, matched.matched_tokens, matched.with_pool_tokens, matched.block_size, matched.tiers, matched.doubts, matched.trust?.state, matched.trust?.reason]);
   return [...Map.groupBy(workers, key).values()];
 }
 
@@ -129,6 +135,7 @@ function matchOf(group, promptTokens) {
   const trust = matched.trust ?? { state: "pending", reason: "" };
   const doubts = matched.doubts.length > 0 && el("div.muted", {}, `Uncertain: ${matched.doubts.join(", ").replaceAll("_", " ")}.`);
   const trustReason = trust.reason !== "" && el("div.muted", {}, `${trust.state}: ${trust.reason}`);
+  const withPool = matched.with_pool_tokens ?? matched.matched_tokens;
   return el("article.match", {},
     el("div.worker", {},
       el("b", {}, namesOf(group)),
@@ -137,6 +144,7 @@ function matchOf(group, promptTokens) {
       el("span.length", {}, lengthOf(worker, promptTokens))),
     bar(worker, promptTokens),
     el("div.reason", {}, reasonOf(worker)),
+    withPool === matched.matched_tokens ? undefined : el("div.muted", {}, `With the pool: ${number(withPool)} tokens.`),
     doubts || undefined, trustReason || undefined);
 }
 

@@ -1,4 +1,4 @@
-// Draws the tiles, notices, workers, hot prefixes and the cluster.
+// Draws the tiles, notices, workers, pools, hot prefixes and the cluster.
 
 import { byId, compact, count, el, number, percent, rate, row, setText, svg, time, updateChildren } from "./draw.js";
 
@@ -252,4 +252,13 @@ function shardTile(shard) {
   const lag = shard.stopped !== "" ? shard.stopped : `lag: ${count(shard.entries_behind, "entry", "entries")}, ${time(shard.age_ms)}`;
   const applied = `applied entry ${shard.applied ?? "–"} of ${shard.last ?? "–"}${shard.changing ? "; voters are changing" : ""}`;
   return el(`div.shard${level}`, {}, el("h3", {}, `shard ${shard.shard}`, el("span", {}, shard.role)), el("div", {}, leader), el("div", {}, applied), el("div.muted", {}, lag));
+}
+
+export function drawPools(pools) {
+  byId("pools").hidden = pools.length === 0;
+  updateChildren(byId("pool-rows"), pools.map((pool) => ({ key: pool.pool_id, ...pool })), (pool) =>
+    row(
+      ["pool", "", pool.pool_id],
+      ["model", "", pool.tenant === "default" ? pool.model : `${pool.model}, tenant ${pool.tenant}`],
+      ["state", ".full", el("span", {}, el(`span.state.${pool.state}`, {}, pool.state), pool.reason && el("span.sub", {}, pool.reason))]));
 }

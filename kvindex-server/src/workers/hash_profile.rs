@@ -28,14 +28,18 @@ impl RawHashProfile {
         (profile != Self::default()).then_some(profile)
     }
 
+    /// Returns the hash profile of an engine release; `None` means the newest.
+    pub(crate) fn for_release(&self, release: Option<(u32, u32, u32)>) -> Result<HashProfile, FieldError> {
+        HashProfile::parse(&self.algorithm, self.hash_seed.as_deref(), self.none_hash.as_deref(), release)
+            .map_err(|error| to_field_error(&error))
+    }
+
     /// Returns the hash profile of this worker's engine.
     ///
     /// # Errors
     /// Returns an error for the field that is invalid or contradicts another.
     pub(crate) fn resolve(&self, worker: &WorkerSpec) -> Result<HashProfile, FieldError> {
-        let (seed, none_hash) = (self.hash_seed.as_deref(), self.none_hash.as_deref());
-        let profile = HashProfile::parse(&self.algorithm, seed, none_hash, worker.profile().version)
-            .map_err(|error| to_field_error(&error))?;
+        let profile = self.for_release(worker.version())?;
         let engine = match profile {
             HashProfile::Vllm(_) => EngineKind::Vllm,
             HashProfile::Sglang(_) => EngineKind::Sglang,

@@ -28,7 +28,7 @@ mod cluster_restart;
 mod cluster_rig;
 mod cluster_tls;
 mod compat_dynamo;
-mod compat_hitrate;
+mod compat_infernex;
 mod compat_llmd;
 mod compat_lmcache;
 mod compat_mooncake;

@@ -35,6 +35,11 @@ class Known:
         """Why the query cannot match, such as an unknown model. None for hits and for ordinary misses."""
         return self.response.no_match if self.response.HasField("no_match") else None
 
+    @property
+    def pool(self) -> Optional[query_pb2.PoolMatch]:
+        """The prefix in the model's pool. None unless the query has `pool=True` and the model has a pool."""
+        return self.response.pool if self.response.HasField("pool") else None
+
     def __post_init__(self) -> None:
         # Short prompts and new adapters are part of normal traffic.
         if self.response.no_match.reason not in ("", "short_prompt", "unknown_adapter"):
@@ -60,6 +65,10 @@ class Unknown:
 
     @property
     def no_match(self) -> None:
+        """Always None."""
+
+    @property
+    def pool(self) -> None:
         """Always None."""
 
     def __post_init__(self) -> None:

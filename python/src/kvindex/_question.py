@@ -80,6 +80,7 @@ def question(
     min_matched_blocks: int = 0,
     group_rollup: bool = False,
     consistency: str = "",
+    pool: bool = False,
 ) -> query_pb2.MatchRequest:
     """Returns a query with options. The parameters are the fields of `MatchRequest`."""
     fields: dict[str, Any] = {"role": role, "pd_group": pd_group, "tier": tier, "top_k": top_k}
@@ -90,5 +91,6 @@ def question(
         min_matched_blocks=min_matched_blocks,
         group_rollup=group_rollup,
         consistency=consistency,
+        pool=pool,
         **fields,
     )

@@ -94,11 +94,13 @@ its section in front, such as discovery.resync. */}}
 {{- end }}
 {{ last $parts }} = {{ include "kvindex.toml" $value }}
 {{- end }}
-{{- range .Values.staticWorkers }}
+{{- range $name, $list := dict "pools" .Values.pools "workers" .Values.staticWorkers }}
+{{- range $list }}
 
-[[workers]]
+[[{{ $name }}]]
 {{- range $key, $value := . }}
 {{ $key }} = {{ include "kvindex.toml" $value }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end -}}
@@ -112,6 +114,7 @@ its section in front, such as discovery.resync. */}}
     {{- $_ := unset $keys $key -}}
   {{- end -}}
 {{- end -}}
+{{- with .Values.pools }}{{ $_ := set $keys "pools" . }}{{ end -}}
 {{- toJson $keys | sha256sum -}}
 {{- end -}}
 

@@ -6,16 +6,19 @@ use prost::Message;
 
 use super::descriptions::DescriptionCache;
 use super::fields::FieldWriter;
+use crate::config::PoolConfig;
 use crate::node::Trust;
 use crate::node::{
     ExplainResult, FeedEvent, FindResult, GroupBest, HotPrefix, HotTenant, ListedWorker, TrustedMatch,
 };
+use crate::pool::{PoolAnswer, PoolState};
 use crate::workers::WorkerDefinition;
 
 /// An answer to a match, with its freshness and decoding time.
 #[derive(Debug)]
 pub(crate) struct MatchAnswer {
     pub(crate) found: FindResult,
+    pub(crate) pool: Option<Box<PoolAnswer>>,
     pub(crate) freshness: Option<v1::Freshness>,
     /// Microseconds from the request's arrival until it was decoded.
     pub(crate) decode_us: u64,
@@ -24,13 +27,21 @@ pub(crate) struct MatchAnswer {
 impl MatchAnswer {
     pub(crate) fn message(&self) -> v1::MatchResponse {
         let (tokens, mut response) = (self.found.prompt_tokens, self.without_workers());
-        response.workers = self.found.workers.iter().map(|worker| worker_match(worker, tokens)).collect();
+        response.workers = self
+            .found
+            .workers
+            .iter()
+            .map(|worker| worker_match(worker, tokens, self.pool.as_deref()))
+            .collect();
         response
     }
 
     /// Returns the encoded message. Takes half as long as encoding [`Self::message`], because the workers' descriptions
     /// are cached.
     pub(crate) fn encode(&self, descriptions: &DescriptionCache) -> Encoded {
+        if self.pool.is_some() {
+            return Encoded(self.message().encode_to_vec().into());
+        }
         let (tokens, workers) = (self.found.prompt_tokens, &self.found.workers);
         let mut bytes = Vec::with_capacity(128 * (1 + workers.len()));
         self.without_workers().encode_raw(&mut bytes);
@@ -48,8 +59,9 @@ impl MatchAnswer {
     fn without_workers(&self) -> v1::MatchResponse {
         let (found, decode_us) = (&self.found, self.decode_us);
         let group = |group: &GroupBest| {
-            let worker =
-                |best: &Option<TrustedMatch>| Some(worker_match(best.as_ref()?, found.prompt_tokens));
+            let worker = |best: &Option<TrustedMatch>| {
+                Some(worker_match(best.as_ref()?, found.prompt_tokens, self.pool.as_deref()))
+            };
             v1::GroupMatch {
                 pd_group: group.pd_group.clone(),
                 prefill: worker(&group.prefill),
@@ -59,6 +71,7 @@ impl MatchAnswer {
         v1::MatchResponse {
             freshness: self.freshness.clone(),
             workers: Vec::new(),
+            pool: self.pool.as_deref().map(pool_match),
             no_match: found.no_match.as_ref().map(no_match),
             prompt_tokens: found.prompt_tokens as u64,
             groups: found.groups.iter().map(group).collect(),
@@ -68,7 +81,11 @@ impl MatchAnswer {
 }
 
 /// Converts the answer to an explain.
-pub(crate) fn explain_response(explained: ExplainResult, decode_us: u64) -> v1::ExplainResponse {
+pub(crate) fn explain_response(
+    explained: ExplainResult,
+    pool: Option<&PoolAnswer>,
+    decode_us: u64,
+) -> v1::ExplainResponse {
     let timing = v1::Timing { decode_us, hash_us: explained.hash_us, walk_us: explained.walk_us };
     let tokens = explained.prompt_tokens;
     let worker = |(worker, trust): (kvindex_core::WorkerExplanation, Trust)| {
@@ -82,14 +99,39 @@ pub(crate) fn explain_response(explained: ExplainResult, decode_us: u64) -> v1::
             at_ms,
             seq,
             tier,
-            matched: Some(worker_match(&TrustedMatch { matched: worker.matched, trust }, tokens)),
+            matched: Some(worker_match(&TrustedMatch { matched: worker.matched, trust }, tokens, pool)),
         }
     };
     v1::ExplainResponse {
         workers: explained.workers.into_iter().map(worker).collect(),
         prompt_tokens: tokens as u64,
         timing: Some(timing),
+        pool: pool.map(pool_match),
         no_match: explained.no_match.as_ref().map(no_match),
+    }
+}
+
+fn pool_match(answer: &PoolAnswer) -> v1::PoolMatch {
+    let content = answer.content.as_ref();
+    let hosts = content.into_iter().flat_map(|content| &content.hosts);
+    v1::PoolMatch {
+        pool_id: answer.pool_id().into(),
+        state: answer.state.name().into(),
+        reason: answer.state.reason().into(),
+        matched_tokens: content.map(|content| content.end_from(0) as u64),
+        age_ms: content.map_or(0, |content| content.age.as_millis() as u64),
+        hosts: hosts.map(|(host, tokens)| (host.to_string(), *tokens as u64)).collect(),
+    }
+}
+
+/// Converts a configured pool.
+pub(crate) fn pool((config, state): (&PoolConfig, PoolState)) -> v1::Pool {
+    v1::Pool {
+        pool_id: config.id.clone(),
+        model: config.model.clone(),
+        tenant: config.tenant.clone(),
+        state: state.name().into(),
+        reason: state.reason().into(),
     }
 }
 
@@ -167,7 +209,7 @@ fn reason_details(reason: &Reason) -> (Option<u64>, Option<u64>, Option<String>)
     }
 }
 
-fn worker_match(found: &TrustedMatch, prompt_tokens: usize) -> v1::WorkerMatch {
+fn worker_match(found: &TrustedMatch, prompt_tokens: usize, pool: Option<&PoolAnswer>) -> v1::WorkerMatch {
     let WorkerMatch { dp_rank, block_size, matched_blocks, matched_tokens, tiers, doubts, .. } =
         &found.matched;
     let tier = |tier: &TierMatch| v1::TierMatch {
@@ -186,6 +228,9 @@ fn worker_match(found: &TrustedMatch, prompt_tokens: usize) -> v1::WorkerMatch {
         trust: Some(trust(&found.trust)),
         ambiguous: !doubts.is_empty(),
         doubts: doubts.iter().map(|doubt| doubt.name().to_owned()).collect(),
+        with_pool_tokens: pool
+            .and_then(|pool| pool.reachable_tokens(&found.matched))
+            .map(|tokens| tokens as u64),
         ..description(&found.matched.worker)
     }
 }
@@ -382,7 +427,7 @@ mod tests {
             walk_us: 2,
         };
         let freshness = Some(v1::Freshness { age_ms: Some(1), ..Default::default() });
-        let answer = MatchAnswer { found, freshness, decode_us: 3 };
+        let answer = MatchAnswer { found, pool: None, freshness, decode_us: 3 };
         let descriptions = DescriptionCache::default();
         for _ in 0..2 {
             let Encoded(bytes) = answer.encode(&descriptions);

@@ -114,12 +114,26 @@ fn unknown_events_and_fields_are_ignored() {
         let decoded = between(event);
         assert_eq!((decoded.unknown_events, decoded.skipped.total()), (1, 0));
     }
-    let odd_map = stored(&[("wings", List(vec![Nil, ints([1])])), ("medium", Text("cpu"))]);
+    let odd_map = stored(&[("wings", List(vec![Nil, ints([1])])), ("medium", Text("CPU"))]);
     assert_eq!(only_stored(&between(odd_map)).tier, Tier::Host);
     let mut long = vec![Text("BlockStored"), ints([7]), Nil, ints([1, 2]), Int(2), Nil, Nil, Nil, Nil];
     long.extend([Int(3), Text("mla"), Nil, Text("new"), ints([1])]);
     let decoded = between(List(long));
     assert_eq!((only_stored(&decoded).group.0, decoded.unknown_events), (3, 0));
+}
+
+#[test]
+fn remote_blocks_and_those_of_pool_connectors_are_external() {
+    for (medium, locality, tier) in [
+        ("CPU", Nil, Tier::Host),
+        ("cpu", Nil, Tier::External),
+        ("cpu", Text("LOCAL"), Tier::Host),
+        ("STORAGE", Text("LOCAL"), Tier::Disk),
+        ("STORAGE", Text("REMOTE"), Tier::External),
+    ] {
+        let event = stored(&[("locality", locality), ("medium", Text(medium))]);
+        assert_eq!(only_stored(&between(event)).tier, tier, "{medium}");
+    }
 }
 
 #[test]

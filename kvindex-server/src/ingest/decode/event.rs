@@ -59,6 +59,12 @@ struct EventFields {
     tokens_unknown: bool,
     block_size: u32,
     tier: Tier,
+    /// `Some(true)` for vLLM's `locality` `REMOTE`.
+    is_remote: Option<bool>,
+    /// Pool connectors write the medium `cpu` in lower case, unlike the engines' own offloading.
+    has_connector_medium: bool,
+    /// Whether the event follows the indexer standard, in which all media are in lower case.
+    is_standard: bool,
     lora_id: Option<u64>,
     lora_name: Option<String>,
     carries_extra_keys: bool,
@@ -136,6 +142,7 @@ fn read_map<'a>(reader: &mut MsgpackReader<'a>, len: usize) -> Result<DecodedEve
             tag = Some(EventType::of(name));
         } else if key == "event_type" {
             let word = optional_text(reader, "event_type")?.unwrap_or_default();
+            fields.is_standard = true;
             name = if tag.is_none() { word } else { name };
             tag = tag.or_else(|| EventType::of_standard(word));
         } else if tag == Some(EventType::Unknown) {
@@ -159,7 +166,14 @@ impl EventFields {
             "token_ids" => self.token_ids = self.supported_or_default(tokens(reader, "token_ids")?),
             "block_size" => self.block_size = block_size(reader)?,
             "lora_id" => self.lora_id = optional_int(reader, "lora_id", u64::MAX)?,
-            "medium" => self.tier = Tier::from_medium(optional_text(reader, "medium")?),
+            "medium" => {
+                let medium = optional_text(reader, "medium")?;
+                (self.tier, self.has_connector_medium) = (Tier::from_medium(medium), medium == Some("cpu"));
+            }
+            "locality" => {
+                self.is_remote =
+                    optional_text(reader, "locality")?.map(|word| word.eq_ignore_ascii_case("remote"));
+            }
             "lora_name" => self.read_lora_name(reader)?,
             "extra_keys" => self.extra_keys = self.supported_or_default(extra_keys(reader)?),
             "cache_salt" => self.cache_salt = salt(reader)?,
@@ -211,7 +225,10 @@ impl EventFields {
         Ok(())
     }
 
-    fn build(self, tag: EventType, name: &str) -> Result<DecodedEvent<'_>, DecodeError> {
+    fn build(mut self, tag: EventType, name: &str) -> Result<DecodedEvent<'_>, DecodeError> {
+        if self.is_remote.unwrap_or(self.has_connector_medium && !self.is_standard) {
+            self.tier = Tier::External;
+        }
         let tokens_known = tag != EventType::Stored || !self.tokens_unknown;
         let event = match tag {
             EventType::Unknown => return Ok(DecodedEvent { event: None, name, tokens_known }),

@@ -80,7 +80,10 @@ fn expected_event(schema: &Value, event: &Value) -> KvEvent {
     let names: Vec<&str> = schema[list].as_array().unwrap().iter().map(|n| n.as_str().unwrap()).collect();
     let get = |name| field(event, &names, name);
     let text = |name| get(name).as_str().map(String::from);
-    let tier = Tier::from_medium(get("medium").as_str());
+    let tier = match (get("medium").as_str(), get("locality").as_str()) {
+        (_, Some("REMOTE")) | (Some("cpu"), None) => Tier::External,
+        (medium, _) => Tier::from_medium(medium),
+    };
     let group = Group(u16::try_from(get("group_idx").as_u64().unwrap_or(0)).unwrap());
     match tag {
         "AllBlocksCleared" => KvEvent::AllBlocksCleared,
@@ -117,7 +120,8 @@ fn expected_event(schema: &Value, event: &Value) -> KvEvent {
 }
 
 /// Fields that kvindex uses, and that are part of the expected event.
-const UNDERSTOOD: [&str; 13] = [
+const UNDERSTOOD: [&str; 14] = [
+    "locality",
     "block_hashes",
     "parent_block_hash",
     "token_ids",
@@ -134,7 +138,7 @@ const UNDERSTOOD: [&str; 13] = [
 ];
 
 /// Ignored fields. They do not affect where a prompt's blocks are.
-const PASSED_OVER: [&str; 3] = ["locality", "ownership", "session_id"];
+const PASSED_OVER: [&str; 2] = ["ownership", "session_id"];
 
 fn names<'a>(schema: &'a Value, list: &str) -> Vec<&'a str> {
     schema[list].as_array().unwrap().iter().map(|name| name.as_str().unwrap()).collect()

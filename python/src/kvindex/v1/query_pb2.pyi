@@ -40,7 +40,7 @@ class PromptItem(_message.Message):
     def __init__(self, identifier: _Optional[str] = ..., offset: _Optional[int] = ..., length: _Optional[int] = ...) -> None: ...
 
 class MatchRequest(_message.Message):
-    __slots__ = ("prompt", "candidates", "role", "pd_group", "labels", "tier", "top_k", "min_matched_blocks", "group_rollup", "consistency", "report_applied")
+    __slots__ = ("prompt", "candidates", "role", "pd_group", "labels", "tier", "top_k", "min_matched_blocks", "group_rollup", "consistency", "report_applied", "pool")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -59,6 +59,7 @@ class MatchRequest(_message.Message):
     GROUP_ROLLUP_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     REPORT_APPLIED_FIELD_NUMBER: _ClassVar[int]
+    POOL_FIELD_NUMBER: _ClassVar[int]
     prompt: Prompt
     candidates: _containers.RepeatedScalarFieldContainer[str]
     role: str
@@ -70,23 +71,49 @@ class MatchRequest(_message.Message):
     group_rollup: bool
     consistency: str
     report_applied: bool
-    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., min_matched_blocks: _Optional[int] = ..., group_rollup: bool = ..., consistency: _Optional[str] = ..., report_applied: bool = ...) -> None: ...
+    pool: bool
+    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., min_matched_blocks: _Optional[int] = ..., group_rollup: bool = ..., consistency: _Optional[str] = ..., report_applied: bool = ..., pool: bool = ...) -> None: ...
 
 class MatchResponse(_message.Message):
-    __slots__ = ("workers", "prompt_tokens", "groups", "timing", "freshness", "no_match")
+    __slots__ = ("workers", "prompt_tokens", "groups", "timing", "freshness", "no_match", "pool")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     TIMING_FIELD_NUMBER: _ClassVar[int]
     FRESHNESS_FIELD_NUMBER: _ClassVar[int]
     NO_MATCH_FIELD_NUMBER: _ClassVar[int]
+    POOL_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[WorkerMatch]
     prompt_tokens: int
     groups: _containers.RepeatedCompositeFieldContainer[GroupMatch]
     timing: Timing
     freshness: Freshness
     no_match: NoMatch
-    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerMatch, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupMatch, _Mapping]]] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., no_match: _Optional[_Union[NoMatch, _Mapping]] = ...) -> None: ...
+    pool: PoolMatch
+    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerMatch, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupMatch, _Mapping]]] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., no_match: _Optional[_Union[NoMatch, _Mapping]] = ..., pool: _Optional[_Union[PoolMatch, _Mapping]] = ...) -> None: ...
+
+class PoolMatch(_message.Message):
+    __slots__ = ("pool_id", "state", "reason", "matched_tokens", "age_ms", "hosts")
+    class HostsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    POOL_ID_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    MATCHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    HOSTS_FIELD_NUMBER: _ClassVar[int]
+    pool_id: str
+    state: str
+    reason: str
+    matched_tokens: int
+    age_ms: int
+    hosts: _containers.ScalarMap[str, int]
+    def __init__(self, pool_id: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., matched_tokens: _Optional[int] = ..., age_ms: _Optional[int] = ..., hosts: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class NoMatch(_message.Message):
     __slots__ = ("reason", "message")
@@ -107,7 +134,7 @@ class Freshness(_message.Message):
     def __init__(self, age_ms: _Optional[int] = ..., entries_behind: _Optional[int] = ..., applied: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class WorkerMatch(_message.Message):
-    __slots__ = ("worker_id", "address", "pod", "service", "role", "pd_group", "model", "dp_rank", "block_size", "matched_blocks", "matched_tokens", "uncached_tokens", "tiers", "trust", "ambiguous", "labels", "doubts")
+    __slots__ = ("worker_id", "address", "pod", "service", "role", "pd_group", "model", "dp_rank", "block_size", "matched_blocks", "matched_tokens", "uncached_tokens", "tiers", "trust", "ambiguous", "labels", "doubts", "with_pool_tokens")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -132,6 +159,7 @@ class WorkerMatch(_message.Message):
     AMBIGUOUS_FIELD_NUMBER: _ClassVar[int]
     LABELS_FIELD_NUMBER: _ClassVar[int]
     DOUBTS_FIELD_NUMBER: _ClassVar[int]
+    WITH_POOL_TOKENS_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     address: str
     pod: Pod
@@ -149,7 +177,8 @@ class WorkerMatch(_message.Message):
     ambiguous: bool
     labels: _containers.ScalarMap[str, str]
     doubts: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, worker_id: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., model: _Optional[str] = ..., dp_rank: _Optional[int] = ..., block_size: _Optional[int] = ..., matched_blocks: _Optional[int] = ..., matched_tokens: _Optional[int] = ..., uncached_tokens: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[TierMatch, _Mapping]]] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., ambiguous: bool = ..., labels: _Optional[_Mapping[str, str]] = ..., doubts: _Optional[_Iterable[str]] = ...) -> None: ...
+    with_pool_tokens: int
+    def __init__(self, worker_id: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., model: _Optional[str] = ..., dp_rank: _Optional[int] = ..., block_size: _Optional[int] = ..., matched_blocks: _Optional[int] = ..., matched_tokens: _Optional[int] = ..., uncached_tokens: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[TierMatch, _Mapping]]] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., ambiguous: bool = ..., labels: _Optional[_Mapping[str, str]] = ..., doubts: _Optional[_Iterable[str]] = ..., with_pool_tokens: _Optional[int] = ...) -> None: ...
 
 class KvCacheGroup(_message.Message):
     __slots__ = ("group_idx", "kind", "block_size", "sliding_window")
@@ -307,16 +336,18 @@ class ExplainRequest(_message.Message):
     def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., consistency: _Optional[str] = ...) -> None: ...
 
 class ExplainResponse(_message.Message):
-    __slots__ = ("workers", "prompt_tokens", "timing", "no_match")
+    __slots__ = ("workers", "prompt_tokens", "timing", "no_match", "pool")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     TIMING_FIELD_NUMBER: _ClassVar[int]
     NO_MATCH_FIELD_NUMBER: _ClassVar[int]
+    POOL_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[WorkerExplanation]
     prompt_tokens: int
     timing: Timing
     no_match: NoMatch
-    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerExplanation, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ..., no_match: _Optional[_Union[NoMatch, _Mapping]] = ...) -> None: ...
+    pool: PoolMatch
+    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerExplanation, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ..., no_match: _Optional[_Union[NoMatch, _Mapping]] = ..., pool: _Optional[_Union[PoolMatch, _Mapping]] = ...) -> None: ...
 
 class WorkerExplanation(_message.Message):
     __slots__ = ("matched", "prompt_blocks", "broke_at", "held_beyond", "reason", "detail", "at_ms", "seq", "tier")
@@ -367,10 +398,26 @@ class ListWorkersRequest(_message.Message):
     def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ...) -> None: ...
 
 class ListWorkersResponse(_message.Message):
-    __slots__ = ("workers",)
+    __slots__ = ("workers", "pools")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
+    POOLS_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[Worker]
-    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ...) -> None: ...
+    pools: _containers.RepeatedCompositeFieldContainer[Pool]
+    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ...) -> None: ...
+
+class Pool(_message.Message):
+    __slots__ = ("pool_id", "model", "tenant", "state", "reason")
+    POOL_ID_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    pool_id: str
+    model: str
+    tenant: str
+    state: str
+    reason: str
+    def __init__(self, pool_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Worker(_message.Message):
     __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk")

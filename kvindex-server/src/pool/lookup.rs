@@ -1,0 +1,236 @@
+//! Finds the part of a prompt that a pool holds, and what each worker can reach with it.
+
+use kvindex_core::mirror::{Digest, HashProfile, MirrorItem, MirrorLora, MirrorPrompt};
+use kvindex_core::{Prompt, Query, WorkerMatch};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use super::master::{Master, SegmentHosts};
+use super::{Pool, PoolState};
+use crate::config::HASH_PLACEHOLDER;
+
+/// Time for which the master's answer about a block is reused.
+const MAX_AGE: Duration = Duration::from_secs(1);
+/// Keys in the first step of a lookup, in which most prompts miss. Each further step has four times as many.
+const FIRST_STEP_KEYS: usize = 64;
+const MAX_STEP_KEYS: usize = 1024;
+
+/// Recent answers by block.
+pub(super) type BlockCache = quick_cache::sync::Cache<Digest, PoolBlock>;
+
+/// The master's answer about a block.
+#[derive(Debug, Clone)]
+pub(super) struct PoolBlock {
+    asked_at: Instant,
+    /// Hosts with at least one of its keys; `None` if a key is missing.
+    hosts: Option<Arc<SegmentHosts>>,
+}
+
+/// A prompt, hashed for a lookup in its model's pool.
+#[derive(Debug)]
+pub(crate) struct PoolLookup {
+    pool: Arc<Pool>,
+    began: Instant,
+    /// The master and the engine's hash of each block, or why there is no lookup.
+    input: Result<(Arc<Master>, Vec<Digest>), String>,
+}
+
+/// The result of a lookup.
+#[derive(Debug)]
+pub(crate) struct PoolAnswer {
+    pool: Arc<Pool>,
+    pub(crate) state: PoolState,
+    /// `None` if the state is unknown.
+    pub(crate) content: Option<PoolContent>,
+}
+
+/// The part of a prompt that a pool holds.
+#[derive(Debug, Default)]
+pub(crate) struct PoolContent {
+    /// Consecutive tokens in the pool. The first range starts at 0 and may be empty.
+    ranges: Vec<Range<usize>>,
+    /// Length of the prefix in each host's memory, in tokens.
+    pub(crate) hosts: BTreeMap<Arc<str>, usize>,
+    /// Age of the oldest answer that was used.
+    pub(crate) age: Duration,
+}
+
+impl PoolContent {
+    /// Returns the end of the tokens that the pool holds from token `start` on.
+    pub(crate) fn end_from(&self, start: usize) -> usize {
+        self.ranges.iter().find(|range| range.contains(&start)).map_or(start, |range| range.end)
+    }
+}
+
+impl PoolAnswer {
+    pub(crate) fn pool_id(&self) -> &str {
+        &self.pool.config.id
+    }
+
+    /// Returns the tokens that a worker need not compute; `None` if that is unknown or it does not use the pool.
+    pub(crate) fn reachable_tokens(&self, worker: &WorkerMatch) -> Option<usize> {
+        Some(self.content.as_ref()?.end_from(self.pool.start_of(worker)?).max(worker.local_tokens()))
+    }
+}
+
+impl PoolLookup {
+    pub(super) fn new(pool: &Arc<Pool>, query: &Query<'_>) -> Self {
+        let (began, config) = (Instant::now(), &pool.config);
+        let input = pool
+            .leader()
+            .and_then(|master| Ok((master, digests(&config.hash_profile, config.block_size, query)?)));
+        Self { pool: Arc::clone(pool), began, input }
+    }
+
+    /// Looks up the prompt within the pool's timeout, and within `wait_limit`.
+    pub(crate) async fn run(self, workers: Vec<&WorkerMatch>, wait_limit: Option<Duration>) -> PoolAnswer {
+        let Self { pool, began, input } = self;
+        // Leaves time for the timer's delay, the index and the response.
+        let timeout = (pool.config.timeout * 4 / 5).min(wait_limit.unwrap_or(Duration::MAX));
+        let starts = workers.into_iter().filter_map(|worker| pool.start_of(worker)).chain([0]).collect();
+        let lookup = async {
+            let (master, digests) = input?;
+            let content =
+                tokio::time::timeout_at((began + timeout).into(), pool.content(&master, &digests, starts))
+                    .await;
+            content.map_err(|_| master.error(format!("the lookup did not finish within {timeout:.0?}")))?
+        };
+        let (state, content) = match lookup.await {
+            Ok(content) => (pool.state_when_answered(), Some(content)),
+            Err(reason) => (PoolState::Unknown(reason), None),
+        };
+        if let Some((_, count)) = pool.lookups.iter().find(|(name, _)| *name == state.name()) {
+            count.inc();
+        }
+        PoolAnswer { pool, state, content }
+    }
+}
+
+impl Pool {
+    /// Returns the token at which a worker's engine starts its own lookup; `None` if it does not use the pool.
+    fn start_of(&self, worker: &WorkerMatch) -> Option<usize> {
+        let (roles, role) = (&self.config.roles, worker.worker.role.as_deref().unwrap_or("aggregate"));
+        (roles.is_empty() || roles.iter().any(|listed| listed == role)).then(|| {
+            match self.config.hash_profile {
+                HashProfile::Vllm(_) => 0,
+                HashProfile::Sglang(_) => worker.local_tokens(),
+            }
+        })
+    }
+
+    /// Finds the consecutive blocks at each of the tokens `starts`.
+    async fn content(
+        &self,
+        master: &Master,
+        digests: &[Digest],
+        starts: BTreeSet<usize>,
+    ) -> Result<PoolContent, String> {
+        let (size, mut content) = (self.config.block_size, PoolContent::default());
+        let mut scan = PoolScan { pool: self, master, oldest: Instant::now() };
+        for first in starts.into_iter().map(|start| start / size) {
+            if content.ranges.last().is_some_and(|range| first * size <= range.end) {
+                continue;
+            }
+            let blocks = scan.prefix(digests.get(first..).unwrap_or_default()).await?;
+            content.ranges.push(first * size..(first + blocks.len()) * size);
+            if let (0, Some(hosts)) = (first, blocks.first()) {
+                let tokens = |host| blocks.iter().take_while(|hosts| hosts.contains(host)).count() * size;
+                content.hosts = hosts.iter().map(|host| (Arc::clone(host), tokens(host))).collect();
+            }
+        }
+        content.age = scan.oldest.elapsed();
+        Ok(content)
+    }
+}
+
+/// The requests of one lookup.
+struct PoolScan<'a> {
+    pool: &'a Pool,
+    master: &'a Master,
+    /// Time of the oldest answer that was used.
+    oldest: Instant,
+}
+
+impl PoolScan<'_> {
+    /// Returns the hosts of each block before the first missing one.
+    async fn prefix(&mut self, digests: &[Digest]) -> Result<Vec<Arc<SegmentHosts>>, String> {
+        let (mut blocks, mut end, mut keys) = (Vec::new(), 0, FIRST_STEP_KEYS);
+        while blocks.len() == end && end < digests.len() {
+            end = (end + keys.div_ceil(self.pool.templates.len())).min(digests.len());
+            blocks.extend(self.step(&digests[blocks.len()..end]).await?);
+            keys = (keys * 4).min(MAX_STEP_KEYS);
+        }
+        Ok(blocks)
+    }
+
+    /// Looks up blocks in the cache as far as possible, then at the master.
+    async fn step(&mut self, digests: &[Digest]) -> Result<Vec<Arc<SegmentHosts>>, String> {
+        let (pool, now, mut blocks) = (self.pool, Instant::now(), Vec::new());
+        let cached = |digest: &Digest| pool.cache.get(digest).filter(|block| now < block.asked_at + MAX_AGE);
+        for block in digests.iter().map_while(cached) {
+            self.oldest = self.oldest.min(block.asked_at);
+            let Some(hosts) = block.hosts else { return Ok(blocks) };
+            blocks.push(hosts);
+        }
+        let uncached = &digests[blocks.len()..];
+        if uncached.is_empty() {
+            return Ok(blocks);
+        }
+        let _permit = pool.open_lookups.acquire().await;
+        let keys: Vec<String> = uncached.iter().flat_map(|digest| keys_of(digest, &pool.templates)).collect();
+        pool.keys_sent.inc_by(keys.len() as u64);
+        for (digest, located) in
+            uncached.iter().zip(self.master.locate(&keys).await?.chunks(pool.templates.len()))
+        {
+            let hosts = located.iter().all(Option::is_some).then(|| {
+                let distinct: BTreeSet<_> = located.iter().flatten().flatten().collect();
+                Arc::new(distinct.into_iter().cloned().collect())
+            });
+            pool.cache.insert(*digest, PoolBlock { asked_at: now, hosts: hosts.clone() });
+            let Some(hosts) = hosts else { break };
+            pool.has_found_block.store(true, Ordering::Relaxed);
+            blocks.push(hosts);
+        }
+        Ok(blocks)
+    }
+}
+
+/// Returns the keys of a block.
+pub(super) fn keys_of(digest: &Digest, templates: &[String]) -> impl Iterator<Item = String> {
+    let hash = digest.to_string();
+    templates.iter().map(move |template| template.replace(HASH_PLACEHOLDER, &hash))
+}
+
+/// Returns the hashes that the engine puts into the keys of the prompt's blocks.
+pub(super) fn digests(
+    profile: &HashProfile,
+    block_size: usize,
+    query: &Query<'_>,
+) -> Result<Vec<Digest>, String> {
+    let Prompt::Tokens { tokens, salt, items } = query.prompt else {
+        return Err("keys cannot be computed from block hashes; query by token ids".into());
+    };
+    if matches!(profile, HashProfile::Sglang(_))
+        && (salt.is_some() || query.lora.is_some() || !items.is_empty())
+    {
+        return Err("SGLang's keys cannot be computed for prompts with a salt, an adapter or images".into());
+    }
+    let position = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
+    let items = items.iter().map(|item| MirrorItem {
+        identifier: item.identifier,
+        offset: position(item.offset),
+        length: position(item.length),
+    });
+    let mut items: Vec<_> = items.collect();
+    items.sort_by_key(|item| item.offset);
+    let tokens: Vec<u64> = tokens.to_vec().into_iter().map(u64::from).collect();
+    let lora = query.lora.map(|name| MirrorLora { name, id: None, path: None });
+    let prompt = MirrorPrompt { lora, cache_salt: salt, items: &items, ..MirrorPrompt::tokens(&tokens) };
+    let hashes = profile
+        .block_hashes(&prompt, block_size)
+        .map_err(|error| format!("keys cannot be computed: {error}"))?;
+    Ok(hashes.iter().map(|hash| hash.digest).collect())
+}

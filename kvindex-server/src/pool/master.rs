@@ -1,0 +1,175 @@
+//! Read-only calls to the HTTP port of a Mooncake master, as observed with release 0.3.13.
+
+use axum::body::{Body, Bytes};
+use axum::http::{Request, StatusCode};
+use futures_util::future::try_join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::net::{HostPort, HttpClient};
+
+/// Time in which a master must answer a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Bytes of keys after which another request starts. URLs are limited to 64 KiB.
+const REQUEST_BYTES: usize = 60_000;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'@').remove(b':').remove(b'_').remove(b'-').remove(b'.');
+
+/// The hosts that have an object in memory; empty if it is only on disk.
+pub(super) type SegmentHosts = Vec<Arc<str>>;
+
+/// One master. Errors are sentences that start with its address.
+#[derive(Debug)]
+pub(super) struct Master {
+    address: HostPort,
+    client: HttpClient,
+}
+
+#[derive(Deserialize)]
+struct BatchQueryResponse<'a> {
+    #[serde(borrow)]
+    data: HashMap<Cow<'a, str>, KeyLocation<'a>>,
+}
+
+#[derive(Deserialize)]
+struct KeyLocation<'a> {
+    ok: bool,
+    #[serde(borrow)]
+    values: Option<Vec<MemoryReplica<'a>>>,
+}
+
+#[derive(Deserialize)]
+struct MemoryReplica<'a> {
+    #[serde(borrow, rename = "transport_endpoint_")]
+    endpoint: Cow<'a, str>,
+}
+
+impl Master {
+    /// Returns the first of `addresses` that answers as the leader.
+    pub(super) async fn leader(addresses: &[HostPort]) -> Result<Self, String> {
+        let attempts = addresses.iter().map(|address| {
+            let master = Self { address: address.clone(), client: HttpClient::new() };
+            async move { master.probe().await.map(|()| master) }
+        });
+        let (mut attempts, mut errors) = (FuturesUnordered::from_iter(attempts), Vec::new());
+        while let Some(attempt) = attempts.next().await {
+            match attempt {
+                Ok(master) => return Ok(master),
+                Err(error) => errors.push(error),
+            }
+        }
+        Err(errors.join("; "))
+    }
+
+    /// Checks that this master is the leader, and that its lookups take no leases.
+    pub(super) async fn probe(&self) -> Result<(), String> {
+        let call = self.send("/query_key?key=kvindex-probe", MAX_RESPONSE_BYTES);
+        let response = tokio::time::timeout(PROBE_TIMEOUT, call).await;
+        let (status, body) = response.map_err(|_| self.error("no response within 1 s"))??;
+        // Masters report no version. 0.3.12 changed this status and made lookups read-only.
+        match (status, String::from_utf8_lossy(&body).contains("OBJECT_NOT_FOUND")) {
+            (StatusCode::NOT_FOUND, true) => Ok(()),
+            (_, true) => Err(self
+                .error("lookups would keep blocks from being evicted; upgrade Mooncake to 0.3.12 or later")),
+            (StatusCode::SERVICE_UNAVAILABLE, _) => Err(self.error("not the leader")),
+            _ => Err(self.error(format!("unexpected response ({status}); use the master's --metrics_port"))),
+        }
+    }
+
+    /// Returns where each key is stored, or `None` for a key that cannot be read. Costs the master 4 µs per key.
+    pub(super) async fn locate(&self, keys: &[String]) -> Result<Vec<Option<SegmentHosts>>, String> {
+        let (mut requests, mut list, mut first) = (Vec::new(), String::new(), 0);
+        for (i, key) in keys.iter().enumerate() {
+            list.extend(utf8_percent_encode(key, ESCAPED));
+            if list.len() < REQUEST_BYTES && i + 1 < keys.len() {
+                list.push(',');
+            } else {
+                requests.push(self.batch_query(std::mem::take(&mut list), &keys[first..=i]));
+                first = i + 1;
+            }
+        }
+        Ok(try_join_all(requests).await?.into_iter().flatten().collect())
+    }
+
+    async fn batch_query(&self, list: String, keys: &[String]) -> Result<Vec<Option<SegmentHosts>>, String> {
+        let body = self.get(&format!("/batch_query_keys?keys={list}"), MAX_RESPONSE_BYTES).await?;
+        let malformed = || self.error("malformed response to /batch_query_keys");
+        let response: BatchQueryResponse<'_> = serde_json::from_slice(&body).map_err(|_| malformed())?;
+        let host = |replica: &MemoryReplica<'_>| {
+            let host = replica.endpoint.rsplit_once(':').map_or(&*replica.endpoint, |(host, _)| host);
+            Arc::from(host.trim_matches(['[', ']']))
+        };
+        let hosts = |key: &String| {
+            let location = response.data.get(key.as_str()).ok_or_else(malformed)?;
+            Ok(location.ok.then(|| location.values.iter().flatten().map(host).collect()))
+        };
+        keys.iter().map(hosts).collect()
+    }
+
+    pub(super) async fn key_count(&self) -> Result<u64, String> {
+        let metrics = self.get("/metrics", MAX_RESPONSE_BYTES).await?;
+        let count = |line: &str| line.strip_prefix("master_key_count ")?.split('.').next()?.parse().ok();
+        String::from_utf8_lossy(&metrics)
+            .lines()
+            .find_map(count)
+            .ok_or_else(|| self.error("no metric master_key_count"))
+    }
+
+    /// Returns all keys, one per line. Costs the master 2 s and 0.8 GB per million keys.
+    pub(super) async fn all_keys(&self) -> Result<Bytes, String> {
+        self.get("/get_all_keys", usize::MAX).await
+    }
+
+    async fn get(&self, path: &str, max_bytes: usize) -> Result<Bytes, String> {
+        match self.send(path, max_bytes).await? {
+            (StatusCode::OK, body) => Ok(body),
+            (status, _) => Err(self.error(status)),
+        }
+    }
+
+    async fn send(&self, path: &str, max_bytes: usize) -> Result<(StatusCode, Bytes), String> {
+        let request = Request::get(format!("http://{}{path}", self.address)).body(Body::empty());
+        let request = request.map_err(|error| self.error(error))?;
+        self.client.send(request, max_bytes).await.map_err(|error| self.error(error))
+    }
+
+    pub(super) fn error(&self, cause: impl std::fmt::Display) -> String {
+        format!("master {}: {cause}", self.address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    /// `.ci/pool-checks` runs a real leader. These are the responses of servers that it does not run.
+    #[tokio::test]
+    async fn only_a_current_leader_is_used() {
+        for (status, body, expected) in [
+            (StatusCode::OK, "OBJECT_NOT_FOUND", "upgrade Mooncake"),
+            (StatusCode::SERVICE_UNAVAILABLE, "", "not the leader"),
+            (StatusCode::NOT_FOUND, "404 Not Found", "--metrics_port"),
+        ] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = [HostPort::parse(&listener.local_addr().unwrap().to_string()).unwrap()];
+            tokio::spawn(
+                axum::serve(listener, axum::Router::new().fallback(async move || (status, body)))
+                    .into_future(),
+            );
+            let mut error = String::new();
+            for _ in 0..30 {
+                error = Master::leader(&address).await.unwrap_err();
+                if !error.contains("no response") {
+                    break;
+                }
+            }
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Pools: Mooncake stores that the engines of a model share. A pool is not part of the index, because its master does
+//! not announce evictions. A query computes the keys of its prompt and looks them up at the master
+//! (docs/decisions/0030-pools.md).
+//!
+//! This file tracks the state of each pool. `lookup.rs` answers queries.
+
+mod check;
+mod lookup;
+mod master;
+
+use kvindex_core::Query;
+use parking_lot::RwLock;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+
+use crate::config::PoolConfig;
+pub use check::{PoolCheck, PoolDifference, check, check_master};
+use lookup::BlockCache;
+pub(crate) use lookup::{PoolAnswer, PoolLookup};
+use master::Master;
+
+/// Pause between two probes of the master.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent lookups at one master. Its engines need it too.
+const MAX_OPEN_LOOKUPS: usize = 16;
+/// Blocks in the cache of a pool, about 150 bytes each.
+const CACHED_BLOCKS: usize = 65_536;
+
+/// How far the result of a lookup can be relied on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum PoolState {
+    /// The master answers, and keys of the configured form exist.
+    Live,
+    /// The master answers, but no block was ever found. Wrong settings look like an empty pool.
+    Unproven,
+    /// There is no result, for this reason.
+    Unknown(String),
+}
+
+impl PoolState {
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Self::Live => "live",
+            Self::Unproven => "unproven",
+            Self::Unknown(_) => "unknown",
+        }
+    }
+
+    pub(crate) fn reason(&self) -> &str {
+        match self {
+            Self::Live => "",
+            Self::Unproven => "no query has found a block yet; check the settings with `kvindex pool check`",
+            Self::Unknown(reason) => reason,
+        }
+    }
+}
+
+/// The configured pools.
+#[derive(Debug)]
+pub(crate) struct Pools(Vec<Arc<Pool>>);
+
+impl Pools {
+    /// Starts a task for each pool that probes its masters until the node stops.
+    pub(crate) fn start(configs: &[PoolConfig], stopping: &watch::Receiver<bool>) -> Self {
+        let pools: Vec<_> = configs.iter().map(|config| Arc::new(Pool::new(config))).collect();
+        for pool in &pools {
+            let (pool, mut stopping) = (Arc::clone(pool), stopping.clone());
+            tokio::spawn(async move {
+                tokio::select! {
+                    () = pool.follow_leader() => {}
+                    _ = stopping.wait_for(|stop| *stop) => {}
+                }
+            });
+        }
+        Self(pools)
+    }
+
+    /// Computes the engine's hashes of the prompt, if its model has a pool. O(tokens).
+    pub(crate) fn prepare(&self, query: &Query<'_>) -> Option<PoolLookup> {
+        let pool = self
+            .0
+            .iter()
+            .find(|pool| pool.config.tenant == query.tenant && pool.config.model == query.model)?;
+        Some(PoolLookup::new(pool, query))
+    }
+
+    pub(crate) fn states(&self) -> impl Iterator<Item = (&PoolConfig, PoolState)> {
+        self.0.iter().map(|pool| {
+            (&pool.config, pool.leader().map_or_else(PoolState::Unknown, |_| pool.state_when_answered()))
+        })
+    }
+
+    /// Returns the current metrics.
+    pub(crate) fn registry(&self) -> Registry {
+        type Labels = Vec<(&'static str, String)>;
+        let (states, lookups, keys) =
+            <(Family<Labels, Gauge>, Family<Labels, Counter>, Family<Labels, Counter>)>::default();
+        for (pool, (config, current)) in self.0.iter().zip(self.states()) {
+            let id = ("pool", config.id.clone());
+            keys.get_or_create(&vec![id.clone()]).inc_by(pool.keys_sent.get());
+            for (state, count) in &pool.lookups {
+                let labels = vec![id.clone(), ("state", (*state).to_owned())];
+                states.get_or_create(&labels).set((*state == current.name()).into());
+                lookups.get_or_create(&labels).inc_by(count.get());
+            }
+        }
+        let mut registry = Registry::with_prefix("kvindex_pool");
+        registry.register("state", "1 for the current state of each pool", states);
+        registry.register("lookups", "Queries that included a pool, by the state in their answer", lookups);
+        registry.register("keys", "Keys that were looked up at the master", keys);
+        registry
+    }
+}
+
+#[derive(Debug)]
+struct Pool {
+    config: PoolConfig,
+    /// The keys of a block.
+    templates: Vec<String>,
+    /// The leading master, or why there is none.
+    leader: RwLock<Result<Arc<Master>, String>>,
+    has_found_block: AtomicBool,
+    open_lookups: Semaphore,
+    cache: BlockCache,
+    /// Lookups by [`PoolState::name`].
+    lookups: [(&'static str, Counter); 3],
+    keys_sent: Counter,
+}
+
+impl Pool {
+    fn new(config: &PoolConfig) -> Self {
+        Self {
+            config: config.clone(),
+            templates: config.keys.expand(),
+            leader: RwLock::new(Err("no master has answered yet".into())),
+            has_found_block: AtomicBool::new(false),
+            open_lookups: Semaphore::new(MAX_OPEN_LOOKUPS),
+            cache: BlockCache::new(CACHED_BLOCKS),
+            lookups: [PoolState::Live, PoolState::Unproven, PoolState::Unknown(String::new())]
+                .map(|state| (state.name(), Counter::default())),
+            keys_sent: Counter::default(),
+        }
+    }
+
+    fn leader(&self) -> Result<Arc<Master>, String> {
+        self.leader.read().clone()
+    }
+
+    fn state_when_answered(&self) -> PoolState {
+        if self.has_found_block.load(Ordering::Relaxed) { PoolState::Live } else { PoolState::Unproven }
+    }
+
+    /// Keeps `leader` current, so that queries do not wait for a master that is down.
+    async fn follow_leader(&self) {
+        let (pool, mut was_available) = (&self.config.id, None);
+        loop {
+            let mut leader = self.leader();
+            if let Ok(master) = &leader
+                && let Err(error) = master.probe().await
+            {
+                leader = Err(error);
+                self.leader.write().clone_from(&leader);
+            }
+            if leader.is_err() {
+                leader = Master::leader(&self.config.masters).await.map(Arc::new);
+            }
+            match (&leader, was_available.replace(leader.is_ok())) {
+                (Ok(_), None | Some(false)) => tracing::info!(pool, "pool available"),
+                (Err(error), None | Some(true)) => {
+                    tracing::warn!(pool, error, "pool unavailable; answering without it");
+                }
+                _ => {}
+            }
+            *self.leader.write() = leader;
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    }
+}
