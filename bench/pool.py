@@ -13,8 +13,9 @@ from pathlib import Path
 from statistics import median
 
 sys.dont_write_bytecode = True
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "testing/mooncake"))
-from rig import Master, Node, StoreClient, ascend_keys, enter, metric, pool_config, vllm_hashes, vllm_keys
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "testing/rigs"))
+from processes import Node, metric
+from store import Master, StoreClient, ascend_keys, enter, pool_config, vllm_hashes, vllm_keys
 
 TOKENS, PROMPTS, KEYS = 32_000, 40, 1_000_000
 PODS = [f"10.0.0.{i}" for i in range(1, 101)]

@@ -7,8 +7,8 @@ use std::process::ExitCode;
 
 pub(crate) use crate::demo::Output;
 use crate::{
-    ask, cluster, config, connect, demo, discover, doctor, dump, explain, help, man, output, pool, replay,
-    router, serve, token, top, watch, workers,
+    ask, cluster, config, connect, demo, discover, doctor, dump, explain, help, man, output, picker, pool,
+    replay, router, serve, token, top, watch, workers,
 };
 
 /// KV-cache index for LLM inference routers: shows how much of a prompt each worker has cached.
@@ -71,6 +71,8 @@ pub(crate) enum Command {
     Discover(Box<discover::DiscoverArgs>),
     /// Print changes of the index as they happen
     Watch(watch::WatchArgs),
+    /// Run the endpoint picker for Kubernetes gateways
+    Picker(picker::PickerArgs),
     /// Run the reference router or simulated engines
     Router(router::RouterArgs),
     /// Publish a recording over ZeroMQ, as live engines would

@@ -66,7 +66,7 @@ pub(crate) fn config(server: &ServerArgs) -> anyhow::Result<ClientConfig> {
     Ok(config)
 }
 
-fn read(flag: &str, path: &Path) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn read(flag: &str, path: &Path) -> anyhow::Result<Vec<u8>> {
     std::fs::read(path)
         .map_err(|error| failure::usage(format!("{flag}: cannot read {}: {error}", path.display())))
 }

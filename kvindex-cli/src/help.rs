@@ -6,7 +6,7 @@ use crate::args::Cli;
 
 /// Sections of the command list.
 const SECTIONS: [(&str, &[&str]); 5] = [
-    ("Run", &["demo", "serve", "router"]),
+    ("Run", &["demo", "serve", "picker", "router"]),
     ("Query", &["match", "explain", "top", "watch"]),
     ("Workers", &["workers", "register", "unregister", "clear", "discover"]),
     ("Operate", &["doctor", "cluster", "config", "pool", "token"]),
@@ -19,7 +19,7 @@ const ADVANCED_FLAGS: &str = "ca client-cert client-key server-name timeout toke
     gap-policy topic";
 
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 34] = [
+const EXAMPLES: [(&[&str], &str); 37] = [
     (&["serve"], "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml"),
     (&["demo"], "kvindex demo --stay --listen 127.0.0.1:9590"),
     (
@@ -35,6 +35,9 @@ const EXAMPLES: [(&[&str], &str); 34] = [
          kvindex explain --model llama --prompts requests.jsonl",
     ),
     (&["top"], "kvindex top --sort lag\n  kvindex top --once --filter suspect"),
+    (&["picker"], "kvindex picker try"),
+    (&["picker", "try"], "kvindex picker try"),
+    (&["picker", "serve"], "kvindex picker serve --inference-pool llama --server http://kvindex:9590"),
     (&["router"], "kvindex router try"),
     (&["router", "try"], "kvindex router try"),
     (&["router", "serve"], "kvindex router serve --index http://127.0.0.1:9590 --listen 127.0.0.1:8080"),

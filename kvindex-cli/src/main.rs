@@ -17,6 +17,7 @@ mod help;
 mod man;
 mod output;
 mod paint;
+mod picker;
 mod pool;
 mod printable;
 mod prompt;
@@ -63,6 +64,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Doctor(args) => doctor::run(&args, output),
         Command::Discover(args) => discover::run(&args, output),
         Command::Watch(args) => watch::run(args, output),
+        Command::Picker(args) => picker::run(args, output),
         Command::Router(args) => router::run(args),
         Command::Replay(args) => replay::run(args, output),
         Command::Dump(args) => dump::run(args, output),

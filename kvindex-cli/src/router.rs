@@ -67,6 +67,9 @@ struct SimulatedEngineArgs {
     /// Worker id
     #[arg(long)]
     id: String,
+    /// Address of the engine's HTTP API
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:0")]
+    listen: std::net::SocketAddr,
     /// Model name to report
     #[arg(long, default_value = "simulated")]
     model: String,
@@ -98,18 +101,18 @@ pub(crate) fn run(args: RouterArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// The signals that stop the program: SIGINT and SIGTERM.
-struct ShutdownSignals {
+pub(crate) struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
 }
 
 impl ShutdownSignals {
-    fn listen() -> anyhow::Result<Self> {
+    pub(crate) fn listen() -> anyhow::Result<Self> {
         let listen = |kind| signal(kind).context("cannot wait for signals");
         Ok(Self { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
     }
 
-    async fn next(&mut self) {
+    pub(crate) async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
@@ -125,7 +128,9 @@ async fn serve(args: RouterServeArgs) -> anyhow::Result<()> {
         TcpListener::bind(&args.listen).await.with_context(|| format!("--listen {}", args.listen))?;
     println!("serving http://{} with index {}; Ctrl-C to stop", listener.local_addr()?, args.index);
     let answer_timeout = Duration::from_secs(args.answer_timeout);
-    let routes = Router::new(client, RouterOptions { proxy: args.proxy, answer_timeout }).routes();
+    let routes =
+        Router::new(client, RouterOptions { proxy: args.proxy, answer_timeout, ..RouterOptions::default() })
+            .routes();
     let (end, ended) = tokio::sync::oneshot::channel::<()>();
     let ended = async { ended.await.unwrap_or_default() };
     let mut serving = pin!(axum::serve(listener, routes).with_graceful_shutdown(ended).into_future());
@@ -148,7 +153,7 @@ async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
     let client = ClientConfig::new(args.index.as_str()).admin_timeout(Duration::from_secs(5));
     let client = Client::connect(client).context("--index")?;
     let (model, blocks, ranks) = (args.model, args.blocks, args.ranks);
-    let options = EngineOptions { model, blocks, ranks, ..EngineOptions::default() };
+    let options = EngineOptions { listen: args.listen, model, blocks, ranks, ..EngineOptions::default() };
     let engine = Engine::start(options.clone()).await?;
     let worker = v1::RegisterRequest {
         role: args.role,

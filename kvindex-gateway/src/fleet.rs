@@ -1,17 +1,15 @@
-//! The engines registered in the index, and the load that this router has put on each of them.
+//! The engines that can serve requests, and their load. Engines are the workers of the index or, for a picker, the
+//! endpoints of an `InferencePool` with the workers that belong to them.
 
-use kvindex_client::Client;
-use kvindex_client::v1::{self, TrustState};
+use kvindex_client::{Client, v1};
 use parking_lot::{Mutex, RwLock};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::choose::{Candidate, weighted_tokens};
-
-/// Tenant of the engines. This router only queries for this tenant.
-const TENANT: &str = "default";
+use crate::choose::{Candidate, DECODE_COST, EngineRole, OtherLoad, next_mean_tokens};
 
 /// Interval at which the list of workers is refreshed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,71 +17,171 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an unreachable engine is excluded.
 const EXCLUSION_TIME: Duration = Duration::from_secs(2);
 
+/// Time that a slow engine needs for a prompt token.
+const PREFILL_TIME: Duration = Duration::from_micros(200);
+
 /// An engine that can serve requests.
 #[derive(Debug, Clone)]
 pub struct Backend {
-    /// The engine's worker id.
+    /// The engine's worker id; empty if the index does not know it.
     pub worker: String,
     /// The engine's HTTP address, `host:port`.
     pub address: String,
-    /// The engine's model.
+    /// The engine's model; empty if the index does not know it.
     pub model: String,
-    role: String,
+    pub(crate) role: EngineRole,
     group: Option<String>,
-    ranks: usize,
-    load: Arc<Load>,
+    /// The data-parallel ranks behind the address.
+    ranks: Vec<u32>,
+    /// Whether the index can learn from reports of cache hits, for all these ranks.
+    pub(crate) accepts_reports: bool,
+    load: Arc<Mutex<Load>>,
+    /// Average prompt tokens to compute for a request, over the whole fleet.
+    mean_tokens: Arc<AtomicU64>,
 }
 
-/// The load that this router has put on an engine.
 #[derive(Debug, Default)]
 struct Load {
-    queued: AtomicU64,
-    running: AtomicU64,
-    /// Value of [`Fleet::request_count`] when the engine was last chosen.
-    last_chosen: AtomicU64,
-    request_count: Arc<AtomicU64>,
-    excluded_until: Mutex<Option<Instant>>,
+    /// The requests that this process has sent.
+    requests: BTreeMap<u64, OwnRequest>,
+    /// Whether the last scrape could not connect.
+    is_down: bool,
+    /// From the engine's metrics.
+    waiting: u64,
+    other: OtherLoad,
+    last_chosen: Option<Instant>,
+    excluded_until: Option<Instant>,
 }
 
-/// The list of engines, refreshed from the index.
+#[derive(Debug)]
+struct OwnRequest {
+    rank: Option<u32>,
+    /// Prompt tokens that are not computed yet.
+    queued: u64,
+    /// For a response that is not streamed: when the prompt is computed, unless it has to wait.
+    prefilled_at: Option<Instant>,
+}
+
+/// A ready pod of an `InferencePool`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct PoolPod {
+    pub(crate) uid: String,
+    pub(crate) ip: IpAddr,
+    /// The pool's target ports, in ascending order.
+    pub(crate) ports: Vec<u16>,
+    pub(crate) role: Option<String>,
+    pub(crate) group: Option<String>,
+}
+
+/// The list of engines.
 #[derive(Debug)]
 pub struct Fleet {
     client: Client,
-    backends: RwLock<Vec<Backend>>,
-    /// Number of requests sent.
-    request_count: Arc<AtomicU64>,
+    state: RwLock<FleetState>,
+}
+
+#[derive(Debug, Default)]
+struct FleetState {
+    workers: Vec<v1::Worker>,
+    /// `None` if every worker with an address is an engine.
+    pods: Option<Vec<PoolPod>>,
+    backends: Vec<Arc<Backend>>,
+    mean_tokens: Arc<AtomicU64>,
 }
 
 /// A request's share of an engine's load. Released when dropped.
 #[derive(Debug)]
 pub(crate) struct LoadGuard {
-    load: Arc<Load>,
-    queued: u64,
+    load: Arc<Mutex<Load>>,
+    id: u64,
 }
 
 impl LoadGuard {
     /// Removes the prompt from the queue: the first byte of the answer has arrived.
     pub(crate) fn mark_prefilled(&mut self) {
-        self.load.queued.fetch_sub(std::mem::take(&mut self.queued), Ordering::Relaxed);
+        self.load.lock().requests.entry(self.id).and_modify(|request| request.queued = 0);
+    }
+
+    /// Estimates the end of the prefill, for a response whose first byte comes only at its end.
+    pub(crate) fn estimate_prefill(&mut self) {
+        if let Some(request) = self.load.lock().requests.get_mut(&self.id) {
+            request.prefilled_at = Some(Instant::now() + PREFILL_TIME * request.queued as u32);
+        }
     }
 }
 
 impl Drop for LoadGuard {
     fn drop(&mut self) {
-        self.mark_prefilled();
-        self.load.running.fetch_sub(1, Ordering::Relaxed);
+        self.load.lock().requests.remove(&self.id);
     }
 }
 
 impl Backend {
     /// Adds a request to the engine's load, with `tokens` prompt tokens to compute.
-    pub(crate) fn add_request(&self, tokens: u64) -> LoadGuard {
-        self.load.queued.fetch_add(tokens, Ordering::Relaxed);
-        self.load.running.fetch_add(1, Ordering::Relaxed);
-        self.load
-            .last_chosen
-            .store(self.load.request_count.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
-        LoadGuard { load: Arc::clone(&self.load), queued: tokens }
+    pub(crate) fn add_request(&self, tokens: u64, rank: Option<u32>) -> LoadGuard {
+        if tokens > 0 {
+            self.mean_tokens
+                .store(next_mean_tokens(self.mean_tokens.load(Ordering::Relaxed), tokens), Ordering::Relaxed);
+        }
+        let mut load = self.load.lock();
+        let id = load.requests.last_key_value().map_or(0, |(last, _)| last + 1);
+        load.requests.insert(id, OwnRequest { rank, queued: tokens, prefilled_at: None });
+        load.last_chosen = Some(Instant::now());
+        LoadGuard { load: Arc::clone(&self.load), id }
+    }
+
+    /// Records the numbers of requests in the engine's metrics.
+    pub(crate) fn set_reported_load(&self, waiting: u64, running: u64) {
+        let mut load = self.load.lock();
+        (load.waiting, load.is_down) = (waiting, false);
+        let is_prefilled = |request: &&mut OwnRequest| {
+            waiting == 0 && request.prefilled_at.is_some_and(|at| at < Instant::now())
+        };
+        load.requests.values_mut().filter(is_prefilled).for_each(|request| request.queued = 0);
+        load.other = OtherLoad::new(
+            waiting,
+            running,
+            load.requests.len() as u64,
+            self.mean_tokens.load(Ordering::Relaxed),
+        );
+    }
+
+    /// Records that the engine accepts no connections, until it reports its load again.
+    pub(crate) fn set_down(&self) {
+        self.load.lock().is_down = true;
+    }
+
+    pub(crate) fn is_down(&self) -> bool {
+        self.load.lock().is_down
+    }
+
+    /// Returns the cost of the requests that this process has directed to one rank, in tokens.
+    pub(crate) fn rank_cost(&self, rank: u32) -> u64 {
+        let load = self.load.lock();
+        load.requests
+            .values()
+            .filter(|request| request.rank == Some(rank))
+            .map(|request| request.queued + DECODE_COST)
+            .sum()
+    }
+
+    /// Returns the number of requests that this process has sent and that have not ended.
+    pub(crate) fn own_requests(&self) -> u64 {
+        self.load.lock().requests.len() as u64
+    }
+
+    /// Returns the number of waiting requests in the engine's metrics.
+    pub(crate) fn waiting_requests(&self) -> u64 {
+        self.load.lock().waiting
+    }
+
+    pub(crate) fn candidate(&self, cached: u64) -> Candidate {
+        let load = self.load.lock();
+        let (queued, running) = (
+            load.requests.values().map(|request| request.queued).sum::<u64>() + load.other.queued,
+            load.requests.len() as u64 + load.other.running,
+        );
+        Candidate { role: self.role, group: self.group.clone(), cached, queued, running }
     }
 
     /// Returns the same engine with another address.
@@ -91,112 +189,137 @@ impl Backend {
         Self { address: address.to_owned(), ..self.clone() }
     }
 
-    /// Excludes the engine for a while, because it could not be reached.
+    /// Excludes the engine from this process's own calls for a while, because it did not answer.
     pub(crate) fn exclude(&self) {
-        *self.load.excluded_until.lock() = Some(Instant::now() + EXCLUSION_TIME);
+        self.load.lock().excluded_until = Some(Instant::now() + EXCLUSION_TIME);
     }
 
-    fn is_excluded(&self) -> bool {
-        self.load.excluded_until.lock().is_some_and(|until| Instant::now() < until)
+    pub(crate) fn is_excluded(&self) -> bool {
+        self.load.lock().excluded_until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// Returns true if requests must name a data-parallel rank.
+    /// Returns true if the address leads to several data-parallel ranks.
     pub(crate) fn has_ranks(&self) -> bool {
-        self.ranks > 1
+        self.ranks.len() > 1
     }
-}
 
-/// The match of one prompt on one worker: its best data-parallel rank.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct BestMatch {
-    pub(crate) tokens: u64,
-    pub(crate) row: v1::WorkerMatch,
-}
-
-/// Returns the best rank of each worker.
-pub(crate) fn best_matches(rows: Vec<v1::WorkerMatch>) -> HashMap<String, BestMatch> {
-    let mut best: HashMap<String, BestMatch> = HashMap::new();
-    for row in rows {
-        let is_suspect = row.trust.as_ref().is_some_and(|trust| trust.state() == TrustState::Suspect);
-        let tokens = weighted_tokens(row.matched_tokens, is_suspect);
-        let matched = best.get(&row.worker_id);
-        if matched.is_none_or(|matched| tokens > matched.tokens) {
-            best.insert(row.worker_id.clone(), BestMatch { tokens, row });
-        }
+    pub(crate) fn serves_rank(&self, rank: u32) -> bool {
+        self.ranks.is_empty() || self.ranks.contains(&rank)
     }
-    best
 }
 
 impl Fleet {
     pub(crate) fn new(client: Client) -> Arc<Self> {
-        Arc::new(Self { client, backends: RwLock::default(), request_count: Arc::default() })
+        Arc::new(Self { client, state: RwLock::default() })
     }
 
-    /// Refreshes the list periodically, without end. A failed refresh keeps the last list.
+    /// Refreshes the list periodically, without end.
     pub(crate) async fn refresh_loop(self: Arc<Self>) {
+        let mut was_ok = true;
         loop {
-            self.refresh().await;
+            let result = self.refresh().await;
+            if let (true, Err(error)) = (std::mem::replace(&mut was_ok, result.is_ok()), result) {
+                tracing::warn!(%error, "cannot list the index's workers; keeping the last list");
+            }
             tokio::time::sleep(REFRESH_INTERVAL).await;
         }
     }
 
-    /// Refreshes the list of engines. Keeps the last one if the index does not answer.
-    pub async fn refresh(&self) {
-        let Ok(listed) = self
+    /// Reads the workers of the client's default tenant.
+    ///
+    /// # Errors
+    /// If the index does not answer. The last list stays in use.
+    pub async fn refresh(&self) -> Result<(), kvindex_client::CallError> {
+        let listed = self
             .client
-            .list_workers(v1::ListWorkersRequest { tenant: Some(TENANT.into()), model: None })
-            .await
-        else {
-            return;
-        };
-        let mut backends = self.backends.write();
-        let loads: HashMap<String, Arc<Load>> =
-            backends.iter().map(|engine| (engine.worker.clone(), Arc::clone(&engine.load))).collect();
-        let serving = listed.workers.into_iter().filter_map(|worker| {
-            let load = loads.get(&worker.worker_id).cloned();
-            let new = || Arc::new(Load { request_count: Arc::clone(&self.request_count), ..Load::default() });
-            Some(Backend {
-                address: worker.address?,
-                model: worker.model,
-                role: worker.role.unwrap_or_default(),
-                group: worker.pd_group,
-                ranks: worker.streams.len(),
-                worker: worker.worker_id,
-                load: load.unwrap_or_else(new),
-            })
-        });
-        *backends = serving.collect();
+            .list_workers(v1::ListWorkersRequest { tenant: Some(String::new()), model: None })
+            .await?;
+        let mut state = self.state.write();
+        state.workers = listed.workers;
+        state.update_backends();
+        Ok(())
     }
 
-    /// Returns all known engines.
+    /// Limits the engines to the endpoints of these pods.
+    pub(crate) fn set_pods(&self, pods: Vec<PoolPod>) {
+        let mut state = self.state.write();
+        state.pods = Some(pods);
+        state.update_backends();
+    }
+
+    /// Returns all engines, least recently chosen first.
     #[must_use]
-    pub fn all(&self) -> Vec<Backend> {
-        self.backends.read().clone()
+    pub fn all(&self) -> Vec<Arc<Backend>> {
+        let mut engines = self.state.read().backends.clone();
+        engines.sort_by_cached_key(|engine| engine.load.lock().last_chosen);
+        engines
     }
 
     /// Returns the reachable engines of a model, least recently chosen first.
-    pub(crate) fn of_model(&self, model: &str) -> Vec<Backend> {
-        let backends = self.backends.read();
-        let mut engines: Vec<Backend> =
-            backends.iter().filter(|engine| engine.model == model).cloned().collect();
+    pub(crate) fn of_model(&self, model: &str) -> Vec<Arc<Backend>> {
+        let engines = self.all().into_iter().filter(|engine| engine.model == model);
+        let (excluded, reachable): (Vec<_>, _) = engines.partition(|engine| engine.is_excluded());
         // If all engines are excluded, try them anyway.
-        if engines.iter().any(|engine| !engine.is_excluded()) {
-            engines.retain(|engine| !engine.is_excluded());
-        }
-        engines.sort_by_key(|engine| engine.load.last_chosen.load(Ordering::Relaxed));
-        engines
+        if reachable.is_empty() { excluded } else { reachable }
     }
 }
 
-/// Combines engines, their load and their matches into candidates.
-pub(crate) fn candidates(engines: &[Backend], matched: &HashMap<String, BestMatch>) -> Vec<Candidate> {
-    let candidate = |engine: &Backend| Candidate {
-        worker: engine.worker.clone(),
-        role: engine.role.clone(),
-        group: engine.group.clone(),
-        cached: matched.get(&engine.worker).map_or(0, |matched| matched.tokens),
-        queued: engine.load.queued.load(Ordering::Relaxed),
-        running: engine.load.running.load(Ordering::Relaxed),
-    };
-    engines.iter().map(candidate).collect()
+impl FleetState {
+    fn update_backends(&mut self) {
+        let loads: HashMap<&str, _> =
+            self.backends.iter().map(|engine| (&*engine.address, &engine.load)).collect();
+        let backend =
+            |address: String, worker: &v1::Worker, streams: &[v1::WorkerStream], pod: Option<&PoolPod>| {
+                Arc::new(Backend {
+                    worker: worker.worker_id.clone(),
+                    model: worker.model.clone(),
+                    role: match pod.and_then(|pod| pod.role.as_deref()).or(worker.role.as_deref()) {
+                        Some("prefill" | "encode-prefill") => EngineRole::Prefill,
+                        Some("decode") => EngineRole::Decode,
+                        _ => EngineRole::Aggregate,
+                    },
+                    group: pod.and_then(|pod| pod.group.clone()).or_else(|| worker.pd_group.clone()),
+                    ranks: streams.iter().map(|stream| stream.dp_rank).collect(),
+                    accepts_reports: !streams.is_empty()
+                        && streams.iter().all(|stream| stream.accepts_reports),
+                    load: loads.get(&*address).map_or_else(Arc::default, |load| Arc::clone(load)),
+                    mean_tokens: Arc::clone(&self.mean_tokens),
+                    address,
+                })
+            };
+        let Some(pods) = &self.pods else {
+            let backends = self
+                .workers
+                .iter()
+                .filter_map(|worker| Some(backend(worker.address.clone()?, worker, &worker.streams, None)));
+            self.backends = backends.collect();
+            return;
+        };
+        let mut by_address_or_pod: HashMap<&str, &v1::Worker> = HashMap::new();
+        for worker in &self.workers {
+            let keys = worker.address.iter().chain(worker.pod.as_ref().map(|pod| &pod.uid));
+            by_address_or_pod.extend(keys.map(|key| (key.as_str(), worker)));
+        }
+        let (unknown, mut backends) = (v1::Worker::default(), Vec::new());
+        for pod in pods.iter().filter(|pod| pod.role.as_deref() != Some("encode")) {
+            let addresses: Vec<String> =
+                pod.ports.iter().map(|port| SocketAddr::new(pod.ip, *port).to_string()).collect();
+            // A sidecar may serve the pool's ports, so the worker's own address may be another one.
+            let of_pod =
+                addresses.iter().chain([&pod.uid]).find_map(|key| by_address_or_pod.get(key.as_str()));
+            for (i, address) in addresses.iter().enumerate() {
+                let (worker, streams) = match (of_pod, by_address_or_pod.get(address.as_str())) {
+                    // One port for each rank.
+                    (Some(worker), _) if worker.streams.len() == addresses.len() => {
+                        (*worker, &worker.streams[i..=i])
+                    }
+                    (Some(worker), _) if addresses.len() == 1 => (*worker, &worker.streams[..]),
+                    (_, Some(worker)) => (*worker, &worker.streams[..]),
+                    _ => (&unknown, &[][..]),
+                };
+                backends.push(backend(address.clone(), worker, streams, Some(pod)));
+            }
+        }
+        self.backends = backends;
+    }
 }

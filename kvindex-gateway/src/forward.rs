@@ -5,17 +5,18 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, heade
 use axum::response::Response;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use std::time::Duration;
 use tokio_stream::StreamExt;
 
 use crate::fleet::{Backend, LoadGuard};
+use crate::headers::RANK;
 
 /// Connection timeout. Short, so that another engine is tried soon.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// vLLM's header for the data-parallel rank of a request.
-pub(crate) const RANK: HeaderName = HeaderName::from_static("x-data-parallel-rank");
+/// Time for which an idle connection is reused. vLLM closes it after five seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Hop-by-hop headers (RFC 9110, 7.6.1), which are not forwarded. Headers named by `connection` are removed too.
 const HOP_BY_HOP: [HeaderName; 10] = [
@@ -54,7 +55,24 @@ impl Forwarder {
         let mut connector = HttpConnector::new();
         connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
         connector.set_nodelay(true);
-        Self { client: Client::builder(TokioExecutor::new()).build(connector), timeout }
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .build(connector);
+        Self { client, timeout }
+    }
+
+    /// Returns the body of a GET request; `None` if it does not arrive in time. Marks an engine as down if it accepts
+    /// no connection.
+    pub(crate) async fn get(&self, engine: &Backend, path: &str, max_bytes: usize) -> Option<Bytes> {
+        let call = async {
+            let response = self.client.get(format!("http://{}{path}", engine.address).parse().ok()?).await;
+            if response.as_ref().is_err_and(|error| error.is_connect()) {
+                engine.set_down();
+            }
+            axum::body::to_bytes(Body::new(response.ok()?.into_body()), max_bytes).await.ok()
+        };
+        tokio::time::timeout(self.timeout, call).await.ok()?
     }
 
     /// Sends a request to an engine. Returns once the response's headers have arrived.
@@ -75,7 +93,7 @@ impl Forwarder {
         *request.uri_mut() = uri;
         *request.headers_mut() = headers.clone();
         request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        if let Some(rank) = rank.filter(|_| engine.has_ranks()) {
+        if let Some(rank) = rank {
             request.headers_mut().insert(RANK, HeaderValue::from(rank));
         }
         let answer = tokio::time::timeout(self.timeout, self.client.request(request)).await;

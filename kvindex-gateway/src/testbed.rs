@@ -19,7 +19,7 @@ use crate::engine::{Engine, EngineOptions};
 use crate::{Router, RouterOptions};
 
 /// Time limit for each step on a busy machine.
-const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An engine: its worker id, role and prefill-decode group.
 pub type EngineSpec = (&'static str, Option<&'static str>, Option<&'static str>);
@@ -27,12 +27,14 @@ pub type EngineSpec = (&'static str, Option<&'static str>, Option<&'static str>)
 /// An index, engines and a router.
 pub struct Testbed {
     index: Option<RunningApp>,
-    client: Client,
+    /// A client of the index.
+    pub client: Client,
     /// The engines with their worker ids, in the given order.
     pub engines: Vec<(&'static str, Engine)>,
     /// The router.
     pub router: Arc<Router>,
-    url: String,
+    /// Where requests are sent.
+    pub(crate) url: String,
     model: String,
 }
 
@@ -96,7 +98,12 @@ impl Testbed {
     /// # Errors
     /// If a component does not start in time.
     pub async fn start(specs: &[EngineSpec], options: EngineOptions) -> anyhow::Result<Self> {
-        Self::with_router(specs, options, RouterOptions::default()).await
+        Self::with_router(
+            specs,
+            options,
+            RouterOptions { tokenize_timeout: STEP_TIMEOUT, ..RouterOptions::default() },
+        )
+        .await
     }
 
     /// Like [`Testbed::start`], with options for the router.
@@ -162,7 +169,7 @@ impl Testbed {
                     trust.state() != TrustState::Live && trust.reason.contains("not connected")
                 })
             };
-            self.router.fleet().refresh().await;
+            self.router.fleet().refresh().await?;
             if streams.filter(is_connecting).count() == 0 && self.router.fleet().all().len() == count {
                 return Ok(());
             }

@@ -1,27 +1,46 @@
-//! Converts a request's prompt to token ids. Completion requests may already contain ids; for all others an engine is
-//! called (`POST /tokenize`, vLLM's), which applies the model's own chat template. A router with its own tokenizer
-//! saves that round trip.
+//! Gets the token ids of a request's prompt: from a cache, from the request, or from an engine, which applies the
+//! model's own chat template. A request waits for engines only up to a deadline, and not at all while they keep missing it.
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::value::RawValue;
+use std::hash::{BuildHasher, Hash, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout, timeout_at};
+use xxhash_rust::xxh3::{Xxh3, xxh3_64, xxh3_64_with_seed};
 
 use crate::fleet::Backend;
 use crate::forward::Forwarder;
+use crate::request::RequestBody;
 
-/// Timeout for one engine, and number of engines tried. After that, the request is routed without token ids.
-const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);
-const MAX_ATTEMPTS: usize = 2;
-
+/// Default time for which a request waits for its token ids.
+pub const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);
+/// Pause after a failed probe while the circuit breaker is open.
+const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum size of a response: a million token ids.
 const MAX_BYTES: usize = 16 << 20;
+/// Larger prompts are not read. Most of them contain images, so their size says little about their tokens.
+const MAX_PROMPT_BYTES: usize = 4 << 20;
+const LARGE_PROMPT_TOKENS: u64 = 32_768;
+const CACHE_BYTES: u64 = 128 << 20;
+/// Bytes of a text prompt that identify its conversation.
+const CONVERSATION_BYTES: usize = 4096;
 
 /// Request fields that affect the prompt's tokens.
-const FORWARDED_FIELDS: [&str; 9] = [
+const PROMPT_FIELDS: [&str; 16] = [
+    "model",
     "prompt",
     "messages",
+    "input",
+    "instructions",
+    "previous_response_id",
     "tools",
     "chat_template",
     "chat_template_kwargs",
@@ -29,49 +48,248 @@ const FORWARDED_FIELDS: [&str; 9] = [
     "continue_final_message",
     "add_special_tokens",
     "mm_processor_kwargs",
+    "reasoning",
+    "reasoning_effort",
+    "documents",
 ];
+/// Fields that a chat request passes to the template, and that `/tokenize` takes only in `chat_template_kwargs`.
+const TEMPLATE_FIELDS: [&str; 2] = ["reasoning_effort", "documents"];
 
-#[derive(Debug, Deserialize)]
-struct Tokenized {
-    tokens: Vec<u32>,
+/// Why a request has no token ids.
+pub(crate) const NO_IDS: [&str; 5] = [TOO_LARGE, MULTIMODAL, REJECTED, FAILED, SKIPPED];
+const TOO_LARGE: &str = "too_large";
+const MULTIMODAL: &str = "multimodal";
+const REJECTED: &str = "tokenizer_rejected";
+const FAILED: &str = "tokenizer_failed";
+const SKIPPED: &str = "tokenizer_skipped";
+
+/// Token ids as little-endian words, or one of [`NO_IDS`].
+type PackedIds = Result<Bytes, &'static str>;
+
+/// What is known about a prompt.
+#[derive(Debug, Clone)]
+pub(crate) struct TokenizedPrompt {
+    pub(crate) ids: PackedIds,
+    /// Number of tokens; estimated if there are no ids.
+    pub(crate) length: u64,
+    /// Hash of the prompt's beginning, equal for all turns of a conversation.
+    pub(crate) conversation: Option<u64>,
 }
 
-/// Returns the token ids of a request's prompt, or `None` if they cannot be determined in time.
-pub(crate) async fn tokens_of(forward: &Forwarder, engines: &[Backend], request: &Value) -> Option<Vec<u32>> {
-    // Images are part of the engine's block hashes, but `/tokenize` does not return them.
-    if request.get("messages").and_then(Value::as_array).is_some_and(|messages| !messages.iter().all(is_text))
-    {
-        return None;
+#[derive(Clone)]
+struct ByBytes;
+
+impl Weighter<u128, TokenizedPrompt> for ByBytes {
+    fn weight(&self, _: &u128, prompt: &TokenizedPrompt) -> u64 {
+        256 + 4 * prompt.length
     }
-    if let Some(ids) = request.get("prompt").and_then(Value::as_array) {
-        return ids.iter().map(|id| u32::try_from(id.as_u64()?).ok()).collect();
+}
+
+#[derive(Debug)]
+pub(crate) struct EngineTokenizer {
+    forward: Forwarder,
+    timeout: Duration,
+    cache: Cache<u128, TokenizedPrompt, ByBytes>,
+    cache_seed: u64,
+    /// The circuit breaker. A failed call opens it, and a probe with a short prompt closes it.
+    is_open: AtomicBool,
+    probe: Arc<Semaphore>,
+}
+
+/// A call to an engine's tokenizer.
+#[derive(Clone)]
+struct TokenizeCall {
+    path: &'static str,
+    headers: HeaderMap,
+    body: Bytes,
+}
+
+impl EngineTokenizer {
+    pub(crate) fn new(timeout: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            forward: Forwarder::new(timeout),
+            timeout,
+            cache: Cache::with_weighter(10_000, CACHE_BYTES, ByBytes),
+            cache_seed: RandomState::new().hash_one(0),
+            is_open: AtomicBool::new(false),
+            probe: Arc::new(Semaphore::new(1)),
+        })
     }
-    let mut payload = json!({ "model": request.get("model")? });
-    for field in FORWARDED_FIELDS {
-        if let (Some(value), Some(fields)) = (request.get(field), payload.as_object_mut()) {
-            fields.insert(field.to_owned(), value.clone());
+
+    /// Tokenizes a request's prompt. `headers` are sent to the engines.
+    pub(crate) async fn tokenize(
+        self: &Arc<Self>,
+        request: &RequestBody,
+        headers: HeaderMap,
+        engines: &[Arc<Backend>],
+    ) -> TokenizedPrompt {
+        let mut request = request.only(&PROMPT_FIELDS);
+        if request.fields().map(|(_, text)| text.len()).sum::<usize>() > MAX_PROMPT_BYTES {
+            return TokenizedPrompt { ids: Err(TOO_LARGE), length: LARGE_PROMPT_TOKENS, conversation: None };
         }
-    }
-    let body = Bytes::from(payload.to_string());
-    for engine in engines.iter().take(MAX_ATTEMPTS) {
-        let call = async {
-            let answer =
-                forward.send(engine, "/tokenize", &HeaderMap::new(), body.clone(), None).await.ok()?;
-            // No retry after an error status: another engine would return the same.
-            let is_success = answer.status().is_success();
-            let bytes = axum::body::to_bytes(answer.into_body(), MAX_BYTES).await.ok()?;
-            Some(if is_success { serde_json::from_slice::<Tokenized>(&bytes).ok() } else { None })
+        for name in TEMPLATE_FIELDS {
+            if let Some(value) = request.raw(name).cloned() {
+                request.set_within("chat_template_kwargs", name, value);
+            }
+        }
+        let key = {
+            let mut hasher = Xxh3::with_seed(self.cache_seed);
+            request.fields().for_each(|field| field.hash(&mut hasher));
+            hasher.digest128()
         };
-        match tokio::time::timeout(TOKENIZE_TIMEOUT, call).await {
-            Ok(Some(tokenized)) => return Some(tokenized?.tokens),
-            // Exclude the engine, or every request would try it first.
-            Ok(None) | Err(_) => engine.exclude(),
+        if let Some(cached) = self.cache.get(&key) {
+            return cached;
+        }
+        let outline = Outline::of(&request);
+        let is_list = request.raw("prompt").is_some_and(|prompt| prompt.starts_with(b"["));
+        let ids = match is_list.then(|| request.get::<Vec<u32>>("prompt")).flatten() {
+            Some(ids) => Ok(pack(&ids)),
+            // An engine would download and decode the images twice.
+            None if outline.is_multimodal => Err(MULTIMODAL),
+            None => {
+                // `/tokenize` does not know the Responses API.
+                let path = if request.raw("input").is_some() { "/v1/responses/render" } else { "/tokenize" };
+                self.call_unless_open(engines, || TokenizeCall { path, headers, body: request.to_bytes() })
+                    .await
+            }
+        };
+        // A token has about four bytes of text, and four bytes when packed.
+        let length = ids.as_ref().map_or(outline.text_bytes, Bytes::len) as u64 / 4;
+        let prompt = TokenizedPrompt { ids, length, conversation: Some(outline.conversation) };
+        if prompt.ids.is_ok() {
+            self.cache.insert(key, prompt.clone());
+        }
+        prompt
+    }
+
+    async fn call_unless_open(
+        self: &Arc<Self>,
+        engines: &[Arc<Backend>],
+        call: impl FnOnce() -> TokenizeCall,
+    ) -> PackedIds {
+        let mut engines = engines.to_vec();
+        engines.sort_by_cached_key(|engine| engine.is_excluded());
+        let was_open = self.is_open.load(Ordering::Relaxed);
+        let ids = if was_open { Err(SKIPPED) } else { self.call(&engines, call()).await };
+        if (was_open || ids == Err(FAILED))
+            && let Ok(permit) = Arc::clone(&self.probe).try_acquire_owned()
+        {
+            self.is_open.store(true, Ordering::Relaxed);
+            let tokenizer = Arc::clone(self);
+            tokio::spawn(async move {
+                tokenizer.probe(&engines, was_open).await;
+                drop(permit);
+            });
+        }
+        ids
+    }
+
+    /// Closes the circuit breaker if an engine tokenizes a short prompt. So one long prompt does not affect the others.
+    async fn probe(&self, engines: &[Arc<Backend>], was_open: bool) {
+        let call =
+            TokenizeCall { path: "/tokenize", headers: HeaderMap::new(), body: r#"{"prompt":"a"}"#.into() };
+        let has_failed = self.call(engines, call).await == Err(FAILED);
+        self.is_open.store(has_failed, Ordering::Relaxed);
+        match (was_open, has_failed) {
+            (false, true) => tracing::warn!("tokenizing failed; routing without token ids"),
+            (true, false) => tracing::info!("tokenizing works again"),
+            _ => {}
+        }
+        if has_failed {
+            tokio::time::sleep(PROBE_PAUSE).await;
         }
     }
-    None
+
+    /// Calls the first engine, and also the second if the first has not succeeded after half of the time.
+    async fn call(&self, engines: &[Arc<Backend>], call: TokenizeCall) -> PackedIds {
+        let deadline = Instant::now() + self.timeout;
+        // Tasks, so that an engine that hangs is excluded even if the other one answers.
+        let attempt = |engine: &Arc<Backend>| {
+            let (forward, engine, call, limit) =
+                (self.forward.clone(), Arc::clone(engine), call.clone(), self.timeout);
+            tokio::spawn(async move {
+                let ids = timeout(limit, call_engine(&forward, &engine, call)).await.unwrap_or(Err(FAILED));
+                if ids == Err(FAILED) {
+                    engine.exclude();
+                }
+                ids
+            })
+        };
+        let mut attempts = FuturesUnordered::from_iter([attempt(engines.first().ok_or(SKIPPED)?)]);
+        let mut ids = match timeout(self.timeout / 2, attempts.next()).await {
+            Ok(Some(Ok(ids))) => ids,
+            _ => Err(FAILED),
+        };
+        attempts.extend(engines.get(1).filter(|_| ids == Err(FAILED)).map(attempt));
+        while ids == Err(FAILED)
+            && let Ok(Some(Ok(next))) = timeout_at(deadline, attempts.next()).await
+        {
+            ids = next;
+        }
+        ids
+    }
 }
 
-fn is_text(message: &Value) -> bool {
-    let is_text_part = |part: &Value| part.get("type").and_then(Value::as_str) == Some("text");
-    message.get("content").and_then(Value::as_array).is_none_or(|parts| parts.iter().all(is_text_part))
+async fn call_engine(forward: &Forwarder, engine: &Backend, call: TokenizeCall) -> PackedIds {
+    #[derive(Deserialize)]
+    struct Tokenized {
+        #[serde(alias = "token_ids")]
+        tokens: Vec<u32>,
+    }
+    let answer = forward.send(engine, call.path, &call.headers, call.body, None).await.map_err(|_| FAILED)?;
+    let bytes = axum::body::to_bytes(answer.into_body(), MAX_BYTES).await.map_err(|_| FAILED)?;
+    // An error response may depend on the prompt. It costs no time, so it does not open the circuit breaker.
+    Ok(pack(&serde_json::from_slice::<Tokenized>(&bytes).map_err(|_| REJECTED)?.tokens))
+}
+
+fn pack(ids: &[u32]) -> Bytes {
+    ids.iter().map(|id| id.to_le_bytes()).collect::<Vec<_>>().into_flattened().into()
+}
+
+/// What a prompt shows without a tokenizer.
+#[derive(Default)]
+struct Outline {
+    text_bytes: usize,
+    is_multimodal: bool,
+    conversation: u64,
+}
+
+/// A message, or a part of its content.
+#[derive(Deserialize)]
+struct MessagePart<'a> {
+    role: Option<&'a str>,
+    #[serde(borrow, alias = "text")]
+    content: Option<&'a RawValue>,
+}
+
+impl Outline {
+    fn of(request: &RequestBody) -> Self {
+        let Some(prompt) = ["messages", "input", "prompt"].iter().find_map(|name| request.raw(name)) else {
+            return Self::default();
+        };
+        let Some(messages) = parts_of(prompt) else {
+            let conversation = xxh3_64(&prompt[..prompt.len().min(CONVERSATION_BYTES)]);
+            return Self { text_bytes: prompt.len(), is_multimodal: false, conversation };
+        };
+        let (mut outline, mut has_user) = (Self::default(), false);
+        for message in messages {
+            let content = message.content.map_or("", RawValue::get).as_bytes();
+            if !has_user {
+                outline.conversation = xxh3_64_with_seed(content, outline.conversation);
+                has_user = message.role == Some("user");
+            }
+            let Some(parts) = parts_of(content) else {
+                outline.text_bytes += content.len();
+                continue;
+            };
+            outline.is_multimodal |= parts.iter().any(|part| part.content.is_none());
+            outline.text_bytes +=
+                parts.iter().filter_map(|part| part.content).map(|text| text.get().len()).sum::<usize>();
+        }
+        outline
+    }
+}
+
+fn parts_of(json: &[u8]) -> Option<Vec<MessagePart<'_>>> {
+    json.starts_with(b"[").then(|| serde_json::from_slice(json).ok())?
 }

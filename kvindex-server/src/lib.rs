@@ -26,6 +26,7 @@ pub use app::{
 };
 pub use compat::tokenizer;
 pub use file_watcher::FileWatcher;
+pub use ui::PAGE_STYLE;
 pub use workers::{
     FieldError, RawGroup, RawHashProfile, RawStream, RawWorker, StreamSource, WorkerDefinition,
 };

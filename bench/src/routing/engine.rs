@@ -89,6 +89,11 @@ impl<'a> Engine<'a> {
         self.cache.prefix(blocks)
     }
 
+    /// Returns the numbers of waiting and of running requests, as in vLLM's metrics.
+    pub(super) fn request_counts(&self) -> (u64, u64) {
+        (self.queue.len() as u64, self.answers.len() as u64 + u64::from(self.prefill.is_some()))
+    }
+
     /// Adds a request to the queue.
     pub(super) fn submit(&mut self, now: f64, request: &'a Request, out: &mut Vec<EngineEvent>) {
         self.advance(now);

@@ -31,6 +31,7 @@ pub(super) fn page(
     }
     targets(&mut page, scenarios, measured);
     versus_estimate(&mut page, scenarios, measured);
+    picker(&mut page, scenarios, measured);
     assumptions(&mut page, args);
     for trace in measured {
         one_trace(&mut page, args, scenarios, trace);
@@ -122,6 +123,24 @@ fn targets(page: &mut String, scenarios: &Scenarios, measured: &[TraceResults]) 
          If requests arrive at the trace's times, saved tokens also shorten the queues, so the gain grows with the \
          load.\n",
     );
+}
+
+fn picker(page: &mut String, scenarios: &Scenarios, measured: &[TraceResults]) {
+    page.push_str(
+        "\n## The endpoint picker\n\n\
+         The picker runs [its own cost function](../picker.md#how-it-picks), and reads the engines' numbers of requests \
+         once a second. Each cell has the hit rate and the mean TTFT.\n\n\
+         | trace | case | round-robin | approximate prefix, sized | picker |\n\
+         |---|---|---|---|---|\n",
+    );
+    for trace in measured {
+        for case in cases(scenarios) {
+            let cell = |one: &Figures| format!("{:.1} %, {:.2} s", 100.0 * one.hit_rate(), one.ttft_mean);
+            let cells = [Policy::RoundRobin, Policy::Guess, Policy::Picker]
+                .map(|policy| trace.of(case, policy).map_or("–".into(), cell));
+            let _ = writeln!(page, "| {} | {} | {} |", trace.name, label(scenarios, case), cells.join(" | "));
+        }
+    }
 }
 
 fn versus_estimate(page: &mut String, scenarios: &Scenarios, measured: &[TraceResults]) {

@@ -30,6 +30,7 @@ fn colour(policy: Policy) -> &'static str {
         Policy::GuessDefault => "#8250df",
         Policy::Kvindex => "#cf222e",
         Policy::KvindexSpeculative => "#1a7f37",
+        Policy::Picker => "#d4459b",
     }
 }
 
@@ -51,7 +52,11 @@ pub(super) fn svg(scenarios: &Scenarios, measured: &[TraceResults]) -> String {
         &format!("{} simulated engines, by routing policy", scenarios.middle()),
     );
     for (at, policy) in scenarios.policies.iter().enumerate() {
-        let x = 12.0 + at as f64 * 176.0;
+        let x = 12.0
+            + scenarios.policies[..at]
+                .iter()
+                .map(|before| 32.0 + 6.2 * before.name().len() as f64)
+                .sum::<f64>();
         let _ = writeln!(
             svg,
             "<rect x=\"{x}\" y=\"32\" width=\"12\" height=\"12\" fill=\"{}\"/>",

@@ -1,5 +1,7 @@
 //! Replays one trace on one fleet under one policy, and records the result of every request.
 
+use kvindex_gateway::picker::SCRAPE_INTERVAL;
+
 use super::engine::{Engine, EngineEvent, Speed};
 use super::router::{Router, Setup};
 use super::trace::Request;
@@ -43,6 +45,7 @@ struct Replay<'a> {
     coming: usize,
     running: usize,
     now: f64,
+    next_scrape: f64,
     served: Vec<Option<Served>>,
     open: Vec<Option<Served>>,
 }
@@ -63,6 +66,7 @@ pub(super) fn replay(
         coming: 0,
         running: 0,
         now: 0.0,
+        next_scrape: 0.0,
         served: vec![None; requests.len()],
         open: vec![None; requests.len()],
     };
@@ -80,7 +84,7 @@ impl Replay<'_> {
             (Some((time, _)), Some(arrival)) if arrival < time => self.arrive(arrival),
             (None, Some(arrival)) => self.arrive(arrival),
             (Some((time, engine)), _) => {
-                self.now = time;
+                self.advance(time);
                 let mut out = Vec::new();
                 if let Some(engine) = self.engines.get_mut(engine) {
                     engine.run_to(time, &mut out);
@@ -88,6 +92,16 @@ impl Replay<'_> {
                 self.handle_events(engine, &out);
                 Ok(true)
             }
+        }
+    }
+
+    /// Moves the clock to the next event. The engines do not change until then, so one scrape stands for all that are due.
+    fn advance(&mut self, time: f64) {
+        self.now = time;
+        if time >= self.next_scrape {
+            self.router.scrape(&self.engines);
+            let interval = SCRAPE_INTERVAL.as_secs_f64();
+            self.next_scrape = ((time / interval).floor() + 1.0) * interval;
         }
     }
 
@@ -100,7 +114,7 @@ impl Replay<'_> {
     }
 
     fn arrive(&mut self, time: f64) -> anyhow::Result<bool> {
-        self.now = time;
+        self.advance(time);
         let Some(request) = self.requests.get(self.coming) else { return Ok(false) };
         self.coming += 1;
         self.running += 1;

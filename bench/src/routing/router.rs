@@ -1,12 +1,13 @@
-//! Selects an engine for each request under the compared policies. All prefix-aware policies use the same cost
-//! function; they differ in their information about the caches.
+//! Selects an engine for each request under the compared policies. The picker uses its own cost function. The other
+//! prefix-aware policies share one, and differ in their information about the caches.
 
 use std::collections::{HashMap, VecDeque};
 
 use clap::ValueEnum;
+use kvindex_gateway::choose::{Candidate, OtherLoad, choose, next_mean_tokens};
 use kvindex_recording::splitmix64;
 
-use super::engine::EngineEvent;
+use super::engine::{Engine, EngineEvent};
 use super::guess::EstimatedCache;
 use super::index_feed::IndexFeed;
 use super::trace::Request;
@@ -26,6 +27,8 @@ pub(crate) enum Policy {
     Kvindex,
     /// Like `Kvindex`; also counts the router's own requests until their blocks have been announced.
     KvindexSpeculative,
+    /// The matches of `KvindexSpeculative`, with the choice of `kvindex picker` and the engines' load once a second.
+    Picker,
 }
 
 impl Policy {
@@ -38,7 +41,12 @@ impl Policy {
             Self::GuessDefault => "approximate prefix, default",
             Self::Kvindex => "kvindex",
             Self::KvindexSpeculative => "kvindex, own requests counted",
+            Self::Picker => "kvindex picker",
         }
+    }
+
+    fn counts_own_requests(self) -> bool {
+        matches!(self, Self::KvindexSpeculative | Self::Picker)
     }
 }
 
@@ -77,6 +85,7 @@ struct Replica {
     /// One entry per engine; empty unless the policy uses it.
     guesses: Vec<EstimatedCache>,
     turn: usize,
+    mean_tokens: u64,
 }
 
 /// A router's knowledge about an engine's load, from its own requests only.
@@ -86,6 +95,11 @@ struct EngineLoad {
     pending: u64,
     /// Tokens of unfinished requests.
     held: u64,
+    /// Unfinished requests.
+    running: u64,
+    other: OtherLoad,
+    /// Number of the last request sent.
+    last_chosen: Option<usize>,
     /// Requests that have no first token or whose blocks may not have been announced yet, with the time until which
     /// they count.
     own: VecDeque<(usize, f64)>,
@@ -125,9 +139,10 @@ impl<'a> Router<'a> {
                 _ => Vec::new(),
             },
             turn: 0,
+            mean_tokens: 0,
         };
         let index = match setup.policy {
-            Policy::Kvindex | Policy::KvindexSpeculative => {
+            Policy::Kvindex | Policy::KvindexSpeculative | Policy::Picker => {
                 Some(Box::new(IndexFeed::new(setup.engines, setup.delay_s)?))
             }
             _ => None,
@@ -163,6 +178,7 @@ impl<'a> Router<'a> {
                     }
                 }
             }
+            Policy::Picker => self.pick(request, replica),
             _ => self.cheapest(request, replica),
         };
         let believed = request.saved_by(self.matched.get(engine).copied().unwrap_or(0));
@@ -188,6 +204,7 @@ impl<'a> Router<'a> {
                 let load = self.replicas.get_mut(sent.replica).and_then(|own| own.loads.get_mut(sent.engine));
                 if let Some(load) = load {
                     load.held -= sent.held;
+                    load.running -= 1;
                 }
             }
             EngineEvent::Stored { blocks, parent } => {
@@ -217,7 +234,7 @@ impl<'a> Router<'a> {
         for (place, guess) in self.matched.iter_mut().zip(&mut replica.guesses) {
             *place = guess.prefix(&request.blocks, now);
         }
-        if self.setup.policy == Policy::KvindexSpeculative {
+        if self.setup.policy.counts_own_requests() {
             for (place, load) in self.matched.iter_mut().zip(&mut replica.loads) {
                 load.own.retain(|(_, until)| *until > now);
                 let shared = |number: &usize| {
@@ -229,6 +246,33 @@ impl<'a> Router<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Lets all routers read the engines' metrics.
+    pub(super) fn scrape(&mut self, engines: &[Engine<'_>]) {
+        for replica in &mut self.replicas {
+            for (load, engine) in replica.loads.iter_mut().zip(engines) {
+                let (waiting, running) = engine.request_counts();
+                load.other = OtherLoad::new(waiting, running, load.running, replica.mean_tokens);
+            }
+        }
+    }
+
+    fn pick(&self, request: &Request, replica: usize) -> usize {
+        let loads = &self.replicas[replica].loads;
+        let mut engines: Vec<usize> = (0..loads.len()).collect();
+        engines.sort_by_key(|engine| loads[*engine].last_chosen);
+        let candidate = |engine: &usize| {
+            let EngineLoad { pending, running, other, .. } = loads[*engine];
+            Candidate {
+                cached: request.saved_by(self.matched[*engine]),
+                queued: pending + other.queued,
+                running: running + other.running,
+                ..Candidate::default()
+            }
+        };
+        choose(request.tokens, &Vec::from_iter(engines.iter().map(candidate)))
+            .map_or(0, |choice| engines[choice.prefill])
     }
 
     fn round_robin(&mut self, replica: usize) -> usize {
@@ -265,10 +309,13 @@ impl<'a> Router<'a> {
             guess.sent(&request.blocks, now);
         }
         let (pending, held) = (request.tokens - believed, request.tokens + request.output);
+        replica.mean_tokens = next_mean_tokens(replica.mean_tokens, pending);
         if let Some(load) = replica.loads.get_mut(engine) {
             load.pending += pending;
             load.held += held;
-            if self.setup.policy == Policy::KvindexSpeculative {
+            load.running += 1;
+            load.last_chosen = Some(request.number);
+            if self.setup.policy.counts_own_requests() {
                 load.own.push_back((request.number, f64::INFINITY));
             }
         }

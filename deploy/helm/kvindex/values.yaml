@@ -38,6 +38,26 @@ staticWorkers: []
 # Mooncake stores that engines share, written as [[pools]]: see docs/pools.md and values-infernex.yaml.
 pools: []
 
+# The endpoint picker for a Gateway API gateway: see docs/picker.md.
+picker:
+  enabled: false
+  replicaCount: 2
+  inferencePool:
+    name: ""                # in the release's namespace
+    selector: {}            # labels of the engines' pods; if set, the chart creates the pool
+    targetPorts: [8000]
+    failureMode: FailClose
+  gateways: []              # parentRefs; if set, the chart creates an HTTPRoute to the pool
+  drainSeconds: 600         # maximum time for open responses when a picker stops
+  tlsSecretName: ""         # tls.crt and tls.key for gateways; default: self-signed
+  # For calls to the index. If it uses TLS, its secret must also contain ca.crt.
+  tokenSecretName: ""       # key: token
+  clientCertSecretName: ""  # tls.crt and tls.key
+  extraArgs: []             # flags of `kvindex picker serve`
+  resources:
+    requests: {cpu: 500m, memory: 512Mi}
+    limits: {memory: 2Gi}
+
 service:
   name: ""                  # default: the full name of the release
   type: ClusterIP

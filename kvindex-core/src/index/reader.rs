@@ -125,6 +125,13 @@ impl<'a> IndexReader<'a> {
             .sum()
     }
 
+    /// Returns true if the stream has missed events, and can learn their blocks from requests with vLLM's
+    /// `kv_cache_report_mode: full`. On other streams such requests make matches too long.
+    #[must_use]
+    pub fn accepts_reports(&self, stream: &StreamId) -> bool {
+        self.registry().find_stream(stream).is_some_and(crate::index::Stream::accepts_reports)
+    }
+
     /// Returns all registered workers, ordered by id. O(workers + owners).
     pub fn workers(&self) -> impl Iterator<Item = WorkerStreams> + 'a {
         let registry = self.registry();

@@ -16,7 +16,7 @@ use super::EngineOptions;
 use super::answer::{Completion, Usage};
 use super::cache::Cache;
 use super::events::Events;
-use crate::forward;
+use crate::headers;
 
 /// Token id of byte 0. Many vocabularies start with special tokens.
 const BYTE_TOKEN_OFFSET: u32 = 3;
@@ -109,7 +109,8 @@ async fn complete(
     let Some(rank) = engine.rank_of(&headers, number) else {
         return bad_request("x-data-parallel-rank: must be one of this engine's ranks");
     };
-    let cached = engine.compute(rank, &tokens, transfer_flag("do_remote_prefill")).await;
+    let reports_hit = request["vllm_xargs"]["kv_cache_report_mode"] == "full";
+    let cached = engine.compute(rank, &tokens, transfer_flag("do_remote_prefill"), reports_hit).await;
     let usage = Usage { prompt: tokens.len(), cached };
     let length =
         ["max_completion_tokens", "max_tokens"].iter().find_map(|field| request.get(*field)?.as_u64());
@@ -133,7 +134,7 @@ async fn complete(
 impl EngineState {
     /// Returns the rank named by the request, or else the next one in turn, as vLLM does.
     fn rank_of(&self, headers: &HeaderMap, number: u64) -> Option<&Rank> {
-        let named = match headers.get(forward::RANK) {
+        let named = match headers.get(headers::RANK) {
             Some(named) => named.to_str().ok()?.parse().ok()?,
             None => usize::try_from(number).unwrap_or_default() % self.ranks.len(),
         };
@@ -141,9 +142,16 @@ impl EngineState {
     }
 
     /// Computes a prompt, or loads it from another engine. Returns the number of tokens that were already cached.
-    async fn compute(&self, rank: &Rank, tokens: &[u32], remote_prefill: bool) -> usize {
+    async fn compute(&self, rank: &Rank, tokens: &[u32], remote_prefill: bool, reports_hit: bool) -> usize {
         let _guard = rank.computing.lock().await;
-        let result = rank.cache.lock().compute(tokens);
+        let mut result = rank.cache.lock().compute(tokens);
+        if reports_hit {
+            // The event that an empty cache would send for the same blocks.
+            result.events.splice(
+                ..0,
+                Cache::new(self.options.block_size, usize::MAX).compute(&tokens[..result.cached]).events,
+            );
+        }
         let to_compute = if remote_prefill { 0 } else { tokens.len().saturating_sub(result.cached) };
         let took = self.options.prefill.saturating_mul(u32::try_from(to_compute).unwrap_or(u32::MAX));
         // As in vLLM, the events are created at allocation and sent after the step.

@@ -19,6 +19,8 @@ use events::Events;
 /// Options of a simulated engine.
 #[derive(Debug, Clone)]
 pub struct EngineOptions {
+    /// Address of the HTTP API.
+    pub listen: SocketAddr,
     /// The model name that the engine reports.
     pub model: String,
     /// Tokens per block.
@@ -36,6 +38,7 @@ pub struct EngineOptions {
 impl Default for EngineOptions {
     fn default() -> Self {
         Self {
+            listen: ([127, 0, 0, 1], 0).into(),
             model: "simulated".into(),
             block_size: 16,
             blocks: 4096,
@@ -56,12 +59,12 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Starts an engine on free ports of 127.0.0.1.
+    /// Starts an engine. It publishes events on free ports of 127.0.0.1.
     ///
     /// # Errors
     /// If no port can be bound.
     pub async fn start(options: EngineOptions) -> anyhow::Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await.context("cannot bind the engine's port")?;
+        let listener = TcpListener::bind(options.listen).await.context("cannot bind the engine's port")?;
         let address = listener.local_addr()?;
         let start = |rank| Events::start(rank).map(Arc::new).context("cannot open the event sockets");
         let events = (0..options.ranks.max(1)).map(start).collect::<anyhow::Result<Vec<_>>>()?;

@@ -3,9 +3,10 @@
 
 mod forwarding;
 
-use kvindex_gateway::engine::EngineOptions;
-use kvindex_gateway::testbed::{EngineSpec, Reply, Testbed};
+use kvindex_gateway::engine::{Engine, EngineOptions};
+use kvindex_gateway::testbed::{EngineSpec, Reply, Testbed, post, registration};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 const ONE_AND_TWO: [EngineSpec; 2] = [("one", None, None), ("two", None, None)];
 
@@ -103,11 +104,11 @@ async fn repeated_prompt_returns_to_its_data_parallel_rank() {
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_prompts_share_an_engine_before_its_first_event() {
     // The prompt takes about two seconds, so all three requests are routed before any event.
-    let options = EngineOptions { prefill: std::time::Duration::from_millis(5), ..EngineOptions::default() };
+    let options = EngineOptions { prefill: Duration::from_millis(5), ..EngineOptions::default() };
     let stage = Testbed::start(&ONE_AND_TWO, options).await.unwrap();
     let chat = stage.chat(&story("Hans"), false);
     let after = async |milliseconds| {
-        tokio::time::sleep(std::time::Duration::from_millis(milliseconds)).await;
+        tokio::time::sleep(Duration::from_millis(milliseconds)).await;
         stage.post("/v1/chat/completions", &chat).await.unwrap()
     };
     let (first, second, third) = tokio::join!(after(0), after(250), after(500));
@@ -166,4 +167,42 @@ async fn token_ids_are_accepted_and_invalid_requests_rejected() {
         let reply = stage.post("/v1/completions", &request).await.unwrap();
         assert!(reply.status == status && reply.text().contains(word), "{request}: {}", reply.text());
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn index_that_starts_late_learns_a_hot_prefix_and_its_eviction() {
+    let options = EngineOptions { blocks: 256, ..EngineOptions::default() };
+    let engine = Engine::start(options.clone()).await.unwrap();
+    let request = |ids: &[u32]| json!({"model": "simulated", "prompt": ids, "max_tokens": 1});
+    let url = format!("http://{}/v1/completions", engine.address());
+    let hot: Vec<u32> = (0..160).collect();
+    post(&url, &[], &request(&hot)).await.unwrap();
+    let stage = Testbed::start(&[], options.clone()).await.unwrap();
+    let mut worker = registration("late", &options, &engine);
+    worker.streams[0].replay_endpoint.clear();
+    stage.client.register(worker).await.unwrap();
+    // Sends other blocks until the index has received one, and so everything before it.
+    let mut next_id = 10_000;
+    let mut synced_match = async |ids: &[u32]| loop {
+        next_id += 1;
+        assert!(next_id < 10_200, "the index receives no events");
+        post(&url, &[], &request(&[next_id; 16])).await.unwrap();
+        if tokio::time::timeout(Duration::from_millis(500), stage.wait_cached("late", &[next_id; 16], 16))
+            .await
+            .is_ok()
+        {
+            break stage.wait_cached("late", ids, 0).await.unwrap();
+        }
+    };
+    synced_match(&hot).await;
+    stage.router.fleet().refresh().await.unwrap();
+    // The first request leaves blocks without a known parent. The report repeats them.
+    let conversation: Vec<u32> = (0..192).collect();
+    for expected in [0, 192] {
+        assert_eq!(stage.post("/v1/completions", &request(&conversation)).await.unwrap().status, 200);
+        assert_eq!(synced_match(&conversation).await, expected);
+    }
+    post(&url, &[], &request(&[7; 256 * 16])).await.unwrap();
+    post(&url, &[], &request(&hot)).await.unwrap();
+    assert_eq!(synced_match(&conversation).await, 160, "the report was counted as a second copy");
 }

@@ -6,15 +6,15 @@ use std::time::Instant;
 use prometheus_client::registry::Registry;
 
 use kvindex_core::{
-    DpRank, IndexReader, NoMatch, PreparedQuery, Query, QueryError, Scratch, StreamRef, StreamStamp,
-    WorkerExplanation, WorkerMatch,
+    DpRank, IndexReader, NoMatch, PreparedQuery, Query, QueryError, Scratch, StreamId, StreamRef,
+    StreamStamp, WorkerExplanation, WorkerMatch,
 };
 
 use super::Node;
 use super::groups::{GroupBest, best_of_groups};
 use super::hot::HotTenant;
 use super::metrics::StreamGauges;
-use super::trust::{StreamHealth, Trust};
+use super::trust::{StreamHealth, Trust, TrustState};
 use crate::ingest::HashCheck;
 use crate::workers::{StreamSource, WorkerDefinition};
 
@@ -81,6 +81,8 @@ pub struct ListedStream {
     pub blocks: usize,
     /// Whether the engine's block hashes match the worker's hash profile.
     pub hash_check: HashCheck,
+    /// See [`IndexReader::accepts_reports`].
+    pub accepts_reports: bool,
 }
 
 impl Node {
@@ -185,7 +187,14 @@ impl Node {
                 let found = indexed.binary_search_by(|w| w.worker.id.cmp(&known.definition.spec.id)).ok();
                 let indexed = found.and_then(|at| indexed.get(at)).map_or(&[][..], |w| w.streams.as_slice());
                 // A new lookup for each worker, so that queries do not wait for the whole list.
-                listed_worker(known.definition, indexed, &self.health_lookup())
+                let mut listed = listed_worker(known.definition, indexed, &self.health_lookup());
+                for stream in
+                    listed.streams.iter_mut().filter(|stream| stream.trust.state == TrustState::Rebuilding)
+                {
+                    let id = StreamId { worker: listed.definition.spec.id.clone(), dp_rank: stream.dp_rank };
+                    stream.accepts_reports = self.index.read().reader().accepts_reports(&id);
+                }
+                listed
             })
             .collect()
     }
@@ -243,7 +252,7 @@ fn listed_worker(
         let source = definition.streams.iter().find(|source| source.dp_rank == dp_rank).cloned();
         let health = health(stream);
         let trust = Trust::evaluate(&stamp, health);
-        ListedStream { dp_rank, source, trust, blocks, hash_check: health.hash_check }
+        ListedStream { dp_rank, source, trust, blocks, hash_check: health.hash_check, accepts_reports: false }
     };
     let streams = ranks.into_iter().map(stream).collect();
     ListedWorker { definition, streams }

@@ -25,12 +25,15 @@ const HEADERS: [(HeaderName, &str); 6] = [
     (header::CACHE_CONTROL, "no-cache"),
 ];
 
+/// The style sheet of the status page. The picker's page uses it too.
+pub const PAGE_STYLE: &str = include_str!("style.css");
+
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, type and content of every file.
 static FILES: [(&str, &str, &str); 8] = [
     ("/ui", "text/html; charset=utf-8", include_str!("index.html")),
-    ("/ui/style.css", "text/css; charset=utf-8", include_str!("style.css")),
+    ("/ui/style.css", "text/css; charset=utf-8", PAGE_STYLE),
     ("/ui/app.js", SCRIPT, include_str!("app.js")),
     ("/ui/calls.js", SCRIPT, include_str!("calls.js")),
     ("/ui/draw.js", SCRIPT, include_str!("draw.js")),

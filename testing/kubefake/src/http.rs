@@ -134,7 +134,7 @@ async fn create(world: &Arc<World>, target: &Target, request: Request) -> Result
     // The status of a new object cannot be set by its creator.
     object["status"] = match target.resource {
         Resource::Pods => json!({"phase": "Pending"}),
-        Resource::Services | Resource::EndpointSlices => json!({}),
+        Resource::Services | Resource::EndpointSlices | Resource::InferencePools => json!({}),
     };
     let key = Key { resource: target.resource, namespace, name };
     let created = world.store.lock().create(&key, object)?;
@@ -222,7 +222,7 @@ fn target(path: &str) -> Option<Target> {
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
     let (group, rest) = match parts.as_slice() {
         ["api", "v1", rest @ ..] => ("", rest),
-        ["apis", "discovery.k8s.io", "v1", rest @ ..] => ("discovery.k8s.io", rest),
+        ["apis", group, "v1", rest @ ..] => (*group, rest),
         _ => return None,
     };
     let (namespace, rest) = match rest {

@@ -66,7 +66,7 @@ impl Manifest {
 fn key(object: &Value, namespace: &str) -> anyhow::Result<Key> {
     let (kind, name) = (text(object, "/kind"), text(object, "/metadata/name"));
     let Some(resource) = Resource::ALL.into_iter().find(|resource| resource.kind() == kind) else {
-        bail!("{kind:?} {name:?}: only Pod, Service and EndpointSlice are served");
+        bail!("{kind:?} {name:?}: only Pod, Service, EndpointSlice and InferencePool are served");
     };
     if name.is_empty() {
         bail!("a {kind} has no metadata.name");

@@ -16,16 +16,20 @@ pub enum Resource {
     Services,
     /// `discovery.k8s.io/v1` EndpointSlices.
     EndpointSlices,
+    /// `inference.networking.k8s.io/v1` InferencePools.
+    InferencePools,
 }
 
 impl Resource {
-    pub(crate) const ALL: [Self; 3] = [Self::Pods, Self::Services, Self::EndpointSlices];
+    pub(crate) const ALL: [Self; 4] =
+        [Self::Pods, Self::Services, Self::EndpointSlices, Self::InferencePools];
 
     pub(crate) fn plural(self) -> &'static str {
         match self {
             Self::Pods => "pods",
             Self::Services => "services",
             Self::EndpointSlices => "endpointslices",
+            Self::InferencePools => "inferencepools",
         }
     }
 
@@ -34,6 +38,7 @@ impl Resource {
             Self::Pods => "Pod",
             Self::Services => "Service",
             Self::EndpointSlices => "EndpointSlice",
+            Self::InferencePools => "InferencePool",
         }
     }
 
@@ -42,6 +47,7 @@ impl Resource {
             Self::Pods => &["po"],
             Self::Services => &["svc"],
             Self::EndpointSlices => &[],
+            Self::InferencePools => &["infpool"],
         }
     }
 
@@ -49,6 +55,7 @@ impl Resource {
         match self {
             Self::Pods | Self::Services => "",
             Self::EndpointSlices => "discovery.k8s.io",
+            Self::InferencePools => "inference.networking.k8s.io",
         }
     }
 
@@ -56,6 +63,7 @@ impl Resource {
         match self {
             Self::Pods | Self::Services => "v1",
             Self::EndpointSlices => "discovery.k8s.io/v1",
+            Self::InferencePools => "inference.networking.k8s.io/v1",
         }
     }
 

@@ -20,6 +20,11 @@ app.kubernetes.io/name: {{ include "kvindex.name" . }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
+{{- define "kvindex.pickerLabels" -}}
+app.kubernetes.io/name: {{ include "kvindex.name" . }}-picker
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end -}}
+
 {{- define "kvindex.labels" -}}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}

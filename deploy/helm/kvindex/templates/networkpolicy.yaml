@@ -24,6 +24,12 @@ spec:
       ports:
         - {port: http, protocol: TCP}
     {{- end }}
+    {{- if .Values.picker.enabled }}
+    - from:
+        - podSelector: {matchLabels: {{ include "kvindex.pickerLabels" . | fromYaml | toJson }}}
+      ports:
+        - {port: http, protocol: TCP}
+    {{- end }}
     {{- with $policy.monitoring }}
     - from:
         {{- toYaml . | nindent 8 }}

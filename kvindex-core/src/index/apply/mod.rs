@@ -23,7 +23,7 @@ use crate::index::tree::namespaces::NamespaceKey;
 use crate::index::tree::owner_set::OwnerSlot;
 use crate::index::tree::{NamespaceId, Position};
 use crate::index::workers::owner_state::CopyRemoval;
-use crate::index::workers::{Coverage, Owner};
+use crate::index::workers::{Coverage, Owner, Stream};
 use crate::limits::MAX_BLOCK_SIZE;
 use crate::worker::CopyPolicy;
 
@@ -64,11 +64,21 @@ impl BatchApplier<'_> {
         self.mark_incomplete();
     }
 
-    /// Stores a run, or a part of a run that has `announced` blocks in total.
-    pub(crate) fn store(&mut self, run: &StoredRun, announced: usize) {
-        let Some((namespace_id, owner, counted)) = self.open_store_target(run, announced) else {
+    /// Returns true if a router may have requested the run as a report of a cache hit. Its blocks then do not count as
+    /// further copies: a match may become too short, as after any gap, but not too long.
+    fn may_be_requested_report(&self, run: &StoredRun) -> bool {
+        run.parent.is_none()
+            && run.tier == Tier::Device
+            && self.index.registry.stream(self.stream).is_some_and(Stream::accepts_reports)
+    }
+
+    /// Stores `run`, which is all or a part of the `announced` run.
+    pub(crate) fn store(&mut self, run: &StoredRun, announced: &StoredRun) {
+        let Some((namespace_id, owner, counted)) = self.open_store_target(run, announced.engine_hashes.len())
+        else {
             return self.refuse(run);
         };
+        let counted = counted && !self.may_be_requested_report(announced);
         let by_content = self.uses_content_hashes(owner).unwrap_or(run.scheme.content_only);
         // An owner has either content hashes or prefix hashes. Runs of the other kind are placed by engine hash only.
         let whole = run.local_hashes.len() == run.engine_hashes.len();
@@ -111,7 +121,7 @@ impl BatchApplier<'_> {
     pub(crate) fn is_repeated_hit(&mut self, run: &StoredRun) -> bool {
         let Some(stream) = self.index.registry.stream(self.stream) else { return false };
         let counted = stream.spec.copies == CopyPolicy::Count && stream.profile.may_announce_hits();
-        if run.tier != Tier::Device || !counted {
+        if run.tier != Tier::Device || !counted || self.may_be_requested_report(run) {
             return false;
         }
         let (batch, group, blocks) = (self.batch, run.group, run.engine_hashes.as_slice());

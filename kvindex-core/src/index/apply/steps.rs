@@ -277,7 +277,7 @@ impl BatchApplier<'_> {
                 let part = part_of(run, from..to);
                 let (stored, to) = part.as_ref().map_or((run, all), |part| (part, to));
                 self.index.work_done += stored.engine_hashes.len().max(stored.local_hashes.len());
-                self.store(stored, all);
+                self.store(stored, run);
                 (to < all).then_some(ChangeStage::Blocks(to))
             }
             (Change::Removed { tier, group, hashes }, _) => {

@@ -392,6 +392,12 @@ impl Stream {
         in_chunks || !self.groups.is_simple(&self.spec.groups)
     }
 
+    /// Returns true if routers may ask the engine to report cache hits, so that the index learns the blocks of missed
+    /// events. Hybrid models are excluded, because they also report window blocks that they no longer hold.
+    pub(crate) fn accepts_reports(&self) -> bool {
+        self.missed_events && self.profile.may_announce_hits() && self.groups.is_simple(&self.spec.groups)
+    }
+
     /// Starts a new generation, and discards what was learned from the previous one.
     pub(crate) fn start_generation(&mut self, generation: Generation) {
         self.stamp = StreamStamp { generation, ..StreamStamp::default() };

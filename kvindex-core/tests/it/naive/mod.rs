@@ -57,6 +57,7 @@ struct Stream {
     applied: Option<BatchSeq>,
     /// Whether any event contained the block size.
     size_known: bool,
+    missed_events: bool,
     tiers: BTreeMap<Tier, Held>,
 }
 
@@ -251,7 +252,7 @@ impl Stream {
             outcome.duplicates += 1;
             return;
         }
-        self.applied = Some(last);
+        (self.applied, self.missed_events) = (Some(last), true);
         if policy == GapPolicy::Purge {
             self.clear(None, outcome);
         }

@@ -33,7 +33,10 @@ impl Applying<'_> {
             Change::Removed { tier, hashes, .. } => {
                 hashes.iter().for_each(|name| self.remove(tier, *name));
             }
-            Change::Cleared { tier } => self.stream.clear(tier.as_ref(), self.outcome),
+            Change::Cleared { tier } => {
+                self.stream.missed_events &= tier.is_some();
+                self.stream.clear(tier.as_ref(), self.outcome);
+            }
             Change::Unreadable => {}
         }
     }
@@ -44,7 +47,11 @@ impl Applying<'_> {
             return;
         }
         let (tier, engine, local) = (&run.tier, run.engine_hashes.as_slice(), run.local_hashes.as_slice());
-        engine.iter().for_each(|name| self.add_copy(tier, *name));
+        let can_report = self.spec.engine == kvindex_core::EngineKind::Vllm
+            && self.spec.version().is_none_or(|version| version >= (0, 26, 0));
+        let is_report =
+            can_report && self.stream.missed_events && run.parent.is_none() && *tier == Tier::Device;
+        engine.iter().for_each(|name| self.add_copy(tier, *name, is_report));
         if local.is_empty() {
             return self.place_by_name(tier, engine);
         }
@@ -63,8 +70,8 @@ impl Applying<'_> {
         }
     }
 
-    fn add_copy(&mut self, tier: &Tier, name: EngineBlockHash) {
-        let counted = self.spec.copies == CopyPolicy::Count;
+    fn add_copy(&mut self, tier: &Tier, name: EngineBlockHash, is_report: bool) {
+        let counted = self.spec.copies == CopyPolicy::Count && !is_report;
         match self.held(tier).names.get_mut(&name) {
             Some(known) => {
                 known.copies += u32::from(counted);

@@ -320,6 +320,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         topic: stream.source.map(|source| source.topic).unwrap_or_default(),
         trust: Some(trust(&stream.trust)),
         blocks: stream.blocks as u64,
+        accepts_reports: stream.accepts_reports,
         hash_check: stream.hash_check.name().into(),
     };
     v1::Worker {

@@ -469,7 +469,7 @@ class Worker(_message.Message):
     def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[str] = ..., gap_policy: _Optional[str] = ..., streams: _Optional[_Iterable[_Union[WorkerStream, _Mapping]]] = ..., hash_profile: _Optional[_Union[HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[str] = ..., hidden_identity: _Optional[str] = ..., offload_chunk: _Optional[int] = ...) -> None: ...
 
 class WorkerStream(_message.Message):
-    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check")
+    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check", "accepts_reports")
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REPLAY_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
@@ -477,6 +477,7 @@ class WorkerStream(_message.Message):
     TRUST_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     HASH_CHECK_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_REPORTS_FIELD_NUMBER: _ClassVar[int]
     dp_rank: int
     endpoint: str
     replay_endpoint: str
@@ -484,7 +485,8 @@ class WorkerStream(_message.Message):
     trust: Trust
     blocks: int
     hash_check: str
-    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[str] = ...) -> None: ...
+    accepts_reports: bool
+    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[str] = ..., accepts_reports: bool = ...) -> None: ...
 
 class HotPrefixesRequest(_message.Message):
     __slots__ = ("model", "tenant", "limit", "sequence_hash")

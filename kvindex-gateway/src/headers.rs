@@ -1,0 +1,29 @@
+//! Names of the headers that select engines or explain a choice.
+
+/// Gateway API Inference Extension: the engine, as `ip:port`. Also a key of the metadata.
+pub(crate) const DESTINATION: &str = "x-gateway-destination-endpoint";
+/// vLLM: the data-parallel rank.
+pub(crate) const RANK: &str = "x-data-parallel-rank";
+/// llm-d: the prefill engine, for the sidecar of the decode engine.
+pub(crate) const LLMD_PREFILL: &str = "x-prefiller-host-port";
+/// InferNex: both engines of a pair, for its proxy.
+pub(crate) const PREFILL: &str = "x-openfuyao-prefill-pod-address-port";
+pub(crate) const DECODE: &str = "x-openfuyao-decode-pod-address-port";
+
+/// Responses: the worker that computes the prompt, its matched tokens, and why the index was not used.
+pub(crate) const WORKER: &str = "x-kvindex-worker";
+pub(crate) const MATCHED: &str = "x-kvindex-matched-tokens";
+pub(crate) const UNKNOWN: &str = "x-kvindex-unknown";
+
+/// Returns true for headers with which a client could choose an engine, or a host that an engine connects to.
+pub(crate) fn is_reserved(name: &str) -> bool {
+    const LLMD: [&str; 4] = [
+        "x-prefiller-url",
+        "x-encoder-hosts-ports",
+        "x-data-parallel-host-port",
+        "x-kv-cache-source-host-port",
+    ];
+    [DESTINATION, RANK, LLMD_PREFILL].contains(&name)
+        || LLMD.contains(&name)
+        || name.starts_with("x-openfuyao-") && name.ends_with("-pod-address-port")
+}

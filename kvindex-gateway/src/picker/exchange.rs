@@ -1,0 +1,364 @@
+//! The messages about one HTTP request, between gateway and picker: a state machine without socket and clock.
+//!
+//! The gateway keeps no copy of a body, so every piece must be sent back. The request's pieces wait for the pick, and
+//! those of the response return at once. Source: the endpoint picker protocol of the Gateway API Inference Extension.
+
+use bytes::Bytes;
+use prost_types::value::Kind;
+use prost_types::{Struct, Value};
+use std::collections::VecDeque;
+
+use super::wire::processing_request::Request as Incoming;
+use super::wire::processing_response::Response as Outgoing;
+use super::wire::{self, ProcessingRequest, ProcessingResponse};
+use crate::headers::{DESTINATION, is_reserved};
+use crate::request::{MAX_BODY, error_body};
+
+/// Values of Envoy's `BodySendMode`.
+const NONE: i32 = 0;
+const FULL_DUPLEX_STREAMED: i32 = 4;
+/// Value of Envoy's `HeaderAppendAction`.
+const OVERWRITE_IF_EXISTS_OR_ADD: i32 = 2;
+/// Some gateways reject messages above 64 KiB.
+const MAX_PIECE: usize = 62_000;
+/// Added to the size of each piece, for the memory that it takes besides its bytes.
+const PIECE_OVERHEAD: usize = 64;
+
+/// Header names with their values.
+pub(super) type HeaderList = Vec<(&'static str, String)>;
+
+/// What the picker must do or know after a message.
+#[derive(Debug, PartialEq)]
+pub(super) enum ExchangeEvent {
+    /// The request is complete. Call [`Exchange::forward`] or [`Exchange::refuse`].
+    Request,
+    /// The request cannot be handled. Call [`Exchange::refuse`].
+    Invalid(PickRefusal),
+    /// The response has begun. Call [`Exchange::respond`].
+    Response { is_success: bool, served: Option<String> },
+    /// A piece of the response has passed.
+    ResponsePiece,
+}
+
+/// An error response for the client.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct PickRefusal {
+    pub(super) status: u16,
+    /// One word, for a header and a metric.
+    pub(super) reason: &'static str,
+    pub(super) message: String,
+}
+
+impl PickRefusal {
+    pub(super) fn new(status: u16, reason: &'static str, message: impl Into<String>) -> Self {
+        Self { status, reason, message: message.into() }
+    }
+}
+
+/// A client's request, as far as it has arrived.
+#[derive(Debug, Default)]
+pub(super) struct GatewayRequest {
+    headers: wire::HttpHeaders,
+    /// The endpoints that the gateway allows, as `ip:port` or `ip`; `None` for all.
+    pub(super) subset: Option<Vec<String>>,
+    pieces: Vec<Bytes>,
+    /// Memory of the pieces.
+    pub(super) bytes: usize,
+    has_trailers: bool,
+}
+
+impl GatewayRequest {
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        header(&self.headers, name)
+    }
+
+    /// Returns the body in one piece, for parsing.
+    pub(super) fn body(&self) -> Bytes {
+        match self.pieces.as_slice() {
+            [only] => only.clone(),
+            pieces => pieces.concat().into(),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Exchange {
+    pub(super) request: GatewayRequest,
+    /// Messages for the gateway.
+    pub(super) output: VecDeque<ProcessingResponse>,
+    request_has_ended: bool,
+    /// Whether the picker will hear nothing more of the response.
+    pub(super) response_has_ended: bool,
+    /// Whether the stream may end once `output` is sent. Otherwise only the gateway ends it: pieces of the response that
+    /// are on their way would be lost.
+    pub(super) may_close: bool,
+    skips_response_body: bool,
+}
+
+impl Exchange {
+    pub(super) fn receive(&mut self, message: ProcessingRequest) -> Option<ExchangeEvent> {
+        let metadata = |namespace: &str, key: &str| {
+            message.metadata_context.as_ref()?.filter_metadata.get(namespace)?.fields.get(key).map(strings)
+        };
+        if let Some(config) = message.protocol_config {
+            self.skips_response_body = config.response_body_mode == NONE;
+            if config.request_body_mode != FULL_DUPLEX_STREAMED
+                || ![NONE, FULL_DUPLEX_STREAMED].contains(&config.response_body_mode)
+            {
+                let message =
+                    "the gateway must send bodies to the endpoint picker in the mode FULL_DUPLEX_STREAMED";
+                return Some(ExchangeEvent::Invalid(PickRefusal::new(500, "gateway_mode", message)));
+            }
+        }
+        let request = &mut self.request;
+        if !self.request_has_ended
+            && let Some(subset) = metadata("envoy.lb.subset_hint", "x-gateway-destination-endpoint-subset")
+        {
+            request.subset = Some(subset);
+        }
+        self.request_has_ended = match message.request? {
+            // Envoy 1.35 to 1.37 repeat the last piece of a large body.
+            Incoming::RequestHeaders(_) | Incoming::RequestBody(_) | Incoming::RequestTrailers(_)
+                if self.request_has_ended =>
+            {
+                return None;
+            }
+            Incoming::ResponseBody(_) if self.response_has_ended => return None,
+            Incoming::RequestHeaders(headers) => {
+                request.headers = headers;
+                request.headers.end_of_stream
+            }
+            Incoming::RequestBody(piece) => {
+                request.bytes += piece.body.len() + PIECE_OVERHEAD;
+                if request.bytes > MAX_BODY {
+                    let message = format!("the body exceeds the limit of {MAX_BODY} bytes");
+                    return Some(ExchangeEvent::Invalid(PickRefusal::new(413, "body_too_large", message)));
+                }
+                request.pieces.extend(Some(piece.body).filter(|body| !body.is_empty()));
+                piece.end_of_stream
+            }
+            Incoming::RequestTrailers(_) => {
+                request.has_trailers = true;
+                true
+            }
+            Incoming::ResponseHeaders(headers) => {
+                self.response_has_ended = headers.end_of_stream || self.skips_response_body;
+                let is_success = header(&headers, ":status").is_some_and(|status| status.starts_with('2'));
+                let served = metadata("envoy.lb", "x-gateway-destination-endpoint-served")
+                    .and_then(|mut list| list.pop());
+                return Some(ExchangeEvent::Response { is_success, served });
+            }
+            Incoming::ResponseBody(piece) => {
+                self.response_has_ended = piece.end_of_stream;
+                self.send_piece(Outgoing::ResponseBody, piece.body, piece.end_of_stream);
+                return Some(ExchangeEvent::ResponsePiece);
+            }
+            Incoming::ResponseTrailers(trailers) => {
+                self.response_has_ended = true;
+                self.send(Outgoing::ResponseTrailers(trailers));
+                return None;
+            }
+        };
+        self.request_has_ended.then_some(ExchangeEvent::Request)
+    }
+
+    /// Sends the request to `destination`, with further headers, and with another body if one is given.
+    pub(super) fn forward(&mut self, destination: &str, mut headers: HeaderList, body: Option<Bytes>) {
+        let mut request = std::mem::take(&mut self.request);
+        headers.push((DESTINATION, destination.into()));
+        let is_outdated = |name: &String| is_reserved(name) || body.is_some() && name == "content-length";
+        let names = request
+            .headers
+            .headers
+            .into_iter()
+            .flat_map(|map| map.headers)
+            .map(|header| header.key.to_ascii_lowercase());
+        let removed =
+            names.filter(is_outdated).filter(|name| headers.iter().all(|(set, _)| set != name)).collect();
+        let object =
+            |key: &str, kind| Struct { fields: [(key.to_owned(), Value { kind: Some(kind) })].into() };
+        let metadata =
+            object("envoy.lb", Kind::StructValue(object(DESTINATION, Kind::StringValue(destination.into()))));
+        let response = Outgoing::RequestHeaders(headers_response(headers, removed));
+        self.output
+            .push_back(ProcessingResponse { response: Some(response), dynamic_metadata: Some(metadata) });
+        if let Some(body) = body {
+            request.pieces = vec![body];
+        }
+        let last = request.pieces.pop();
+        for piece in request.pieces {
+            self.send_piece(Outgoing::RequestBody, piece, false);
+        }
+        if request.bytes > 0 {
+            self.send_piece(Outgoing::RequestBody, last.unwrap_or_default(), !request.has_trailers);
+        }
+        if request.has_trailers {
+            self.send(Outgoing::RequestTrailers(wire::Trailers {}));
+        }
+    }
+
+    /// Answers the client instead of an engine.
+    pub(super) fn refuse(&mut self, refusal: &PickRefusal) {
+        let reason = refusal.reason;
+        let mut headers = vec![
+            ("content-type", "application/json".into()),
+            ("x-llm-d-request-dropped-reason", reason.into()),
+        ];
+        headers.extend(matches!(refusal.status, 429 | 503).then(|| ("retry-after", "1".into())));
+        self.send(Outgoing::ImmediateResponse(wire::ImmediateResponse {
+            status: Some(wire::HttpStatus { code: refusal.status.into() }),
+            headers: Some(mutation(headers, Vec::new())),
+            body: error_body(refusal.status, &refusal.message).to_string().into(),
+            details: reason.into(),
+        }));
+        (self.request, self.request_has_ended, self.may_close) = (GatewayRequest::default(), true, true);
+    }
+
+    /// Lets the response's headers pass, with further ones.
+    pub(super) fn respond(&mut self, headers: HeaderList) {
+        self.send(Outgoing::ResponseHeaders(headers_response(headers, Vec::new())));
+        self.may_close = self.skips_response_body;
+    }
+
+    fn send_piece(&mut self, kind: fn(wire::PartResponse) -> Outgoing, mut piece: Bytes, is_last: bool) {
+        loop {
+            let body = piece.split_to(piece.len().min(MAX_PIECE));
+            let streamed_response = Some(wire::HttpBody { body, end_of_stream: is_last && piece.is_empty() });
+            let response = wire::CommonResponse {
+                header_mutation: None,
+                body_mutation: Some(wire::BodyMutation { streamed_response }),
+            };
+            self.send(kind(wire::PartResponse { response: Some(response) }));
+            if piece.is_empty() {
+                return;
+            }
+        }
+    }
+
+    fn send(&mut self, response: Outgoing) {
+        self.output.push_back(ProcessingResponse { response: Some(response), dynamic_metadata: None });
+    }
+}
+
+fn header<'a>(headers: &'a wire::HttpHeaders, name: &str) -> Option<&'a str> {
+    let header =
+        headers.headers.as_ref()?.headers.iter().find(|header| header.key.eq_ignore_ascii_case(name))?;
+    std::str::from_utf8(if header.raw_value.is_empty() { &header.value } else { &header.raw_value }).ok()
+}
+
+/// Reads a list of strings, or one string with commas.
+fn strings(value: &Value) -> Vec<String> {
+    match &value.kind {
+        Some(Kind::ListValue(list)) => list.values.iter().flat_map(strings).collect(),
+        Some(Kind::StringValue(text)) => text.split(',').map(|item| item.trim().to_owned()).collect(),
+        _ => Vec::new(),
+    }
+}
+
+fn headers_response(set: HeaderList, remove: Vec<String>) -> wire::PartResponse {
+    wire::PartResponse {
+        response: Some(wire::CommonResponse {
+            header_mutation: Some(mutation(set, remove)),
+            body_mutation: None,
+        }),
+    }
+}
+
+fn mutation(set: HeaderList, remove_headers: Vec<String>) -> wire::HeaderMutation {
+    let option = |(key, value): (&str, String)| wire::HeaderValueOption {
+        header: Some(wire::HeaderValue { key: key.into(), value: Bytes::new(), raw_value: value.into() }),
+        append_action: OVERWRITE_IF_EXISTS_OR_ADD,
+    };
+    wire::HeaderMutation { set_headers: set.into_iter().map(option).collect(), remove_headers }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn message(request: Incoming) -> ProcessingRequest {
+        ProcessingRequest { request: Some(request), ..ProcessingRequest::default() }
+    }
+
+    fn begin(request_body_mode: i32, response_body_mode: i32) -> (Exchange, Option<ExchangeEvent>) {
+        let mut exchange = Exchange::default();
+        let protocol_config = Some(wire::ProtocolConfiguration { request_body_mode, response_body_mode });
+        let event = exchange.receive(ProcessingRequest {
+            protocol_config,
+            ..message(Incoming::RequestHeaders(wire::HttpHeaders::default()))
+        });
+        (exchange, event)
+    }
+
+    fn piece(body: &Bytes, end_of_stream: bool) -> ProcessingRequest {
+        message(Incoming::RequestBody(wire::HttpBody { body: body.clone(), end_of_stream }))
+    }
+
+    /// Returns address, length and end flag of the request's pieces in the output.
+    fn pieces(exchange: &Exchange) -> Vec<(*const u8, usize, bool)> {
+        let piece = |message: &ProcessingResponse| {
+            let Outgoing::RequestBody(part) = message.response.clone()? else { return None };
+            let piece = part.response?.body_mutation?.streamed_response?;
+            Some((piece.body.as_ptr(), piece.body.len(), piece.end_of_stream))
+        };
+        exchange.output.iter().filter_map(piece).collect()
+    }
+
+    /// Case 8 of `.ci/picker-checks`.
+    #[test]
+    fn repeated_last_piece_is_forwarded_once_and_uncopied() {
+        let (mut exchange, _) = begin(FULL_DUPLEX_STREAMED, FULL_DUPLEX_STREAMED);
+        let (first, last) = (Bytes::from(vec![1; MAX_PIECE + 1]), Bytes::from("last"));
+        assert_eq!(exchange.receive(piece(&first, false)), None);
+        assert_eq!(exchange.receive(piece(&last, true)), Some(ExchangeEvent::Request));
+        assert_eq!(exchange.receive(piece(&last, true)), None);
+        assert!(exchange.output.is_empty());
+        exchange.forward("10.0.0.1:8000", Vec::new(), None);
+        assert_eq!(exchange.receive(piece(&last, true)), None);
+        assert_eq!(
+            pieces(&exchange),
+            [
+                (first.as_ptr(), MAX_PIECE, false),
+                (first[MAX_PIECE..].as_ptr(), 1, false),
+                (last.as_ptr(), 4, true)
+            ]
+        );
+    }
+
+    #[test]
+    fn trailers_end_the_body() {
+        let ((mut exchange, _), body) = (begin(FULL_DUPLEX_STREAMED, NONE), Bytes::from("{}"));
+        exchange.receive(piece(&body, false));
+        assert_eq!(
+            exchange.receive(message(Incoming::RequestTrailers(wire::Trailers {}))),
+            Some(ExchangeEvent::Request)
+        );
+        exchange.forward("10.0.0.1:8000", Vec::new(), None);
+        assert_eq!(pieces(&exchange), [(body.as_ptr(), 2, false)]);
+        assert!(matches!(exchange.output.back().unwrap().response, Some(Outgoing::RequestTrailers(_))));
+    }
+
+    #[test]
+    fn stream_ends_early_only_if_the_response_body_does_not_pass() {
+        for mode in [NONE, FULL_DUPLEX_STREAMED] {
+            let (mut exchange, _) = begin(FULL_DUPLEX_STREAMED, mode);
+            exchange.receive(piece(&Bytes::new(), true));
+            exchange.forward("10.0.0.1:8000", Vec::new(), None);
+            assert!(!exchange.may_close);
+            exchange.receive(message(Incoming::ResponseHeaders(wire::HttpHeaders::default())));
+            exchange.respond(Vec::new());
+            assert_eq!(exchange.may_close, mode == NONE);
+        }
+    }
+
+    #[test]
+    fn other_modes_and_endless_bodies_are_refused() {
+        let status = |event| {
+            if let Some(ExchangeEvent::Invalid(refusal)) = event { Some(refusal.status) } else { None }
+        };
+        assert_eq!(status(begin(2, NONE).1), Some(500));
+        let ((mut exchange, _), body) = (begin(FULL_DUPLEX_STREAMED, NONE), Bytes::from(vec![0; 1 << 20]));
+        assert_eq!((0..64).find_map(|_| status(exchange.receive(piece(&body, false)))), Some(413));
+    }
+}

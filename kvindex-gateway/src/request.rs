@@ -1,0 +1,166 @@
+//! The JSON body of a completions request. It is split into its fields, and a field is parsed only when it is needed.
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde::de::{Deserializer, Error, MapAccess, Visitor};
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// vLLM's field for the source of a prompt's blocks.
+pub(crate) const TRANSFER: &str = "kv_transfer_params";
+/// vLLM's field for further options, and the option that makes the engine announce cache hits.
+const EXTRA_ARGS: &str = "vllm_xargs";
+const REPORT_MODE: &str = "kv_cache_report_mode";
+
+/// Fields that clients must not set: they select an engine's peer or rank, or make the index count blocks twice.
+const RESERVED_FIELDS: [&str; 8] = [
+    TRANSFER,
+    REPORT_MODE,
+    "ec_transfer_params",
+    "bootstrap_host",
+    "bootstrap_port",
+    "bootstrap_room",
+    "bootstrap_pair_key",
+    "data_parallel_rank",
+];
+
+/// Maximum size of a request: a million tokens of text and some images.
+pub(crate) const MAX_BODY: usize = 64 << 20;
+/// Maximum number of fields. vLLM knows about 80.
+const MAX_FIELDS: usize = 1024;
+
+/// A JSON object whose values share the memory of its text.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct RequestBody {
+    fields: BTreeMap<String, Bytes>,
+    is_changed: bool,
+}
+
+impl RequestBody {
+    /// Parses a client's request and removes its reserved fields. O(bytes).
+    pub(crate) fn parse(text: &Bytes) -> Result<Self, String> {
+        let mut body = Self::without_reserved(text)
+            .map_err(|error| format!("the body is not a valid JSON object: {error}"))?;
+        let extra = body.object(EXTRA_ARGS).map_err(|error| format!("{EXTRA_ARGS}: {error}"))?;
+        if extra.is_changed {
+            body.set(EXTRA_ARGS, extra.to_bytes());
+        }
+        Ok(body)
+    }
+
+    fn without_reserved(text: &Bytes) -> serde_json::Result<Self> {
+        let mut json = serde_json::Deserializer::from_slice(text);
+        let mut body = json.deserialize_map(FieldSplitter(text))?;
+        json.end()?;
+        RESERVED_FIELDS.iter().for_each(|name| body.remove(name));
+        Ok(body)
+    }
+
+    fn object(&self, name: &str) -> serde_json::Result<Self> {
+        self.raw(name).map_or_else(|| Ok(Self::default()), Self::without_reserved)
+    }
+
+    /// Returns the JSON text of a field; `None` if it is missing or null.
+    pub(crate) fn raw(&self, name: &str) -> Option<&Bytes> {
+        self.fields.get(name).filter(|text| *text != "null")
+    }
+
+    /// Returns a field; `None` if it is missing or has another type.
+    pub(crate) fn get<'a, T: Deserialize<'a>>(&'a self, name: &str) -> Option<T> {
+        serde_json::from_slice(self.raw(name)?).ok()
+    }
+
+    /// Sets a field to a JSON text.
+    pub(crate) fn set(&mut self, name: &str, json: impl Into<Bytes>) {
+        self.fields.insert(name.into(), json.into());
+        self.is_changed = true;
+    }
+
+    pub(crate) fn remove(&mut self, name: &str) {
+        self.is_changed |= self.fields.remove(name).is_some();
+    }
+
+    /// Makes vLLM 0.26 and later announce the blocks that this request finds in its cache.
+    pub(crate) fn request_report(&mut self) {
+        self.set_within(EXTRA_ARGS, REPORT_MODE, r#""full""#.into());
+    }
+
+    /// Sets a field of the object in the field `outer`.
+    pub(crate) fn set_within(&mut self, outer: &str, name: &str, json: Bytes) {
+        let mut object = self.object(outer).unwrap_or_default();
+        object.set(name, json);
+        self.set(outer, object.to_bytes());
+    }
+
+    /// Returns an object with only these fields.
+    pub(crate) fn only(&self, names: &[&str]) -> Self {
+        let fields = names.iter().filter_map(|name| Some(((*name).to_owned(), self.raw(name)?.clone())));
+        Self { fields: fields.collect(), is_changed: true }
+    }
+
+    pub(crate) fn fields(&self) -> impl Iterator<Item = (&String, &Bytes)> {
+        self.fields.iter()
+    }
+
+    /// Returns the new text, or `None` if the client's text can be forwarded.
+    pub(crate) fn changed_text(&self) -> Option<Bytes> {
+        self.is_changed.then(|| self.to_bytes())
+    }
+
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        let mut text = vec![b'{'];
+        for (i, (name, value)) in self.fields.iter().enumerate() {
+            text.extend(format!("{}{}:", if i == 0 { "" } else { "," }, json!(name)).as_bytes());
+            text.extend_from_slice(value);
+        }
+        text.push(b'}');
+        text.into()
+    }
+}
+
+struct FieldSplitter<'a>(&'a Bytes);
+
+impl<'a> Visitor<'a> for FieldSplitter<'a> {
+    type Value = RequestBody;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<RequestBody, A::Error> {
+        let mut body = RequestBody::default();
+        while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
+            // A repeated field is forwarded once, so that the engine reads the value that was checked.
+            body.is_changed |= body.fields.insert(name, self.0.slice_ref(value.get().as_bytes())).is_some();
+            if body.fields.len() > MAX_FIELDS {
+                return Err(A::Error::custom(format!("the limit is {MAX_FIELDS} fields")));
+            }
+        }
+        Ok(body)
+    }
+}
+
+/// Returns an error body in OpenAI's format.
+pub(crate) fn error_body(status: u16, message: &str) -> Value {
+    let kind = if status < 500 { "invalid_request_error" } else { "server_error" };
+    json!({"error": {"message": message, "type": kind, "code": status}})
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn only_reserved_fields_change_a_body() {
+        let parse = |text: &'static str| RequestBody::parse(&Bytes::from(text)).unwrap();
+        assert_eq!(parse(r#"{"b": 1e400, "vllm_xargs": null}"#).changed_text(), None);
+        let mut body = parse(
+            r#"{"b\"": [1, 2], "bootstrap_h\u006fst": 1, "vllm_xargs": {"a": 1, "kv_transfer_params": 2}}"#,
+        );
+        assert_eq!(body.changed_text().unwrap(), r#"{"b\"":[1, 2],"vllm_xargs":{"a":1}}"#);
+        body.request_report();
+        assert_eq!(body.raw(EXTRA_ARGS).unwrap(), r#"{"a":1,"kv_cache_report_mode":"full"}"#);
+    }
+}

@@ -1,0 +1,270 @@
+//! The steps that router and picker share: tokenize the prompt, query the index, choose engines, and record the choice.
+
+use axum::http::HeaderMap;
+use kvindex_client::v1::{self, TrustState};
+use kvindex_client::{Answer, Client, Routed};
+use quick_cache::sync::Cache;
+use std::collections::HashMap;
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::choose::{Candidate, Choice, choose, weighted_tokens};
+use crate::fleet::{Backend, Fleet, LoadGuard};
+use crate::request::RequestBody;
+use crate::tokens::EngineTokenizer;
+
+/// Why the index cannot be relied on for a request with token ids.
+pub(crate) const NO_MATCHES: [&str; 3] = [INDEX_UNAVAILABLE, NOT_INDEXED, SUSPECT];
+const INDEX_UNAVAILABLE: &str = "index_unavailable";
+const NOT_INDEXED: &str = "not_indexed";
+const SUSPECT: &str = "suspect";
+
+/// Number of remembered conversations, and of remembered unknown prefixes.
+const REMEMBERED: usize = 65_536;
+/// Time after which a report is requested again for a prefix that is still unknown.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Chooses engines for requests.
+#[derive(Debug)]
+pub(crate) struct Scheduler {
+    client: Client,
+    pub(crate) fleet: Arc<Fleet>,
+    tokenizer: Arc<EngineTokenizer>,
+    /// The engine and the prompt length of each conversation's last request.
+    conversations: Cache<u64, (String, u64)>,
+    /// Prefixes that were sent to a stream that the index knows only in part, with the time of the last report.
+    unknown_prefixes: Cache<u64, Option<Instant>>,
+}
+
+/// A prompt with its matches. The default is a request without a prompt.
+#[derive(Debug, Default)]
+pub(crate) struct MatchedPrompt {
+    prompt: Option<v1::Prompt>,
+    pub(crate) tokens: u64,
+    conversation: Option<u64>,
+    /// Matches by worker id, one for each rank.
+    matches: HashMap<String, Vec<v1::WorkerMatch>>,
+    /// Set if the choice lacks reliable matches.
+    pub(crate) blind: Option<&'static str>,
+}
+
+/// The engines for one request.
+#[derive(Debug)]
+pub(crate) struct Route {
+    /// The engine that computes the prompt.
+    pub(crate) prefill: RouteTarget,
+    /// The engine that decodes, if it is another one.
+    pub(crate) decode: Option<RouteTarget>,
+    /// The longest match of any engine, in tokens.
+    pub(crate) best_match: u64,
+}
+
+/// A chosen engine.
+#[derive(Debug)]
+pub(crate) struct RouteTarget {
+    pub(crate) engine: Arc<Backend>,
+    /// Its match and load at the time of the choice.
+    pub(crate) candidate: Candidate,
+    row: Option<v1::WorkerMatch>,
+}
+
+impl RouteTarget {
+    /// Returns the data-parallel rank that the request must name; `None` if the engine has one, or may choose.
+    pub(crate) fn rank(&self) -> Option<u32> {
+        self.row
+            .as_ref()
+            .filter(|row| row.matched_tokens > 0 && self.engine.has_ranks())
+            .map(|row| row.dp_rank)
+    }
+
+    /// Counts the request in the engine's load, with the part of the prompt that it has to compute.
+    pub(crate) fn add_request(&self, prompt_tokens: u64) -> LoadGuard {
+        self.engine.add_request(prompt_tokens.saturating_sub(self.candidate.cached), self.rank())
+    }
+}
+
+impl Route {
+    fn targets(&self) -> impl Iterator<Item = &RouteTarget> {
+        [&self.prefill].into_iter().chain(&self.decode)
+    }
+}
+
+fn has_state(row: &v1::WorkerMatch, state: TrustState) -> bool {
+    row.trust.as_ref().is_some_and(|trust| trust.state() == state)
+}
+
+fn cached_tokens(row: &v1::WorkerMatch) -> u64 {
+    weighted_tokens(row.matched_tokens, has_state(row, TrustState::Suspect))
+}
+
+impl MatchedPrompt {
+    /// Returns the match of an engine's rank with the lowest cost.
+    fn best_row(&self, engine: &Backend) -> Option<&v1::WorkerMatch> {
+        let mut rows = self.matches.get(&engine.worker)?.iter().filter(|row| engine.serves_rank(row.dp_rank));
+        if !engine.has_ranks() {
+            return rows.next();
+        }
+        rows.min_by_key(|row| engine.rank_cost(row.dp_rank) + self.tokens.saturating_sub(cached_tokens(row)))
+    }
+}
+
+impl Scheduler {
+    pub(crate) fn new(client: Client, tokenize_timeout: Duration) -> Self {
+        Self {
+            fleet: Fleet::new(client.clone()),
+            client,
+            tokenizer: EngineTokenizer::new(tokenize_timeout),
+            conversations: Cache::new(REMEMBERED),
+            unknown_prefixes: Cache::new(REMEMBERED),
+        }
+    }
+
+    /// Tokenizes a request's prompt and queries the index. Never fails. A model that no engine is registered with counts
+    /// as a LoRA adapter.
+    pub(crate) async fn match_prompt(
+        &self,
+        request: &RequestBody,
+        authorization: Option<&[u8]>,
+        engines: &[Arc<Backend>],
+    ) -> MatchedPrompt {
+        let authorization =
+            authorization.and_then(|value| Some((axum::http::header::AUTHORIZATION, value.try_into().ok()?)));
+        let tokenized = self.tokenizer.tokenize(request, HeaderMap::from_iter(authorization), engines).await;
+        let mut matched = MatchedPrompt {
+            tokens: tokenized.length,
+            conversation: tokenized.conversation,
+            ..MatchedPrompt::default()
+        };
+        let query = async {
+            let (token_ids_le, name) = (tokenized.ids?, request.get::<String>("model"));
+            let mut models = engines.iter().map(|engine| &engine.model).filter(|model| !model.is_empty());
+            let model = models
+                .clone()
+                .find(|model| Some(*model) == name.as_ref())
+                .or(models.next())
+                .ok_or(NOT_INDEXED)?
+                .clone();
+            let lora_name = name.filter(|name| *name != model);
+            let prompt = Some(v1::Prompt {
+                model,
+                lora_name,
+                token_ids_le,
+                cache_salt: request.get("cache_salt"),
+                ..v1::Prompt::default()
+            });
+            let Answer::Known(answer) = self
+                .client
+                .match_prompt(v1::MatchRequest { prompt: prompt.clone(), ..Default::default() })
+                .await
+            else {
+                return Err(INDEX_UNAVAILABLE);
+            };
+            matched.prompt = prompt;
+            for row in answer.workers {
+                matched.matches.entry(row.worker_id.clone()).or_default().push(row);
+            }
+            if answer.no_match.is_some_and(|why| why.reason != "short_prompt") {
+                return Err(NOT_INDEXED);
+            }
+            let rows = || {
+                engines
+                    .iter()
+                    .filter_map(|engine| matched.best_row(engine))
+                    .filter(|row| !has_state(row, TrustState::Pending))
+            };
+            rows().next().ok_or(NOT_INDEXED)?;
+            rows().find(|row| !has_state(row, TrustState::Suspect)).map(drop).ok_or(SUSPECT)
+        };
+        matched.blind = query.await.err();
+        matched
+    }
+
+    /// Returns the engines with the lowest cost. Without matches, a conversation counts as cached where it went last.
+    pub(crate) fn choose(&self, matched: &MatchedPrompt, engines: &[Arc<Backend>]) -> Option<Route> {
+        let last = matched
+            .blind
+            .and(matched.conversation)
+            .and_then(|conversation| self.conversations.get(&conversation));
+        let candidate = |engine: &Arc<Backend>| {
+            let guess = last.as_ref().filter(|(address, _)| *address == engine.address);
+            let guess = guess.map_or(0, |(_, tokens)| weighted_tokens(matched.tokens.min(*tokens), true));
+            engine.candidate(matched.best_row(engine).map_or(0, cached_tokens).max(guess))
+        };
+        let candidates: Vec<Candidate> = engines.iter().map(candidate).collect();
+        let target = |i: usize| RouteTarget {
+            engine: Arc::clone(&engines[i]),
+            candidate: candidates[i].clone(),
+            row: matched.best_row(&engines[i]).cloned(),
+        };
+        let Choice { prefill, decode } = choose(matched.tokens, &candidates)?;
+        let best_match = candidates.iter().map(|candidate| candidate.cached).max().unwrap_or(0);
+        Some(Route { prefill: target(prefill), decode: decode.map(target), best_match })
+    }
+
+    /// Counts the prompt as cached at the chosen engines until they announce it. `sends_rank` says whether the engines
+    /// get [`RouteTarget::rank`]. Without it, an engine chooses the rank itself.
+    pub(crate) fn record(&self, matched: &MatchedPrompt, route: &Route, sends_rank: bool) -> RoutedGuard {
+        if let Some(conversation) = matched.conversation {
+            self.conversations.insert(conversation, (route.prefill.engine.address.clone(), matched.tokens));
+        }
+        let targets = route
+            .targets()
+            .filter(|target| !target.engine.has_ranks() || sends_rank && target.rank().is_some());
+        let routed = targets
+            .filter_map(|target| Some(self.client.routed(matched.prompt.as_ref()?, target.row.as_ref()?)));
+        RoutedGuard { client: self.client.clone(), routed: routed.collect() }
+    }
+
+    /// Returns true if the engine should report this request's cache hit.
+    ///
+    /// An index that missed an engine's first events never learns the prefixes that stay cached. Such a prefix shows when
+    /// a second request has the same first unknown block, because the first request would have stored it.
+    pub(crate) fn needs_report(&self, matched: &MatchedPrompt, route: &Route) -> bool {
+        // Both engines of a pair get the same request.
+        let accepts = |target: &RouteTarget| {
+            target.engine.accepts_reports
+                && target.row.as_ref().is_some_and(|row| has_state(row, TrustState::Rebuilding))
+        };
+        let (true, Some(prompt), Some(row)) =
+            (route.targets().all(accepts), &matched.prompt, &route.prefill.row)
+        else {
+            return false;
+        };
+        // Unlike `matched_tokens`, the tiers do not include routed prompts.
+        let known = row.tiers.iter().find(|tier| tier.tier == "device").map_or(0, |tier| tier.prefix_tokens);
+        let Some(prefix) = prompt.token_ids_le.get(..4 * (known as usize + row.block_size as usize)) else {
+            return false;
+        };
+        let mut hasher = Xxh3::new();
+        (&row.worker_id, row.dp_rank, &prompt.lora_name, &prompt.cache_salt, prefix).hash(&mut hasher);
+        let (key, now) = (hasher.finish(), Instant::now());
+        let seen = self.unknown_prefixes.get(&key);
+        let is_due = seen.is_some_and(|reported| reported.is_none_or(|at| now > at + REPORT_INTERVAL));
+        if seen.is_none() || is_due {
+            self.unknown_prefixes.insert(key, is_due.then_some(now));
+        }
+        is_due
+    }
+}
+
+/// Routed prompts that are withdrawn on drop: the engine refused the request, or the client left before the response.
+#[derive(Debug)]
+pub(crate) struct RoutedGuard {
+    client: Client,
+    routed: Vec<Routed>,
+}
+
+impl RoutedGuard {
+    /// Keeps the prompts, because the engine has accepted the request.
+    pub(crate) fn confirm(mut self) {
+        self.routed.clear();
+    }
+}
+
+impl Drop for RoutedGuard {
+    fn drop(&mut self) {
+        self.routed.drain(..).for_each(|routed| self.client.not_routed(routed));
+    }
+}
