@@ -145,7 +145,12 @@ pub(crate) async fn until(server: &Server, path: &str, question: &Value, wanted:
     let begun = Instant::now();
     loop {
         let (status, answer) = server.post(path, question).await;
-        if (status, &answer) == (200, wanted) {
+        // A stream's status follows its blocks.
+        let mut streams = server.running.node().list_workers().into_iter().flat_map(|worker| worker.streams);
+        let is_settled = streams.all(|stream| {
+            !["not applied yet", "has sent nothing"].iter().any(|text| stream.trust.reason.contains(text))
+        });
+        if (status, &answer) == (200, wanted) && is_settled {
             return;
         }
         assert!(begun.elapsed() < Duration::from_secs(10), "{status} {answer}\nnot {wanted}");

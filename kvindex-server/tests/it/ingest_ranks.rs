@@ -61,8 +61,8 @@ fn registered_ranks_on_one_port_are_followed_separately() {
         let (_engine, follower) = follow(&[0, 1, 2], &publishing);
         for rank in 0..3 {
             assert_eq!(holders(&follower, rank), [(rank, 4 * BLOCKS as usize)], "{publishing:?}");
-            let trust = follower.trust(rank as usize);
-            assert_eq!(trust.state, TrustState::Live, "{publishing:?}: {trust:?}");
+            follower
+                .wait("the rank is live", |follower| follower.trust(rank as usize).state == TrustState::Live);
         }
     }
 }
@@ -72,11 +72,12 @@ fn unregistered_ranks_on_a_port_are_ignored_and_reported() {
     // The stream's own rank is followed if it publishes there, otherwise the first one received.
     for (publishing, followed) in [([0, 1], 0), ([1, 0], 0), ([3, 2], 3)] {
         let (_engine, follower) = follow(&[0], &publishing);
+        follower
+            .wait("the warning", |follower| follower.trust(0).reason.contains("several data-parallel ranks"));
         let trust = follower.trust(0);
         assert_eq!(holders(&follower, followed), [(0, 4 * BLOCKS as usize)], "{publishing:?}: {trust:?}");
         let other = publishing.into_iter().find(|rank| *rank != followed).unwrap();
         assert!(holders(&follower, other).is_empty(), "{publishing:?}");
-        assert!(trust.reason.contains("several data-parallel ranks"), "{publishing:?}: {trust:?}");
         // The mixed numbers of two ranks do not count as restarts. At most one generation starts, if another rank was
         // received first.
         assert!(trust.generation.0 <= 1, "{publishing:?}: {trust:?}");
