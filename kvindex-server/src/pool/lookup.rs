@@ -89,7 +89,7 @@ impl PoolLookup {
     pub(crate) async fn run(self, workers: Vec<&WorkerMatch>, wait_limit: Option<Duration>) -> PoolAnswer {
         let Self { pool, began, input } = self;
         // Leaves time for the timer's delay, the index and the response.
-        let timeout = (pool.config.timeout * 4 / 5).min(wait_limit.unwrap_or(Duration::MAX));
+        let timeout = (pool.config.timeout * 7 / 10).min(wait_limit.unwrap_or(Duration::MAX));
         let starts = workers.into_iter().filter_map(|worker| pool.start_of(worker)).chain([0]).collect();
         let lookup = async {
             let (master, digests) = input?;

@@ -2,12 +2,12 @@
 
 use axum::body::{Body, Bytes};
 use axum::http::{Request, StatusCode};
+use foldhash::HashMap;
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::net::{HostPort, HttpClient};
 
 /// Time in which a master must answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Bytes of keys after which another request starts. URLs are limited to 64 KiB.
-const REQUEST_BYTES: usize = 60_000;
+/// Bytes of keys after which another request starts. The master answers several requests in parallel.
+const REQUEST_BYTES: usize = 20_000;
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'@').remove(b':').remove(b'_').remove(b'-').remove(b'.');
 
@@ -99,7 +99,8 @@ impl Master {
     async fn batch_query(&self, list: String, keys: &[String]) -> Result<Vec<Option<SegmentHosts>>, String> {
         let body = self.get(&format!("/batch_query_keys?keys={list}"), MAX_RESPONSE_BYTES).await?;
         let malformed = || self.error("malformed response to /batch_query_keys");
-        let response: BatchQueryResponse<'_> = serde_json::from_slice(&body).map_err(|_| malformed())?;
+        let text = std::str::from_utf8(&body).map_err(|_| malformed())?;
+        let response: BatchQueryResponse<'_> = serde_json::from_str(text).map_err(|_| malformed())?;
         let host = |replica: &MemoryReplica<'_>| {
             let host = replica.endpoint.rsplit_once(':').map_or(&*replica.endpoint, |(host, _)| host);
             Arc::from(host.trim_matches(['[', ']']))
