@@ -197,7 +197,7 @@ impl Exchange {
         }
     }
 
-    /// Answers the client instead of an engine.
+    /// The gateway sends this response to the client and calls no engine.
     pub(super) fn refuse(&mut self, refusal: &PickRefusal) {
         let reason = refusal.reason;
         let mut headers = vec![
