@@ -20,7 +20,7 @@ const PACKAGES: [(&str, &str); 4] = [
 const ENCODED: &str = ".kvindex.v1.MatchResponse";
 
 /// Messages sent by clients. Unknown JSON fields are rejected, so that a mistyped name is not silently ignored.
-const REQUESTS: [&str; 21] = [
+const REQUESTS: [&str; 23] = [
     "ClusterStatusRequest",
     "RemoveNodeRequest",
     "SetVoterRequest",
@@ -33,6 +33,8 @@ const REQUESTS: [&str; 21] = [
     "ExplainRequest",
     "ListWorkersRequest",
     "HotPrefixesRequest",
+    "ReportRouteRequest",
+    "HitsRequest",
     "WatchRequest",
     "RegisterRequest",
     "UnregisterRequest",

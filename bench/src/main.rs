@@ -107,6 +107,8 @@ enum Task {
     },
     /// Routing with kvindex compared with other policies, on a published trace with simulated engines
     Routing(routing::RoutingArgs),
+    /// Accuracy of `kvindex hits`, on a published trace with simulated engines
+    Hits(routing::hits::HitsArgs),
     /// Memory and CPU time of a node, compared with the formulas of docs/sizing.md
     Sizing {
         /// Number of (block, owner) entries
@@ -221,6 +223,7 @@ fn main() -> anyhow::Result<()> {
             publish(&runtime.block_on(overload::run(program, plan))?, out.as_deref())
         }
         Some(Task::Routing(args)) => publish(&routing::run(&args)?, args.out.as_deref()),
+        Some(Task::Hits(args)) => publish(&routing::hits::run(&args)?, args.out.as_deref()),
         Some(Task::Sizing { entries, seconds, program }) => {
             let program = program.map_or_else(replication::program, Ok)?;
             let time = std::time::Duration::from_secs(seconds);

@@ -279,6 +279,48 @@ tests:
               description: 'Queries by engine hashes do not find the blocks of these engines.'
               runbook_url: 'docs/runbook.md#kvindexhashesdiffer'
               summary: 'The block hashes of 2 streams differ from their registered hash profile'
+  - name: routers query other prompts than engines store
+    interval: 1m
+    input_series:
+      - series: 'kvindex_prompt_checks_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",result="ok"}'
+        values: '0+30x60'
+      - series: 'kvindex_prompt_checks_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",result="prompt_mismatch"}'
+        values: '0+10x60'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: KvindexPromptMismatch
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-peers'
+              model: 'llama'
+              namespace: 'ai-inference'
+              severity: 'warning'
+              tenant: 'default'
+            exp_annotations:
+              description: "The router's matches are too short. Its chat template, tokenizer, salt or adapter differs from the engine's."
+              runbook_url: 'docs/runbook.md#kvindexpromptmismatch'
+              summary: 'Router and engines of llama see different prompts in 25% of the requests'
+  - name: engines serve prompts without events
+    interval: 1m
+    input_series:
+      - series: 'kvindex_prompt_checks_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",result="ok"}'
+        values: '0+30x60'
+      - series: 'kvindex_prompt_checks_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",result="stale_stream"}'
+        values: '0+10x60'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: KvindexServedPromptsMissing
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-peers'
+              model: 'llama'
+              namespace: 'ai-inference'
+              severity: 'warning'
+              tenant: 'default'
+            exp_annotations:
+              description: "Engines serve prompts, but their streams deliver no events for them."
+              runbook_url: 'docs/runbook.md#kvindexservedpromptsmissing'
+              summary: 'The index lacks the events of 25% of the requests to llama'
   - name: the number of workers falls from four to one
     interval: 1m
     input_series:
@@ -836,6 +878,12 @@ tests:
         values: '0x150'
       - series: 'kvindex_ingest_hash_checks{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",state="matches"}'
         values: '9x150'
+      - series: 'kvindex_prompt_checks_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",result="ok"}'
+        values: '0+200x150'
+      - series: 'kvindex_prompt_checks_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",result="prompt_mismatch"}'
+        values: '0+1x150'
+      - series: 'kvindex_prompt_checks_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",result="stale_stream"}'
+        values: '0+1x150'
       - series: 'kvindex_index_workers{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
         values: '4x60 3x90'
       - series: 'kvindex_discovery_condition{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",condition="forbidden"}'
@@ -923,6 +971,8 @@ tests:
       - {eval_time: 140m, alertname: KvindexEventsUnreadable, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexUnexpectedPublisher, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexHashesDiffer, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexPromptMismatch, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexServedPromptsMissing, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexWorkerCountDropped, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexDiscoveryProblem, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexIndexSizesDiffer, exp_alerts: []}

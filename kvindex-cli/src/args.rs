@@ -7,8 +7,8 @@ use std::process::ExitCode;
 
 pub(crate) use crate::demo::Output;
 use crate::{
-    ask, cluster, config, connect, demo, discover, doctor, dump, explain, help, man, output, picker, pool,
-    replay, router, serve, token, top, watch, workers,
+    ask, cluster, config, connect, demo, discover, doctor, dump, explain, help, hits, man, output, picker,
+    pool, replay, router, serve, token, top, watch, workers,
 };
 
 /// KV-cache index for LLM inference routers: shows how much of a prompt each worker has cached.
@@ -46,6 +46,11 @@ pub(crate) enum Command {
     Match(Box<ask::MatchArgs>),
     /// Show where each worker's match ends, and why
     Explain(Box<explain::ExplainArgs>),
+    /// Explain the cache hit rate of all traffic, and what would raise it
+    ///
+    /// Sorts the prompt tokens of all nodes' queries by what became of them. Without queries, shows what cache-aware
+    /// routing would have saved. The numbers are estimates from samples.
+    Hits(hits::HitsArgs),
     /// Show live statistics of a node's workers, shards and queries
     Top(Box<top::TopArgs>),
     /// List registered workers and their event streams

@@ -7,7 +7,7 @@ use crate::args::Cli;
 /// Sections of the command list.
 const SECTIONS: [(&str, &[&str]); 5] = [
     ("Run", &["demo", "serve", "picker", "router"]),
-    ("Query", &["match", "explain", "top", "watch"]),
+    ("Query", &["match", "explain", "hits", "top", "watch"]),
     ("Workers", &["workers", "register", "unregister", "clear", "discover"]),
     ("Operate", &["doctor", "cluster", "config", "pool", "token"]),
     ("Tools", &["replay", "dump", "completions", "man"]),
@@ -19,7 +19,7 @@ const ADVANCED_FLAGS: &str = "ca client-cert client-key server-name timeout toke
     gap-policy topic";
 
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 37] = [
+const EXAMPLES: [(&[&str], &str); 38] = [
     (&["serve"], "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml"),
     (&["demo"], "kvindex demo --stay --listen 127.0.0.1:9590"),
     (
@@ -34,6 +34,7 @@ const EXAMPLES: [(&[&str], &str); 37] = [
          kvindex explain --model llama --tokens-file prompt.json --worker vllm-0 --table\n  \
          kvindex explain --model llama --prompts requests.jsonl",
     ),
+    (&["hits"], "kvindex hits\n  kvindex hits --model llama --minutes 1440 --output json"),
     (&["top"], "kvindex top --sort lag\n  kvindex top --once --filter suspect"),
     (&["picker"], "kvindex picker try"),
     (&["picker", "try"], "kvindex picker try"),

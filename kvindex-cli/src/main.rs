@@ -14,6 +14,7 @@ mod explain;
 mod failure;
 mod hash_args;
 mod help;
+mod hits;
 mod man;
 mod output;
 mod paint;
@@ -53,6 +54,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Demo(args) => demo::run(args, output),
         Command::Match(args) => ask::run(*args, output),
         Command::Explain(args) => explain::run(&args, output),
+        Command::Hits(args) => hits::run(args, output),
         Command::Top(args) => top::run(&args, output),
         Command::Workers(args) => workers::list(args, output),
         Command::Register(args) => workers::register(*args, output),

@@ -13,7 +13,8 @@
 //! With several nodes ([`ClientConfig::of`]) the client prefers the node with the lowest expected latency, uses another
 //! one if a call fails or is slow, and excludes failing nodes; [`Client::stats`] reports their state.
 //! [`Client::follow`] watches changes and continues at another node when one ends. [`Client::routed`] makes a routed
-//! prompt count as cached before its engine reports the blocks.
+//! prompt count as cached before its engine reports the blocks. With [`Client::served`], it also provides the data
+//! for [`Client::hits`].
 //!
 //! ```no_run
 //! use kvindex_client::{Answer, Client, ClientConfig, PromptTokens};
@@ -37,6 +38,7 @@ mod calls;
 mod cluster;
 mod config;
 mod error;
+mod hits;
 mod pool;
 mod prompt;
 mod routing;

@@ -75,6 +75,20 @@ impl Command {
         Self::Register(Box::new(worker), Registration::default())
     }
 
+    /// Returns the worker that the command changes.
+    #[must_use]
+    pub fn worker(&self) -> &WorkerId {
+        match self {
+            Self::Register(spec, _) => &spec.id,
+            Self::Unregister { worker } => worker,
+            Self::Events(StreamEvents { stream, .. })
+            | Self::NewGeneration { stream, .. }
+            | Self::Gap { stream, .. }
+            | Self::Clear { stream, .. } => &stream.worker,
+            Self::Forget(blocks) => &blocks.stream.worker,
+        }
+    }
+
     /// Returns the stream that the command changes; `None` for commands about a whole worker.
     #[must_use]
     pub fn stream(&self) -> Option<&StreamId> {

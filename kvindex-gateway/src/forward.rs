@@ -130,10 +130,12 @@ pub(crate) fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
 
 /// Wraps the response so that the engines' load is released when its body ends or the client disconnects.
 pub(crate) fn with_load_guards(response: Response, mut guards: Vec<LoadGuard>) -> Response {
+    inspect_body(response, move |_| guards.iter_mut().for_each(LoadGuard::mark_prefilled))
+}
+
+/// Calls `inspect` for each piece of the body, and drops it with the body.
+pub(crate) fn inspect_body(response: Response, mut inspect: impl FnMut(&[u8]) + Send + 'static) -> Response {
     response.map(|body| {
-        Body::from_stream(body.into_data_stream().map(move |chunk| {
-            guards.iter_mut().for_each(LoadGuard::mark_prefilled);
-            chunk
-        }))
+        Body::from_stream(body.into_data_stream().map(move |piece| piece.inspect(|piece| inspect(piece))))
     })
 }

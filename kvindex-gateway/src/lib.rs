@@ -24,6 +24,7 @@ mod router;
 pub mod testbed;
 mod tokens;
 pub mod try_out;
+mod usage;
 
 pub use fleet::{Backend, Fleet};
 pub use router::{Router, RouterOptions};

@@ -14,6 +14,7 @@ use crate::choose::{Candidate, Choice, choose, weighted_tokens};
 use crate::fleet::{Backend, Fleet, LoadGuard};
 use crate::request::RequestBody;
 use crate::tokens::EngineTokenizer;
+use crate::usage::UsageReporter;
 
 /// Why the index cannot be relied on for a request with token ids.
 pub(crate) const NO_MATCHES: [&str; 3] = [INDEX_UNAVAILABLE, NOT_INDEXED, SUSPECT];
@@ -36,6 +37,8 @@ pub(crate) struct Scheduler {
     conversations: Cache<u64, (String, u64)>,
     /// Prefixes that were sent to a stream that the index knows only in part, with the time of the last report.
     unknown_prefixes: Cache<u64, Option<Instant>>,
+    /// Workers that have returned `cached_tokens`.
+    reporting_workers: Arc<Cache<String, ()>>,
 }
 
 /// A prompt with its matches. The default is a request without a prompt.
@@ -118,6 +121,7 @@ impl Scheduler {
             tokenizer: EngineTokenizer::new(tokenize_timeout),
             conversations: Cache::new(REMEMBERED),
             unknown_prefixes: Cache::new(REMEMBERED),
+            reporting_workers: Arc::new(Cache::new(REMEMBERED)),
         }
     }
 
@@ -156,7 +160,11 @@ impl Scheduler {
             });
             let Answer::Known(answer) = self
                 .client
-                .match_prompt(v1::MatchRequest { prompt: prompt.clone(), ..Default::default() })
+                .match_prompt(v1::MatchRequest {
+                    prompt: prompt.clone(),
+                    will_report: true,
+                    ..Default::default()
+                })
                 .await
             else {
                 return Err(INDEX_UNAVAILABLE);
@@ -209,12 +217,23 @@ impl Scheduler {
         if let Some(conversation) = matched.conversation {
             self.conversations.insert(conversation, (route.prefill.engine.address.clone(), matched.tokens));
         }
-        let targets = route
+        let knows_rank =
+            |target: &&RouteTarget| !target.engine.has_ranks() || sends_rank && target.rank().is_some();
+        let routed = route
             .targets()
-            .filter(|target| !target.engine.has_ranks() || sends_rank && target.rank().is_some());
-        let routed = targets
+            .filter(knows_rank)
             .filter_map(|target| Some(self.client.routed(matched.prompt.as_ref()?, target.row.as_ref()?)));
-        RoutedGuard { client: self.client.clone(), routed: routed.collect() }
+        let sampled =
+            route.prefill.row.as_ref().filter(|row| row.sample_id != 0 && knows_rank(&&route.prefill));
+        let reporter = sampled.map(|row| {
+            Box::new(UsageReporter {
+                client: self.client.clone(),
+                row: row.clone(),
+                reporting_workers: route.decode.is_none().then(|| Arc::clone(&self.reporting_workers)),
+                tail: Vec::new(),
+            })
+        });
+        RoutedGuard { client: self.client.clone(), routed: routed.collect(), reporter }
     }
 
     /// Returns true if the engine should report this request's cache hit.
@@ -254,12 +273,14 @@ impl Scheduler {
 pub(crate) struct RoutedGuard {
     client: Client,
     routed: Vec<Routed>,
+    reporter: Option<Box<UsageReporter>>,
 }
 
 impl RoutedGuard {
-    /// Keeps the prompts, because the engine has accepted the request.
-    pub(crate) fn confirm(mut self) {
+    /// Keeps the prompts, because the engine has accepted the request. Returns a reporter if the index has sampled it.
+    pub(crate) fn confirm(mut self) -> Option<Box<UsageReporter>> {
         self.routed.clear();
+        self.reporter.take()
     }
 }
 

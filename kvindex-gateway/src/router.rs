@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::fleet::{Backend, Fleet};
-use crate::forward::{ForwardError, Forwarder, with_load_guards, without_hop_by_hop};
+use crate::forward::{ForwardError, Forwarder, inspect_body, with_load_guards, without_hop_by_hop};
 use crate::headers::{DECODE, MATCHED, PREFILL, UNKNOWN, WORKER, is_reserved};
 use crate::request::{MAX_BODY, RequestBody, TRANSFER, error_body};
 use crate::route::{Route, RouteTarget, Scheduler};
@@ -218,11 +218,15 @@ async fn complete(State(router): State<Arc<Router>>, uri: Uri, headers: HeaderMa
             None => router.forward_single(&call, &route.prefill).await,
             Some(decode) => router.forward_pair(&call, &route.prefill, decode).await,
         };
-        if sent.as_ref().is_ok_and(|answer| answer.status().is_success()) {
-            routed.confirm();
-        }
         match sent {
-            Ok(answer) => return with_route_headers(answer, &route, matched.blind),
+            Ok(mut answer) => {
+                if answer.status().is_success()
+                    && let Some(mut reporter) = routed.confirm()
+                {
+                    answer = inspect_body(answer, move |piece| reporter.read(piece));
+                }
+                return with_route_headers(answer, &route, matched.blind);
+            }
             Err(failure) => {
                 failed = failure.reason;
                 left = (left - 1).min(failure.max_retries);

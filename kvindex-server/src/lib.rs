@@ -11,6 +11,7 @@ pub mod discovery;
 mod file_watcher;
 #[doc(hidden)]
 pub mod fuzz;
+pub mod hits;
 pub mod ingest;
 pub mod net;
 pub mod node;

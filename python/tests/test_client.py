@@ -84,6 +84,19 @@ class WithANode(unittest.TestCase):
             self.assertEqual(self.client.register(v1.RegisterRequest(worker_id=worker, model="llama")), "created")
             self.assertEqual(self.client.publish(stored(worker, blocks)).applied_seq, 0)
 
+    def test_both_clients_report_routes_from_their_second_query_on(self) -> None:
+        async def route() -> None:
+            async with AsyncClient(self.client.settings) as client:
+                for _ in range(2):
+                    self.client.served(self.client.match_tokens("llama", range(4 * BLOCK)).workers[0], 2 * BLOCK)
+                    client.routed((await client.match_tokens("llama", range(4 * BLOCK))).workers[1])
+                # Reused, unused, at the chosen worker, elsewhere, unreported.
+                while [b.tokens // BLOCK for b in (await client.hits()).models[0].bins[:5]] != [2, 1, 1, 2, 6]:
+                    await asyncio.sleep(0.02)
+
+        asyncio.run(asyncio.wait_for(route(), 60))
+        self.assertEqual(self.client.hits(model="llama").models[0].prompt_tokens, 16 * BLOCK)
+
     def test_tokens_and_hashes_find_the_longest_prefix(self) -> None:
         tokens = range(64)
         for form in (tokens, list(tokens), array("I", tokens).tobytes()):

@@ -84,7 +84,6 @@ impl<'a> Engine<'a> {
     }
 
     /// Returns the number of leading blocks of a prompt that are cached.
-    #[cfg(test)]
     pub(super) fn prefix(&self, blocks: &[u64]) -> usize {
         self.cache.prefix(blocks)
     }

@@ -3,16 +3,21 @@
 //! routers do. Sockets and the sequencer are left out: no events are lost here, and both are measured elsewhere.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 
 use kvindex_core::{
     Batch, BatchSeq, BlockHasher, Command, DpRank, EngineProfile, Generation, Index, Query, Registration,
-    Scratch, StreamEvents, StreamId, WorkerId, WorkerSpec, find_matches,
+    Scratch, StreamEvents, StreamId, WorkerId, WorkerMatch, WorkerSpec, find_matches,
 };
 use kvindex_recording::splitmix64;
+use kvindex_server::hits::ModelHits;
 use kvindex_server::ingest::decode::decode;
 use rmp::encode::{ValueWriteError, write_array_len, write_f64, write_nil, write_str, write_uint};
 
-const MODEL: &str = "trace";
+use super::engine::EngineEvent;
+use super::trace::{BLOCK_TOKENS, Request};
+
+pub(super) const MODEL: &str = "trace";
 /// Tokens per block in events and queries, instead of the trace's 512. The cost of the index does not depend on it, and
 /// decoding and hashing are measured elsewhere.
 const TOKENS: u64 = 16;
@@ -33,9 +38,25 @@ pub(super) struct IndexFeed {
     tokens: Vec<u32>,
     /// Stored and removed blocks that reached the index.
     pub(super) applied: u64,
+    /// Statistics that get the changes of the index.
+    pub(super) nodes: Vec<NodeStatistics>,
+}
+
+/// The hit statistics of one node.
+pub(super) struct NodeStatistics {
+    pub(super) hits: ModelHits,
+    /// How many times faster than in the simulation the requests arrive by the node's clock.
+    pub(super) speed_up: f64,
+}
+
+impl NodeStatistics {
+    pub(super) fn clock_ms(&self, now: f64) -> u64 {
+        (now * 1e3 / self.speed_up) as u64
+    }
 }
 
 struct Worker {
+    spec: Arc<WorkerSpec>,
     stream: StreamId,
     profile: EngineProfile,
     next: u64,
@@ -49,9 +70,14 @@ impl IndexFeed {
             let id = WorkerId::new(format!("engine-{number}"))?;
             let spec = WorkerSpec::new(id.clone(), MODEL);
             let profile = spec.profile();
-            index.apply(&Command::register(spec));
+            index.apply(&Command::register(spec.clone()));
             numbers.insert(id.clone(), number);
-            workers.push(Worker { stream: StreamId { worker: id, dp_rank: DpRank(0) }, profile, next: 0 });
+            workers.push(Worker {
+                spec: spec.into(),
+                stream: StreamId { worker: id, dp_rank: DpRank(0) },
+                profile,
+                next: 0,
+            });
         }
         Ok(Self {
             index,
@@ -63,11 +89,30 @@ impl IndexFeed {
             scratch: Scratch::default(),
             tokens: Vec::new(),
             applied: 0,
+            nodes: Vec::new(),
         })
     }
 
-    /// Publishes stored blocks of an engine.
-    pub(super) fn stored(&mut self, now: f64, engine: usize, blocks: &[u64], parent: Option<u64>) {
+    pub(super) fn spec(&self, engine: usize) -> &WorkerSpec {
+        &self.workers[engine].spec
+    }
+
+    pub(super) fn find(&self, query: &Query<'_>) -> Vec<WorkerMatch> {
+        find_matches(&self.index.reader(), query, &mut Scratch::default())
+            .map(|found| found.workers)
+            .unwrap_or_default()
+    }
+
+    /// Publishes an engine's event if it changes the cache.
+    pub(super) fn publish(&mut self, now: f64, engine: usize, event: &EngineEvent) {
+        match event {
+            EngineEvent::Stored { blocks, parent } => self.stored(now, engine, blocks, *parent),
+            EngineEvent::Removed { blocks } => self.removed(now, engine, blocks),
+            EngineEvent::FirstToken { .. } | EngineEvent::Finished { .. } => {}
+        }
+    }
+
+    fn stored(&mut self, now: f64, engine: usize, blocks: &[u64], parent: Option<u64>) {
         self.tokens.clear();
         self.tokens.extend(blocks.iter().flat_map(|block| tokens_of(*block)));
         let mut payload = Vec::with_capacity(64 + self.tokens.len() * 5);
@@ -76,8 +121,7 @@ impl IndexFeed {
         self.coming.push_back((now + self.delay_s, engine, payload));
     }
 
-    /// Publishes removed blocks of an engine.
-    pub(super) fn removed(&mut self, now: f64, engine: usize, blocks: &[u64]) {
+    fn removed(&mut self, now: f64, engine: usize, blocks: &[u64]) {
         let mut payload = Vec::new();
         let _ = write_removed(&mut payload, now, blocks);
         self.coming.push_back((now + self.delay_s, engine, payload));
@@ -100,20 +144,29 @@ impl IndexFeed {
         Ok(())
     }
 
-    fn apply_until(&mut self, now: f64) -> anyhow::Result<()> {
+    pub(super) fn apply_until(&mut self, now: f64) -> anyhow::Result<()> {
         while self.coming.front().is_some_and(|(at, ..)| *at <= now) {
             let Some((at, engine, payload)) = self.coming.pop_front() else { break };
             let Some(worker) = self.workers.get_mut(engine) else { continue };
             let decoded = decode(&payload)?;
             let changes = decoded.seal(&worker.profile, &mut self.hasher);
-            let outcome = self.index.apply(&Command::Events(StreamEvents {
+            let command = Command::Events(StreamEvents {
                 stream: worker.stream.clone(),
                 generation: Generation(0),
                 at_ms: (at * 1e3) as u64,
                 payload_digest: None,
                 registration: Registration::default(),
                 batches: vec![Batch { seq: BatchSeq(worker.next), changes }].into(),
-            }));
+            });
+            let mut collectors =
+                Vec::from_iter(self.nodes.iter().map(|node| node.hits.collector(Arc::clone(&worker.spec))));
+            let outcome = self.index.apply_observed(&command, &mut |event| {
+                collectors.iter_mut().for_each(|changes| changes.record(event));
+            });
+            for (node, mut changes) in self.nodes.iter().zip(collectors) {
+                changes.read_capacity(&self.index.reader());
+                node.hits.apply(&changes, node.clock_ms(at));
+            }
             worker.next += 1;
             let lost = outcome.orphaned + outcome.refused + outcome.removed_unknown + outcome.copies;
             anyhow::ensure!(lost == 0, "the index lost events of engine {engine}: {outcome:?}");
@@ -121,6 +174,17 @@ impl IndexFeed {
         }
         Ok(())
     }
+}
+
+/// Converts a length in the trace to one in queries, with as many whole and partial blocks.
+pub(super) fn scaled(tokens: u64) -> u64 {
+    tokens / BLOCK_TOKENS * TOKENS + (tokens % BLOCK_TOKENS * (TOKENS - 1)).div_ceil(BLOCK_TOKENS)
+}
+
+/// Returns a request's tokens, including those of its partial block.
+pub(super) fn prompt_of(request: &Request) -> Vec<u32> {
+    let tokens = request.blocks.iter().chain([&u64::MAX]).flat_map(|block| tokens_of(*block));
+    tokens.take(scaled(request.tokens) as usize).collect()
 }
 
 /// Derives a block's tokens from its hash, because the trace has no tokens.

@@ -5,6 +5,7 @@ mod cache;
 mod engine;
 mod figures;
 mod guess;
+pub(crate) mod hits;
 mod index_feed;
 mod page;
 mod plot;
@@ -90,8 +91,7 @@ pub(crate) fn run(args: &RoutingArgs) -> anyhow::Result<String> {
     let mut measured = Vec::new();
     for path in &args.trace {
         let requests = trace::read(path, args.requests)?;
-        let name = path.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
-        let name = name.trim_end_matches(".gz").trim_end_matches(".jsonl").to_owned();
+        let name = trace::name(path);
         measured.push(TraceResults { runs: scenarios.run(&name, &requests)?, name, requests });
     }
     if let Some(file) = &args.plot {

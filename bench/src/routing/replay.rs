@@ -3,6 +3,7 @@
 use kvindex_gateway::picker::SCRAPE_INTERVAL;
 
 use super::engine::{Engine, EngineEvent, Speed};
+use super::hits::HitObserver;
 use super::router::{Router, Setup};
 use super::trace::Request;
 
@@ -42,6 +43,7 @@ struct Replay<'a> {
     arrivals: Arrivals,
     engines: Vec<Engine<'a>>,
     router: Router<'a>,
+    observer: Option<&'a mut HitObserver>,
     coming: usize,
     running: usize,
     now: f64,
@@ -57,12 +59,14 @@ pub(super) fn replay(
     setup: Setup,
     pace: Speed,
     arrivals: Arrivals,
+    observer: Option<&mut HitObserver>,
 ) -> anyhow::Result<Replayed> {
     let mut replay = Replay {
         requests,
         arrivals,
         engines: (0..setup.engines).map(|_| Engine::new(pace, setup.cache_blocks)).collect(),
         router: Router::new(setup, requests, sessions)?,
+        observer,
         coming: 0,
         running: 0,
         now: 0.0,
@@ -119,6 +123,9 @@ impl Replay<'_> {
         self.coming += 1;
         self.running += 1;
         let choice = self.router.choose(time, request)?;
+        if let Some(observer) = &mut self.observer {
+            observer.routed(time, request, choice.engine, &self.engines)?;
+        }
         if let Some(open) = self.open.get_mut(request.number) {
             *open = Some(Served {
                 engine: choice.engine,
@@ -141,6 +148,9 @@ impl Replay<'_> {
     fn handle_events(&mut self, engine: usize, happenings: &[EngineEvent]) {
         for happening in happenings {
             self.router.handle_event(self.now, engine, happening);
+            if let Some(observer) = &mut self.observer {
+                observer.handle_event(self.now, engine, happening, &self.engines);
+            }
             match happening {
                 EngineEvent::FirstToken { request, saved } => {
                     if let Some(Some(open)) = self.open.get_mut(*request) {

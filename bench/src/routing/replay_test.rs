@@ -46,7 +46,7 @@ fn conversations(turns: usize, seed: u64) -> Vec<Request> {
 fn run(policy: Policy, pace: Speed, arrivals: Arrivals) -> (Figures, Replayed) {
     let requests = conversations(200, 3);
     let sessions = sessions(&requests);
-    let replayed = replay(&requests, &sessions, Setup { policy, ..SETUP }, pace, arrivals).unwrap();
+    let replayed = replay(&requests, &sessions, Setup { policy, ..SETUP }, pace, arrivals, None).unwrap();
     let served: Vec<Served> = replayed.served.iter().flatten().copied().collect();
     (Figures::of(&served, SETUP.engines), replayed)
 }
@@ -96,11 +96,11 @@ fn delayed_events_are_not_counted() {
     let requests = conversations(200, 3);
     let sessions = sessions(&requests);
     let setup = Setup { delay_s: 1e9, ..SETUP };
-    let late = replay(&requests, &sessions, setup, PACE, Arrivals::Faster(1.0)).unwrap();
+    let late = replay(&requests, &sessions, setup, PACE, Arrivals::Faster(1.0), None).unwrap();
     assert_eq!(late.applied, 0);
     assert!(late.served.iter().flatten().all(|served| served.believed == 0));
     let setup = Setup { policy: Policy::KvindexSpeculative, ..setup };
-    let own = replay(&requests, &sessions, setup, PACE, Arrivals::Faster(1.0)).unwrap();
+    let own = replay(&requests, &sessions, setup, PACE, Arrivals::Faster(1.0), None).unwrap();
     assert!(
         own.served.iter().flatten().any(|served| served.believed > 0),
         "own requests are counted at once"

@@ -207,15 +207,8 @@ impl<'a> Router<'a> {
                     load.running -= 1;
                 }
             }
-            EngineEvent::Stored { blocks, parent } => {
-                if let Some(index) = &mut self.index {
-                    index.stored(now, engine, blocks, *parent);
-                }
-            }
-            EngineEvent::Removed { blocks } => {
-                if let Some(index) = &mut self.index {
-                    index.removed(now, engine, blocks);
-                }
+            EngineEvent::Stored { .. } | EngineEvent::Removed { .. } => {
+                self.index.iter_mut().for_each(|index| index.publish(now, engine, happening));
             }
         }
     }

@@ -8,7 +8,7 @@ use super::engine::{Decode, Speed};
 use super::figures::Figures;
 use super::replay::{Arrivals, Served, replay};
 use super::router::{Policy, Setup};
-use super::trace::{Request, sessions};
+use super::trace::{Request, sessions, tokens_per_s};
 
 /// Arrival of requests, and whether engines decode answers.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -175,7 +175,7 @@ impl Scenarios {
             Kind::Load(load) => Arrivals::Faster(self.factor(requests, case.engines, load)),
             Kind::Closed | Kind::ClosedWithAnswers => Arrivals::Closed(self.args.concurrency * case.engines),
         };
-        let replayed = replay(requests, sessions, setup, pace, arrivals)?;
+        let replayed = replay(requests, sessions, setup, pace, arrivals, None)?;
         let served: Vec<Served> = replayed.served.iter().flatten().copied().collect();
         anyhow::ensure!(
             served.len() == requests.len(),
@@ -187,10 +187,7 @@ impl Scenarios {
     }
 
     fn factor(&self, requests: &[Request], engines: usize, load: f64) -> f64 {
-        let tokens: u64 = requests.iter().map(|request| request.tokens).sum();
-        let span = requests.last().map_or(0.0, |last| last.at_s);
-        let offered = tokens as f64 / span.max(1e-3);
-        load * engines as f64 * self.args.prefill_rate / offered
+        load * engines as f64 * self.args.prefill_rate / tokens_per_s(requests)
     }
 
     /// Checks that every request fits into the caches, because it would wait forever otherwise.

@@ -67,6 +67,18 @@ pub(super) fn read(path: &Path, most: usize) -> anyhow::Result<Vec<Request>> {
     Ok(requests)
 }
 
+/// Returns the name of a trace in tables.
+pub(super) fn name(path: &Path) -> String {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.trim_end_matches(".gz").trim_end_matches(".jsonl").to_owned()
+}
+
+/// Returns the prompt tokens that arrive per second of the trace.
+pub(super) fn tokens_per_s(requests: &[Request]) -> f64 {
+    let tokens: u64 = requests.iter().map(|request| request.tokens).sum();
+    tokens as f64 / requests.last().map_or(0.0, |last| last.at_s).max(1e-3)
+}
+
 fn parse(lines: impl BufRead, most: usize) -> anyhow::Result<Vec<Request>> {
     let mut requests: Vec<Request> = Vec::new();
     for (index, line) in lines.lines().enumerate() {

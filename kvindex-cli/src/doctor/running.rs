@@ -1,4 +1,4 @@
-//! Checks a running node: the trust state and hashes of its engines' streams, and its clock.
+//! Checks a running node: the trust state and hashes of its engines' streams, their hit rate, and its clock.
 
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{CallError, Client};
@@ -56,6 +56,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Findings) {
             return;
         }
     }
+    hits(&client, findings).await;
     if let Some(status) = crate::cluster::outage(&client).await {
         let finding = if crate::cluster::lacks_quorum(&status) { Finding::failed } else { Finding::warning };
         findings.push(finding(
@@ -65,6 +66,26 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Findings) {
         ));
     }
     clock(server, timeout, findings).await;
+}
+
+async fn hits(client: &Client, findings: &mut Findings) {
+    let models = match client.hits(v1::HitsRequest::default()).await {
+        Ok(response) => response.models,
+        Err(error) => return findings.push(Finding::skipped("hit rate", error.to_string())),
+    };
+    for hits in models {
+        let subject = crate::hits::model_name(&hits);
+        if hits.checks > 0 && hits.findings.iter().all(|found| !found.alarm) {
+            findings.push(Finding::ok(
+                "hit rate",
+                format!("{subject}: engines store the prompts that routers ask about"),
+            ));
+        }
+        for found in hits.findings {
+            let finding = if found.alarm { Finding::failed } else { Finding::warning };
+            findings.push(finding("hit rate", format!("{subject}: {}", found.message), found.remedy));
+        }
+    }
 }
 
 fn streams(worker: &v1::Worker, findings: &mut Findings) {

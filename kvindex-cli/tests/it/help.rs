@@ -4,11 +4,12 @@ use std::process::Stdio;
 
 use crate::node::{Folder, kvindex, run};
 
-const COMMANDS: [&str; 20] = [
+const COMMANDS: [&str; 21] = [
     "serve",
     "demo",
     "match",
     "explain",
+    "hits",
     "top",
     "workers",
     "register",

@@ -12,6 +12,7 @@ mod discover;
 mod discover_memory;
 mod doctor;
 mod help;
+mod hits;
 mod misses;
 mod node;
 mod odd_engines;

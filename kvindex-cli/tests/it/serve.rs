@@ -147,3 +147,15 @@ fn snapshot_folder_is_created_or_the_node_does_not_start() {
     assert!(code == 1 && err.contains("server.snapshot_path"), "{err}");
     assert_eq!(err.matches("os error").count(), 1, "the cause is printed once: {err}");
 }
+
+#[test]
+fn quotes_and_backslashes_in_names_are_escaped_in_metrics() {
+    let (node, name) = (Node::start(&[]), r#"odd"\"#);
+    node.ok(&["register", name, "--model", name, "--tenant", name, "--endpoint", "tcp://127.0.0.1:1"]);
+    let metrics =
+        ureq::get(format!("{}/metrics", node.server)).call().unwrap().into_body().read_to_string().unwrap();
+    for label in ["worker", "model", "tenant"] {
+        assert!(metrics.contains(&format!(r#"{label}="odd\"\\""#)), "{label}: {metrics}");
+    }
+    assert!(!metrics.contains(name), "{metrics}");
+}

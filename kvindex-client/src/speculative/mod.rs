@@ -6,6 +6,7 @@
 mod chain;
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -38,6 +39,8 @@ pub struct Routed(u64);
 pub(crate) struct Speculations {
     ttl: Duration,
     prompts: Mutex<RoutedPrompts>,
+    /// Whether the client's user records routes, so that nodes can expect reports.
+    pub(crate) has_routes: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -81,7 +84,7 @@ pub(crate) struct PreparedQuery {
 
 impl Speculations {
     pub(crate) fn new(ttl: Duration) -> Self {
-        Self { ttl, prompts: Mutex::default() }
+        Self { ttl, prompts: Mutex::default(), has_routes: false.into() }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -129,8 +132,9 @@ impl Speculations {
     }
 
     /// Checks whether routed prompts may change the answer to this query. If so, removes the query's limits, because
-    /// the best workers are only known after the routed prompts are added.
+    /// the best workers are only known after the routed prompts are added. Also announces reports.
     pub(crate) fn prepare(&self, request: &mut v1::MatchRequest) -> Option<PreparedQuery> {
+        request.will_report |= self.has_routes.load(Ordering::Relaxed);
         let prompt = request.prompt.as_ref()?;
         if request.tier.as_ref().is_some_and(|tier| tier != DEVICE) {
             return None;
@@ -288,6 +292,7 @@ impl Client {
     ///   the same model, tenant, adapter, salt and items.
     /// - At most 1,024 prompts with 262,144 blocks are stored; the oldest are dropped first.
     /// - `tiers` and `groups` of an answer are not changed.
+    /// - If the node has sampled the query, the route is also reported to it; see [`Client::served`].
     ///
     /// ```no_run
     /// use kvindex_client::{Answer, Client, PromptTokens};
@@ -307,6 +312,7 @@ impl Client {
     /// # }
     /// ```
     pub fn routed(&self, prompt: &v1::Prompt, worker: &v1::WorkerMatch) -> Routed {
+        self.report(worker, false, None);
         self.pool().speculations.insert(prompt, worker)
     }
 

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use kvindex_client::{Client, ClientConfig, EndpointState, Hedge};
+use kvindex_client::{Client, ClientConfig, EndpointState, Hedge, v1};
 use kvindex_server::config::{ClusterConfig, Config};
 use kvindex_server::{App, RunningApp};
 use tempfile::TempDir;
@@ -112,4 +112,43 @@ async fn stale_node_is_excluded_with_max_age() {
     let only = Client::connect(config(&[&cluster[0]]).max_age(age)).unwrap();
     let answer = only.match_tokens(&prompt()).await.known().unwrap();
     assert!(answer.freshness.is_some_and(|freshness| freshness.age_ms.is_none_or(|ms| ms > 800)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_node_takes_reports_and_sums_the_hits_of_all() {
+    let (data, peers, mut cluster) = (tempfile::tempdir().unwrap(), peers().await, Vec::new());
+    for number in 0..3 {
+        cluster.push(start(&data, &peers, number).await);
+    }
+    let clients = Vec::from_iter(cluster.iter().map(|node| client_of(&node.local_addr().to_string())));
+    let until = async |what: &str, condition: &dyn Fn(&v1::HitsResponse) -> bool, node: usize| {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !clients[node].hits(v1::HitsRequest::default()).await.is_ok_and(|hits| condition(&hits)) {
+            assert!(Instant::now() < deadline, "{what}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while clients[0].register(node::worker("first")).await.is_err() {
+        assert!(Instant::now() < deadline, "the cluster does not form");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    store(&clients[0], "a", 2).await;
+    for node in 0..3 {
+        until(
+            "the blocks count once",
+            &|hits| hits.models.first().is_some_and(|model| model.computed_tokens == 32),
+            node,
+        )
+        .await;
+    }
+    for node in 0..3 {
+        let answer =
+            clients[node].match_prompt(v1::MatchRequest { will_report: true, ..(&prompt()).into() }).await;
+        clients[(node + 1) % 3].served(&answer.workers()[0], Some(1 << node));
+    }
+    let reused = |hits: &v1::HitsResponse| (hits.models[0].bins[0].tokens, hits.missing_nodes.len());
+    until("all reports count", &|hits| reused(hits) == (1 + 2 + 4, 0), 0).await;
+    cluster.pop().unwrap().shutdown().await.unwrap();
+    until("the stopped node is missing", &|hits| reused(hits) == (1 + 2, 1), 0).await;
 }

@@ -90,6 +90,8 @@ pub enum ChangeEvent<'a> {
         namespace: &'a Namespace,
         /// Sequence hashes of the blocks, first to last.
         blocks: &'a [SequenceHash],
+        /// Sequence hashes of some of the blocks directly before them, first to last; may be empty.
+        before: &'a [SequenceHash],
     },
     /// An owner no longer holds a block.
     Removed {

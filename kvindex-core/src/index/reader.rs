@@ -125,6 +125,13 @@ impl<'a> IndexReader<'a> {
             .sum()
     }
 
+    /// Like [`entries_of`](Self::entries_of), for one stream.
+    #[must_use]
+    pub fn entries_of_stream(&self, stream: &StreamId) -> usize {
+        let slots = self.registry().find_stream(stream).into_iter().flat_map(|stream| &stream.slots);
+        slots.filter_map(|slot| self.registry().owner(*slot)).map(|owner| owner.blocks.len()).sum()
+    }
+
     /// Returns true if the stream has missed events, and can learn their blocks from requests with vLLM's
     /// `kv_cache_report_mode: full`. On other streams such requests make matches too long.
     #[must_use]

@@ -35,7 +35,9 @@ impl<'a> Tokens<'a> {
         self.len() == 0
     }
 
-    fn slice(&self, from: usize, to: usize) -> Tokens<'a> {
+    /// Returns the tokens `from..to`; none if the range is out of bounds.
+    #[must_use]
+    pub fn slice(&self, from: usize, to: usize) -> Tokens<'a> {
         match self {
             Self::Ids(ids) => Tokens::Ids(ids.get(from..to).unwrap_or(&[])),
             Self::LeBytes(bytes) => Tokens::LeBytes(bytes.get(from * 4..to * 4).unwrap_or(&[])),
@@ -92,7 +94,7 @@ pub enum Prompt<'a> {
 }
 
 /// Selects the workers to search. An empty field accepts every worker.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Filter<'a> {
     /// Accepted worker ids or addresses.
     pub candidates: &'a [&'a str],
@@ -218,7 +220,8 @@ impl<'a> Query<'a> {
     }
 
     /// Returns the number of tokens in the prompt; with hashes, blocks times block size.
-    pub(crate) fn prompt_tokens(&self) -> usize {
+    #[must_use]
+    pub fn prompt_tokens(&self) -> usize {
         let size = self.block_size.unwrap_or(0) as usize;
         match self.prompt {
             Prompt::Tokens { tokens, .. } => tokens.len(),
@@ -254,6 +257,12 @@ impl<'a> Query<'a> {
             }
             _ => false,
         }
+    }
+
+    /// Returns the sequence hashes of the prompt's whole blocks; empty if the query has engine hashes. O(tokens).
+    #[must_use]
+    pub fn block_hashes(&self, block_size: u32, scheme: HashScheme) -> Cow<'a, [SequenceHash]> {
+        self.sequence_hashes(BlockHashing { block_size, scheme, without_extras: false })
     }
 
     /// Returns the prompt's sequence hashes for `hashing`; empty if the query has engine hashes.

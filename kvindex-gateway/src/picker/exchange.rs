@@ -37,7 +37,7 @@ pub(super) enum ExchangeEvent {
     /// The response has begun. Call [`Exchange::respond`].
     Response { is_success: bool, served: Option<String> },
     /// A piece of the response has passed.
-    ResponsePiece,
+    ResponsePiece(Bytes),
 }
 
 /// An error response for the client.
@@ -150,8 +150,8 @@ impl Exchange {
             }
             Incoming::ResponseBody(piece) => {
                 self.response_has_ended = piece.end_of_stream;
-                self.send_piece(Outgoing::ResponseBody, piece.body, piece.end_of_stream);
-                return Some(ExchangeEvent::ResponsePiece);
+                self.send_piece(Outgoing::ResponseBody, piece.body.clone(), piece.end_of_stream);
+                return Some(ExchangeEvent::ResponsePiece(piece.body));
             }
             Incoming::ResponseTrailers(trailers) => {
                 self.response_has_ended = true;

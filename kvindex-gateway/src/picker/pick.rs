@@ -11,6 +11,7 @@ use crate::fleet::{Backend, LoadGuard};
 use crate::headers::{DECODE, LLMD_PREFILL, MATCHED, PREFILL, RANK, UNKNOWN, WORKER};
 use crate::request::RequestBody;
 use crate::route::{MatchedPrompt, Route, RoutedGuard};
+use crate::usage::UsageReporter;
 
 /// An engine with this many waiting requests is busy, as in llm-d.
 const BUSY_QUEUE: u64 = 5;
@@ -31,11 +32,14 @@ pub(super) struct OpenPick {
     /// The load of the prefill engine in a pair.
     prefill_load: Option<LoadGuard>,
     routed: Option<RoutedGuard>,
+    reporter: Option<Box<UsageReporter>>,
     explanation: HeaderList,
 }
 
 impl OpenPick {
-    pub(super) fn mark_prefilled(&mut self) {
+    /// Reads a piece of the response, which also shows that the prefill is over.
+    pub(super) fn on_piece(&mut self, piece: &[u8]) {
+        self.reporter.iter_mut().for_each(|reporter| reporter.read(piece));
         self.prefill_load = None;
         self.load.iter_mut().for_each(LoadGuard::mark_prefilled);
     }
@@ -85,7 +89,7 @@ impl Picker {
             engine_headers(&route),
             body.and_then(|body| body.changed_text()),
         );
-        Ok(OpenPick { destinations, load, prefill_load, routed, explanation })
+        Ok(OpenPick { destinations, load, prefill_load, routed, reporter: None, explanation })
     }
 
     /// Returns the engines that may serve the request.
@@ -149,7 +153,7 @@ impl Picker {
                 .find(|engine| engine.address == *other)
                 .map(|engine| engine.add_request(0, None));
         } else if let Some(routed) = routed.filter(|_| is_success) {
-            routed.confirm();
+            pick.reporter = routed.confirm();
         }
         let mut headers = std::mem::take(&mut pick.explanation);
         headers.extend(served.filter(|_| self.options.test_headers).map(|served| (TEST_SERVED, served)));

@@ -101,7 +101,9 @@ impl GatewayStream {
                     self.pick.as_mut().map(|pick| self.picker.on_response(pick, is_success, served));
                 self.exchange.respond(headers.unwrap_or_default());
             }
-            Some(ExchangeEvent::ResponsePiece) => self.pick.iter_mut().for_each(OpenPick::mark_prefilled),
+            Some(ExchangeEvent::ResponsePiece(piece)) => {
+                self.pick.iter_mut().for_each(|pick| pick.on_piece(&piece));
+            }
         }
         if self.exchange.response_has_ended {
             self.pick = None;

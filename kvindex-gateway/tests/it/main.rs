@@ -55,6 +55,21 @@ async fn repeated_prompt_returns_to_its_engine_and_match_is_exact() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn cached_tokens_of_whole_and_streamed_responses_are_reported() {
+    let stage = Testbed::start(&ONE_AND_TWO[..1], EngineOptions::default()).await.unwrap();
+    for stream in [false, false, true] {
+        stage.post("/v1/chat/completions", &stage.chat(&story("Hans"), stream)).await.unwrap();
+    }
+    let expected = 2 * whole_blocks(&stage.tokens(&stage.chat(&story("Hans"), false)).await.unwrap());
+    let reported = async {
+        while stage.client.hits(Default::default()).await.unwrap().models[0].bins[0].tokens != expected {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), reported).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn streamed_chat_uses_a_pair_of_the_same_group() {
     let stage = Testbed::start(&GROUPS, EngineOptions::default()).await.unwrap();
     let chat = stage.chat(&story("Hans"), true);

@@ -13,7 +13,9 @@ use super::convert::{self, MatchAnswer, ValidatedQuery};
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, QuerySlot, Right, units};
 use crate::net::Endpoint;
-use crate::node::{ChangeAnswer, PublishError, Registered, WorkerChange, WorkerOrigin, in_place, unix_ms};
+use crate::node::{
+    ChangeAnswer, FindOptions, PublishError, Registered, WorkerChange, WorkerOrigin, in_place, unix_ms,
+};
 use crate::pool::PoolLookup;
 use crate::workers::WorkerDefinition;
 
@@ -152,10 +154,12 @@ impl Api {
         let long = is_long(request.prompt.as_ref(), &request.candidates);
         // Read before the index is queried, so the answer is at least as fresh.
         let freshness = self.freshness(caller, request.report_applied);
-        let found = run_maybe_blocking(long, || self.node.find(&validated.query(), validated.group_rollup))?;
+        let options = FindOptions { group_rollup: validated.group_rollup, will_report: request.will_report };
+        let found = run_maybe_blocking(long, || self.node.find(&validated.query(), options))?;
+        let sample_id = found.sample.map_or(0, |sample| self.sample_id(sample));
         let lookup =
             if request.pool { self.prepare_pool(&validated.query(), found.prompt_tokens) } else { None };
-        Ok((MatchAnswer { found, pool: None, freshness, decode_us }, lookup))
+        Ok((MatchAnswer { found, pool: None, freshness, decode_us, sample_id }, lookup))
     }
 
     fn prepare_pool(&self, query: &Query<'_>, tokens: usize) -> Option<PoolLookup> {

@@ -142,6 +142,19 @@ impl QueryService for Grpc {
         Ok(Reply::new(self.api.list_workers(&caller, request.get_ref(), arrived).await?))
     }
 
+    async fn report_route(
+        &self,
+        request: Request<v1::ReportRouteRequest>,
+    ) -> Result<Reply<v1::ReportRouteResponse>, Status> {
+        let (caller, _) = caller_and_arrival(&request)?;
+        Ok(Reply::new(self.api.report_route(&caller, request.into_inner()).await?))
+    }
+
+    async fn hits(&self, request: Request<v1::HitsRequest>) -> Result<Reply<v1::HitsResponse>, Status> {
+        let (caller, arrived) = caller_and_arrival(&request)?;
+        Ok(Reply::new(self.api.hits(&caller, request.get_ref(), arrived).await?))
+    }
+
     async fn hot_prefixes(
         &self,
         request: Request<v1::HotPrefixesRequest>,

@@ -34,6 +34,8 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
         .route("/v1/tokenize", post(tokenize))
         .route("/v1/clear", post(clear))
         .route("/v1/hot", get(hot_prefixes))
+        .route("/v1/hits", get(hits))
+        .route("/v1/report_route", post(report_route))
         .route("/v1/publish", post(publish))
         .route("/v1/watch", get(watch))
         .route("/v1/cluster", get(cluster_status))
@@ -154,6 +156,40 @@ pub(super) async fn list_workers(
 ) -> JsonResult<v1::ListWorkersResponse> {
     let Query(request) = request.map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.body_text()))?;
     api.list_workers(&caller, &request, arrived).await.map(Json)
+}
+
+/// Explains the hit rate of each model.
+#[utoipa::path(get, path = "/v1/hits", params(
+    ("model" = Option<String>, Query, description = "Only this model"),
+    ("tenant" = Option<String>, Query, description = "Only this tenant"),
+    ("minutes" = Option<u32>, Query, description = "How far to look back, up to 1440; default: 15")),
+    responses(
+    (status = 401, description = "The token is missing, unknown or expired", body = ErrorBody),
+    (status = 403, description = "The token lacks a right or a tenant", body = ErrorBody),
+    (status = 429, description = "Over a rate limit or overloaded; see the retry-after header", body = ErrorBody),
+    (status = 200, description = "By tenant and model", body = v1::HitsResponse)))]
+pub(super) async fn hits(
+    State(api): State<Arc<Api>>,
+    Extension(caller): Extension<Caller>,
+    Extension(arrived): Extension<Arrived>,
+    request: Result<Query<v1::HitsRequest>, axum::extract::rejection::QueryRejection>,
+) -> JsonResult<v1::HitsResponse> {
+    let Query(request) = request.map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.body_text()))?;
+    api.hits(&caller, &request, arrived).await.map(Json)
+}
+
+/// Reports which worker got a sampled query, and how much its engine reused.
+#[utoipa::path(post, path = "/v1/report_route", request_body = v1::ReportRouteRequest, responses(
+    (status = 401, description = "The token is missing, unknown or expired", body = ErrorBody),
+    (status = 403, description = "The token lacks a right or a tenant", body = ErrorBody),
+    (status = 429, description = "Over a rate limit or overloaded; see the retry-after header", body = ErrorBody),
+    (status = 200, description = "Received", body = v1::ReportRouteResponse)))]
+pub(super) async fn report_route(
+    State(api): State<Arc<Api>>,
+    Extension(caller): Extension<Caller>,
+    JsonBody(request): JsonBody<v1::ReportRouteRequest>,
+) -> JsonResult<v1::ReportRouteResponse> {
+    api.report_route(&caller, request).await.map(Json)
 }
 
 /// Returns the most frequently queried prefixes.

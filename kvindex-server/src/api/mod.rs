@@ -10,6 +10,7 @@ mod error;
 mod frames;
 mod grpc;
 mod guard;
+mod hits;
 mod http;
 mod message_limits;
 mod observe;
@@ -146,7 +147,11 @@ impl Api {
     /// Returns all metrics as text. Concurrent scrapes wait for each other, so they never occupy more than one thread.
     async fn render_metrics(&self) -> String {
         let _one_at_a_time = self.scrape.lock().await;
-        let mut others = vec![metrics::process::registry(self.data_dir.as_deref()), self.pools.registry()];
+        let mut others = vec![
+            metrics::process::registry(self.data_dir.as_deref()),
+            self.pools.registry(),
+            self.node.hit_metrics(),
+        ];
         others.extend(self.cluster.as_deref().map(crate::cluster::metrics::registry));
         self.node.render_metrics(&others)
     }

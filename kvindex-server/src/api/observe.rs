@@ -162,7 +162,7 @@ impl Method {
         }
         match self.name {
             "match" | "match_batch" | "match_stream" | "explain" | "tokenize" | "list_workers"
-            | "hot_prefixes" | "watch" => Some(Right::Read),
+            | "hot_prefixes" | "hits" | "report_route" | "watch" => Some(Right::Read),
             "publish" => Some(Right::Publish),
             "register" | "unregister" | "clear" | "cluster_status" | "remove_node" | "set_voter"
             | "hand_over" => Some(Right::Admin),
@@ -189,7 +189,7 @@ impl Method {
     pub(super) fn is_query(self) -> bool {
         matches!(
             self.name,
-            "match" | "match_batch" | "explain" | "tokenize" | "list_workers" | "hot_prefixes"
+            "match" | "match_batch" | "explain" | "tokenize" | "list_workers" | "hot_prefixes" | "hits"
         ) || self.dialect.is_some_and(|call| call.is_query)
     }
 
@@ -216,6 +216,8 @@ fn name(method: &str, path: &str) -> &'static str {
             "QueryService/Explain" => "explain",
             "QueryService/ListWorkers" => "list_workers",
             "QueryService/HotPrefixes" => "hot_prefixes",
+            "QueryService/Hits" => "hits",
+            "QueryService/ReportRoute" => "report_route",
             "QueryService/Tokenize" => "tokenize",
             "QueryService/Watch" => "watch",
             "IngestService/Register" => "register",
@@ -235,6 +237,8 @@ fn name(method: &str, path: &str) -> &'static str {
         ("POST", "/v1/explain") => "explain",
         ("GET", "/v1/workers") => "list_workers",
         ("GET", "/v1/hot") => "hot_prefixes",
+        ("GET", "/v1/hits") => "hits",
+        ("POST", "/v1/report_route") => "report_route",
         ("GET", "/v1/watch") => "watch",
         ("POST", "/v1/workers") => "register",
         ("POST", "/v1/tokenize") => "tokenize",

@@ -17,6 +17,8 @@ use super::http;
         http::explain,
         http::list_workers,
         http::hot_prefixes,
+        http::hits,
+        http::report_route,
         http::register,
         http::unregister,
         http::clear,

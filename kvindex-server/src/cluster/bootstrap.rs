@@ -315,6 +315,13 @@ impl Cluster {
             Ok(NodeRequest::MakeRoom { cluster, node, keep }) => {
                 self.handle_eviction(cluster, node, keep).await
             }
+            Ok(NodeRequest::Report { cluster, report }) => self.if_member_of(cluster, || {
+                self.node.report_route(report);
+                NodeResponse::Done
+            }),
+            Ok(NodeRequest::Hits { cluster, models, window_ms }) => {
+                self.if_member_of(cluster, || NodeResponse::Hits(self.node.hit_timelines(&models, window_ms)))
+            }
             Err(reason) => NodeResponse::Refused(reason),
         };
         messages::write(&answer)

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId};
 
 use super::directory::{DirectoryChange, KnownNode};
+use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::WorkerChange;
 
 /// First byte of a node message.
@@ -65,6 +66,10 @@ pub(crate) enum NodeRequest {
     Warm { cluster: ClusterId, shard: ShardId },
     /// Asks shard 0's leader to evict blocks until `keep` entries are left, the most that `node` can hold.
     MakeRoom { cluster: ClusterId, node: NodeId, keep: u64 },
+    /// Passes on a router's report about a query that the receiver has sampled.
+    Report { cluster: ClusterId, report: RouteReport },
+    /// Asks for the receiver's hit statistics of some tenants' models.
+    Hits { cluster: ClusterId, models: Vec<(String, String)>, window_ms: u64 },
 }
 
 /// Reply to a [`NodeRequest`].
@@ -88,6 +93,7 @@ pub(crate) enum NodeResponse {
     Refused(String),
     /// Reply to a greeting from a node that was removed from this cluster.
     Dismissed,
+    Hits(Vec<ModelTimeline>),
 }
 
 impl NodeResponse {

@@ -8,6 +8,7 @@ mod changes;
 mod directory;
 mod discovery;
 mod eviction;
+mod hits;
 mod identity;
 mod link;
 mod link_limits;

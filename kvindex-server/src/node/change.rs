@@ -296,7 +296,7 @@ mod tests {
             let stream = StreamId { worker: worker(), dp_rank: DpRank(0) };
             node.publish(PushedBatch { stream, generation: Generation(0), seq: BatchSeq(0), content })
                 .unwrap();
-            node.find(&Query::tokens(model, &[1]), false).unwrap();
+            node.find(&Query::tokens(model, &[1]), Default::default()).unwrap();
             node.metrics.record_eviction("default", 1);
             let tenants = node.hot_prefixes(|_| true);
             tenants

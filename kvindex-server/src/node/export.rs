@@ -47,6 +47,13 @@ impl Node {
         for part in parts {
             self.import_part(part).map_err(|error| error.to_string())?;
         }
+        for worker in &workers {
+            self.count_hits_of(worker);
+            let spec = &worker.definition.spec;
+            if let Some(hits) = self.hits.get(&spec.tenant, &spec.model) {
+                hits.reset_worker(&spec.id);
+            }
+        }
         let replaced: Vec<RegisteredWorker> = {
             let mut registry = self.registry.write();
             workers.into_iter().filter_map(|worker| registry.insert(worker)).collect()

@@ -183,7 +183,7 @@ pub(super) struct FeedCollector {
 impl FeedCollector {
     pub(super) fn record(&mut self, change: ChangeEvent<'_>) {
         let event = match change {
-            ChangeEvent::Stored { stream, batch, tier, group, namespace, blocks } => FeedEvent {
+            ChangeEvent::Stored { stream, batch, tier, group, namespace, blocks, .. } => FeedEvent {
                 seq: Some(batch),
                 tier: Some(tier.clone()),
                 group,

@@ -8,6 +8,7 @@ mod engines;
 mod export;
 mod feed;
 mod groups;
+mod hits;
 mod hot;
 pub(crate) mod metrics;
 mod publish;
@@ -23,18 +24,19 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use kvindex_core::{
-    Command, Index, IndexLimits, IndexStats, Outcome, Progress, StreamId, StreamRef, StreamStamp, Usage,
-    WorkerId,
+    ChangeEvent, Command, Index, IndexLimits, IndexStats, Outcome, Progress, StreamId, StreamRef,
+    StreamStamp, Usage, WorkerId,
 };
 
 use crate::config::Config;
+use crate::hits::HitTracker;
 pub use change::{ChangeAnswer, WorkerChange};
 pub use feed::{FeedEvent, FeedKind, Watcher};
 pub use groups::GroupBest;
 pub use hot::{HotPrefix, HotTenant};
 pub use metrics::Metrics;
 pub use publish::{PublishError, Published, PushedBatch, PushedContent};
-pub use query::{ExplainResult, FindResult, ListedStream, ListedWorker, TrustedMatch};
+pub use query::{ExplainResult, FindOptions, FindResult, ListedStream, ListedWorker, TrustedMatch};
 pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
 pub use snapshot::{LoadError, StoreError};
 pub use trust::{Trust, TrustState};
@@ -61,6 +63,7 @@ pub struct Node {
     metrics: Metrics,
     ingest: IngestBridge,
     hot: HotPrefixTracker,
+    hits: HitTracker,
     max_workers: usize,
     cap: MemoryCap,
     /// `None` for a single node.
@@ -89,6 +92,7 @@ impl Node {
             metrics,
             ingest: IngestBridge::default(),
             hot: HotPrefixTracker::default(),
+            hits: HitTracker::default(),
             max_workers: config.limits.workers,
             cap: MemoryCap::new(config),
             cluster: OnceLock::new(),
@@ -113,15 +117,23 @@ impl Node {
         let mut progress = Progress::new(command);
         let mut index = self.index.write();
         let mut watched = self.feed.is_watched().then(|| self.feed.collector(&index, command));
-        loop {
-            let done = match &mut watched {
-                Some(changes) => index.step(&mut progress, Some(&mut |event| changes.record(event))),
-                None => index.step(&mut progress, None),
-            };
-            if done {
-                break;
+        let mut counted = index.reader().worker(command.worker()).and_then(|worker| {
+            let hits = self.hits.get(&worker.tenant, &worker.model)?;
+            Some((hits.collector(worker), hits))
+        });
+        let mut on_change = |event: ChangeEvent<'_>| {
+            if let Some(changes) = &mut watched {
+                changes.record(event);
             }
+            if let Some((changes, _)) = &mut counted {
+                changes.record(event);
+            }
+        };
+        while !index.step(&mut progress, Some(&mut on_change)) {
             RwLockWriteGuard::bump(&mut index);
+        }
+        if let (Some((changes, _)), Command::Events(_)) = (&mut counted, command) {
+            changes.read_capacity(&index.reader());
         }
         let outcome = progress.outcome();
         self.metrics.record_outcome(&outcome);
@@ -135,6 +147,9 @@ impl Node {
         if let Some(changes) = watched {
             // Sent while `changes` is locked, so that watchers get the changes in order.
             self.feed.send(changes);
+        }
+        if let Some((changes, hits)) = counted {
+            hits.apply(&changes, unix_ms());
         }
         outcome
     }
@@ -249,7 +264,7 @@ fn index_limits(config: &Config) -> IndexLimits {
     }
 }
 
-/// Returns milliseconds since the Unix epoch. For display only; no decision depends on it.
+/// Returns milliseconds since the Unix epoch. For display and statistics; no answer depends on it.
 pub(crate) fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

@@ -13,7 +13,7 @@ use kvindex_core::{
 use super::Node;
 use super::groups::{GroupBest, best_of_groups};
 use super::hot::HotTenant;
-use super::metrics::StreamGauges;
+use super::metrics::{StreamGauges, escape_label};
 use super::trust::{StreamHealth, Trust, TrustState};
 use crate::ingest::HashCheck;
 use crate::workers::{StreamSource, WorkerDefinition};
@@ -27,6 +27,16 @@ pub struct TrustedMatch {
     pub trust: Trust,
 }
 
+/// Options of [`Node::find`].
+#[derive(Debug, Clone, Copy, Default)]
+pub struct FindOptions {
+    /// Also return the best workers of each prefill-decode group. These are selected before `top_k` and `min_blocks`
+    /// are applied, because a good decode worker may hold nothing.
+    pub group_rollup: bool,
+    /// The caller will report the route if the query is sampled.
+    pub will_report: bool,
+}
+
 /// Result of [`Node::find`].
 #[derive(Debug)]
 pub struct FindResult {
@@ -36,6 +46,8 @@ pub struct FindResult {
     pub workers: Vec<TrustedMatch>,
     /// The best workers of each prefill-decode group, if requested.
     pub groups: Vec<GroupBest>,
+    /// Set if the hit statistics wait for a report about this query.
+    pub sample: Option<u32>,
     /// Set if the query cannot match.
     pub no_match: Option<NoMatch>,
     /// Microseconds spent hashing the prompt.
@@ -86,14 +98,13 @@ pub struct ListedStream {
 }
 
 impl Node {
-    /// Returns the workers that hold a prefix of the prompt, with its length. With `group_rollup` also returns the best
-    /// workers of each prefill-decode group. These are selected before `top_k` and `min_blocks` are applied, because a
-    /// good decode worker may hold nothing.
+    /// Returns the workers that hold a prefix of the prompt, with its length.
     ///
     /// # Errors
     /// Returns an error if the query contradicts itself.
-    pub fn find(&self, query: &Query<'_>, group_rollup: bool) -> Result<FindResult, QueryError> {
+    pub fn find(&self, query: &Query<'_>, options: FindOptions) -> Result<FindResult, QueryError> {
         let started = Instant::now();
+        let FindOptions { group_rollup, will_report } = options;
         let unfiltered;
         let effective = if group_rollup {
             unfiltered = Query { top_k: None, min_blocks: 0, ..query.clone() };
@@ -101,16 +112,17 @@ impl Node {
         } else {
             query
         };
-        let sample = self.hot.sample(query.tenant);
+        let hot_sample = self.hot.sample(query.tenant);
         let ((matches, no_match), hash_us) =
             self.run_query(effective, PreparedQuery::new, query.is_long(), |prepared, reader, scratch| {
                 let found = prepared.find(reader, scratch);
-                if let Some(sample) = sample {
+                if let Some(sample) = hot_sample {
                     self.hot.record(sample, query, prepared.held_prefix(reader, scratch));
                 }
                 let is_miss = found.workers.first().is_none_or(|best| best.matched_tokens == 0);
                 (found, if is_miss { NoMatch::of(reader, query) } else { None })
             })?;
+        let sample = self.count_query(effective, &matches.workers, will_report);
         let health = self.health_lookup();
         let trusted = |matched: WorkerMatch| {
             let trust = Trust::evaluate(&matched.stream, health(matched.stream_id()));
@@ -134,6 +146,7 @@ impl Node {
             prompt_tokens: matches.prompt_tokens,
             workers,
             groups,
+            sample,
             hash_us,
             walk_us: micros_since(started).saturating_sub(hash_us),
         })
@@ -204,7 +217,7 @@ impl Node {
         let streams = self.list_workers().into_iter().flat_map(|listed| {
             let worker = listed.definition.spec.id;
             let gauges = move |stream: ListedStream| StreamGauges {
-                worker: worker.as_str().to_owned(),
+                worker: escape_label(worker.as_str()),
                 dp_rank: stream.dp_rank.0,
                 trust: stream.trust,
                 hash_check: stream.hash_check,
@@ -218,7 +231,7 @@ impl Node {
 
     /// Prepares a query, hashes its prompt and calls `answer`. With `unlocked`, the index is not locked while hashing.
     /// Also returns the microseconds spent hashing.
-    fn run_query<'q, A>(
+    pub(super) fn run_query<'q, A>(
         &self,
         query: &'q Query<'q>,
         prepare: Prepare<'q>,

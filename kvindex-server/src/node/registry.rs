@@ -282,6 +282,7 @@ impl Node {
 
     /// Stores the entry of a worker.
     pub(super) fn store_worker(&self, worker: RegisteredWorker) {
+        self.count_hits_of(&worker);
         let before = self.registry.write().insert(worker);
         before.iter().for_each(|before| self.drop_unused_stats(before));
     }
@@ -294,6 +295,9 @@ impl Node {
             let sizes = &self.registry.read().block_sizes;
             (sizes.has_tenant(tenant), !sizes.of(tenant, model).is_empty())
         };
+        if !has_model {
+            self.hits.mark_unused(tenant, model, super::unix_ms());
+        }
         if !has_tenant {
             self.hot.forget_tenant(tenant);
             self.metrics.forget_tenant(tenant);

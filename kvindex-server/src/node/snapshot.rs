@@ -104,6 +104,7 @@ impl Node {
         let (workers, index) = decode(&bytes, limits).map_err(damaged)?;
         *self.index.write() = index;
         *self.registry.write() = Registry::new(workers);
+        self.registered_workers().iter().for_each(|worker| self.count_hits_of(worker));
         Ok(true)
     }
 }

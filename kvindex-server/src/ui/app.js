@@ -4,6 +4,7 @@ import { ApiError, callApi, getReadiness, getToken, setToken } from "./calls.js"
 import { byId, el, setText, time, updateChildren } from "./draw.js";
 import { explainHotPrefix, initExplain } from "./explain.js";
 import { drawCluster, drawHotPrefixes, drawNotices, drawPools, drawTiles, drawWorkers, streamsOf } from "./fleet.js";
+import { drawHits, hitAlarms } from "./hits.js";
 
 // Pause between two polls. Listing workers costs the node a few microseconds per stream. The pause grows with their number,
 // so that an open page uses well below 1 % of a core.
@@ -14,7 +15,7 @@ const POLL_PAUSE_AFTER_ERROR_MS = 10_000;
 const NO_CLUSTER = 412;
 
 // Last responses.
-const data = { streams: [], workers: [], pools: [], hot: undefined, cluster: undefined, clusterError: "" };
+const data = { streams: [], workers: [], pools: [], hot: undefined, hits: undefined, cluster: undefined, clusterError: "" };
 let timer;
 let polling = false;
 let updatedAt = 0;
@@ -53,6 +54,7 @@ async function update() {
     getReadiness(),
     load("v1/workers", (response) => ([data.workers, data.pools, data.streams] = [response.workers, response.pools, streamsOf(response.workers, now)]), report("Workers unavailable")),
     load("v1/hot?limit=10", (response) => (data.hot = response), report("Hot prefixes unavailable")),
+    load(`v1/hits?minutes=${byId("hit-minutes").value}`, (response) => (data.hits = response), report("Hit rate unavailable")),
     standalone ? undefined : load("v1/cluster?probe=true", (response) => ([data.cluster, data.clusterError] = [response, ""]), onClusterError),
   ]);
   const unauthorized = errors.find((error) => error.status === 401);
@@ -77,10 +79,11 @@ function onClusterError(error) {
 }
 
 function draw(readiness, problems) {
-  drawNotices(data.streams, data.cluster, readiness, problems);
+  drawNotices(data.streams, data.cluster, readiness, [...problems, ...hitAlarms(data.hits)]);
   drawTiles(data.workers, data.streams, data.hot);
   drawWorkers(data.streams, byId("filter").value);
   drawPools(data.pools);
+  drawHits(data.hits);
   drawHotPrefixes(data.hot, explainHotPrefix);
   drawCluster(data.cluster, data.clusterError);
   const node = data.cluster ? `node ${data.cluster.node_id}, cluster of ${data.cluster.nodes.length}, ` : standalone ? "single node, " : "";
@@ -124,6 +127,8 @@ byId("sign-out").addEventListener("click", () => {
   // Also removes the data that was read with the token.
   location.reload();
 });
+
+byId("hit-minutes").addEventListener("change", poll);
 
 byId("filter").addEventListener("input", () => drawWorkers(data.streams, byId("filter").value));
 

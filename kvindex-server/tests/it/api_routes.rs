@@ -6,12 +6,14 @@ use tonic::Code;
 
 use crate::api_server::{Server, prompt, stored, tokens};
 
-const ROUTES: [(&str, &str); 19] = [
+const ROUTES: [(&str, &str); 21] = [
     ("post", "/v1/match"),
     ("post", "/v1/match_batch"),
     ("post", "/v1/explain"),
     ("get", "/v1/workers"),
     ("get", "/v1/hot"),
+    ("get", "/v1/hits"),
+    ("post", "/v1/report_route"),
     ("post", "/v1/workers"),
     ("delete", "/v1/workers/{worker_id}"),
     ("post", "/v1/tokenize"),

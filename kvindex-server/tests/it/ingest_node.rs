@@ -151,7 +151,7 @@ impl Follower {
         let stream = &self.streams[engine];
         let id = [stream.worker.as_str()];
         let query = Query { filter: Filter { candidates: &id, ..Filter::default() }, ..query.clone() };
-        let found = self.node.find(&query, false).unwrap();
+        let found = self.node.find(&query, Default::default()).unwrap();
         let matches = found.workers.iter().map(|worker| &worker.matched);
         matches.filter(|m| m.dp_rank == stream.dp_rank).map(|m| m.matched_tokens).max().unwrap_or(0)
     }

@@ -49,7 +49,7 @@ fn follow(listed: &[u32], publishing: &[u32]) -> (Engine, Follower) {
 
 /// Returns the ranks that have cached part of a rank's prompt, with the number of tokens.
 fn holders(follower: &Follower, rank: u32) -> Vec<(u32, usize)> {
-    let found = follower.node.find(&Query::tokens("m", &prompt(rank)), false).unwrap();
+    let found = follower.node.find(&Query::tokens("m", &prompt(rank)), Default::default()).unwrap();
     let matches =
         found.workers.iter().map(|worker| (worker.matched.dp_rank.0, worker.matched.matched_tokens));
     matches.filter(|(_, tokens)| *tokens > 0).collect()

@@ -29,7 +29,7 @@ fn publish(engine: &mut Engine, prompt: &[u32], blocks: usize) {
 }
 
 fn matched(follower: &Follower, prompt: &[u32]) -> usize {
-    let found = follower.node.find(&Query::tokens("m", prompt), false).unwrap();
+    let found = follower.node.find(&Query::tokens("m", prompt), Default::default()).unwrap();
     found.workers.iter().map(|worker| worker.matched.matched_tokens).max().unwrap()
 }
 

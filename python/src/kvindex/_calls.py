@@ -35,6 +35,13 @@ LIST_WORKERS = Call(
     query_pb2.ListWorkersRequest.SerializeToString,
     query_pb2.ListWorkersResponse.FromString,
 )
+REPORT_ROUTE = Call(
+    _QUERY + "ReportRoute",
+    query_pb2.ReportRouteRequest.SerializeToString,
+    query_pb2.ReportRouteResponse.FromString,
+    repeatable=False,
+)
+HITS = Call(_QUERY + "Hits", query_pb2.HitsRequest.SerializeToString, query_pb2.HitsResponse.FromString)
 WATCH = Call(_QUERY + "Watch", query_pb2.WatchRequest.SerializeToString, query_pb2.WatchEvent.FromString)
 REGISTER = Call(
     _INGEST + "Register",

@@ -11,16 +11,18 @@ import grpc
 from . import _calls
 from ._answer import Answer, CallError, Known, Unknown, call_error, closed, of_result, unknown
 from ._question import Tokens, prompt_of_hashes, prompt_of_tokens, question
+from ._reports import RouteReports
 from ._retries import Retries
 from ._settings import Settings, Token
 from .v1 import cluster_pb2, ingest_pb2, query_pb2
 
 
-class Client:
+class Client(RouteReports):
     """A client of one node or of several nodes of a cluster. Thread-safe: create one and share it."""
 
     def __init__(self, servers: Union[str, Sequence[str], Settings] = "127.0.0.1:9590", **more: Any) -> None:
         """`Client("10.0.0.1:9590")`, with the fields of `Settings` as keywords; or `Client(Settings(...))`."""
+        super().__init__()
         self.settings = servers if isinstance(servers, Settings) else Settings(servers=servers, **more)
         self._token = Token(self.settings)
         self._closed = False
@@ -50,14 +52,14 @@ class Client:
     def match(self, request: query_pb2.MatchRequest) -> Answer:
         """Like `match_tokens`, with all options of a query; see `question`."""
         try:
-            return Known(self._call(_calls.MATCH, request, self.settings.routing_timeout))
+            return Known(self._call(_calls.MATCH, self._announce(request), self.settings.routing_timeout))
         except Exception as error:  # noqa: BLE001: routing calls never raise
             return unknown(error)
 
     def match_batch(self, requests: Sequence[query_pb2.MatchRequest]) -> list[Answer]:
         """Sends many queries in one call. Returns one answer for each, in the same order."""
         try:
-            batch = query_pb2.MatchBatchRequest(requests=requests)
+            batch = query_pb2.MatchBatchRequest(requests=map(self._announce, requests))
             response = self._call(_calls.MATCH_BATCH, batch, self.settings.routing_timeout)
         except Exception as error:  # noqa: BLE001
             return [unknown(error)] * len(requests)
@@ -70,6 +72,11 @@ class Client:
         """Returns where each worker's match ends, and why. `more`: fields of `ExplainRequest`."""
         request = query_pb2.ExplainRequest(prompt=prompt, **more)
         response: query_pb2.ExplainResponse = self._admin(_calls.EXPLAIN, request)
+        return response
+
+    def hits(self, **more: Any) -> query_pb2.HitsResponse:
+        """Explains the hit rate of each model. `more`: fields of `HitsRequest`."""
+        response: query_pb2.HitsResponse = self._admin(_calls.HITS, query_pb2.HitsRequest(**more))
         return response
 
     def list_workers(self, *, model: Optional[str] = None, tenant: Optional[str] = None) -> list[query_pb2.Worker]:
@@ -130,6 +137,11 @@ class Client:
         trace: Optional[TracebackType],
     ) -> None:
         self.close()
+
+    def _start_report(self, report: query_pb2.ReportRouteRequest) -> Any:
+        call = _calls.REPORT_ROUTE
+        unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
+        return unary.future(report, timeout=self.settings.admin_timeout, metadata=self._token.metadata())
 
     def _call(self, call: _calls.Call, request: Any, timeout: float) -> Any:
         unary = self._channel.unary_unary(call.path, call.serialize, call.parse)

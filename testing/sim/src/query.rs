@@ -58,7 +58,7 @@ pub(crate) fn find_matches(node: &Node, path: &[u8]) -> Vec<Matched> {
     let hashes = sequence_hashes(path);
     let prompt = Prompt::SequenceHashes(&hashes);
     let query = Query { prompt, block_size: Some(BLOCK), ..Query::tokens(MODEL, &[]) };
-    let Ok(found) = node.find(&query, false) else { return Vec::new() };
+    let Ok(found) = node.find(&query, Default::default()) else { return Vec::new() };
     let all = found.workers.into_iter().map(|found| found.matched);
     let serving = all.filter(|found| found.matched_blocks > 0);
     let matched = serving.map(|found| {

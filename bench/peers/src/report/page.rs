@@ -34,7 +34,8 @@ pub(crate) fn page(run: &Run, figures: &[Figure], probes: &[Probe]) -> String {
         implementations did the same work in turn, in one run. Other benchmarks: [instruction \
         counts](instructions.md), [ingest speed](ingest.md), [CPU time per query](cpu.md), [query \
         latency](questions.md), [cost of replication](replication.md), [log size](consensus-bytes.md), [comparison with Dynamo's indexer](service.md), \
-        [pool lookups](pool.md), [endpoint picker](picker.md), [benefit of routing with kvindex](routing.md).\n\n");
+        [pool lookups](pool.md), [endpoint picker](picker.md), [benefit of routing with kvindex](routing.md), \
+        [accuracy of `kvindex hits`](hits.md).\n\n");
     page.push_str(&conditions(run));
     let _ = write!(page, "\n{COLUMNS}\n{}\n", summary(figures, samples));
     page.push_str("![Ratio of kvindex to the best peer, by figure](ratios.svg)\n\n\

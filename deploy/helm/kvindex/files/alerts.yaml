@@ -159,6 +159,28 @@ groups:
           summary: "The block hashes of {{ $value }} streams differ from their registered hash profile"
           description: "Queries by engine hashes do not find the blocks of these engines."
           runbook_url: docs/runbook.md#kvindexhashesdiffer
+      - alert: KvindexPromptMismatch
+        expr: |
+          (sum by (namespace, job, tenant, model) (increase(kvindex_prompt_checks_total{result="prompt_mismatch"}[15m])) >= 5)
+            / sum by (namespace, job, tenant, model) (increase(kvindex_prompt_checks_total[15m])) >= 0.05
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Router and engines of {{ $labels.model }} see different prompts in {{ $value | humanizePercentage }} of the requests"
+          description: "The router's matches are too short. Its chat template, tokenizer, salt or adapter differs from the engine's."
+          runbook_url: docs/runbook.md#kvindexpromptmismatch
+      - alert: KvindexServedPromptsMissing
+        expr: |
+          (sum by (namespace, job, tenant, model) (increase(kvindex_prompt_checks_total{result="stale_stream"}[15m])) >= 5)
+            / sum by (namespace, job, tenant, model) (increase(kvindex_prompt_checks_total[15m])) >= 0.01
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The index lacks the events of {{ $value | humanizePercentage }} of the requests to {{ $labels.model }}"
+          description: "Engines serve prompts, but their streams deliver no events for them."
+          runbook_url: docs/runbook.md#kvindexservedpromptsmissing
       - alert: KvindexWorkerCountDropped
         expr: |
           max by (namespace, job) (kvindex_index_workers)

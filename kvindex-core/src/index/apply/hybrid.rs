@@ -49,7 +49,7 @@ impl BatchApplier<'_> {
                 // If an event lists an engine hash twice, the first position counts.
                 if self.position(owner, blocks[next]).is_none() {
                     if self.index.place_block(owner, blocks[next], here) {
-                        self.notify_stored(owner, namespace_id, &chain[*last_unit..=*last_unit]);
+                        self.notify_stored(owner, namespace_id, None, &chain[*last_unit..=*last_unit]);
                     }
                     placed.push((blocks[next], here));
                 }

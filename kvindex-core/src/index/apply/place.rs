@@ -200,7 +200,7 @@ impl BatchApplier<'_> {
             self.index.allow_holes_in(namespace_id);
         }
         if self.index.place_block(owner, block, at) {
-            self.notify_stored(owner, namespace_id, &[hash]);
+            self.notify_stored(owner, namespace_id, None, &[hash]);
         }
         self.detect_neighbours(owner, namespace_id, at);
     }
@@ -289,7 +289,7 @@ impl BatchApplier<'_> {
                 if self.position(owner, engine[at]).is_none()
                     && self.index.place_block(owner, engine[at], here)
                 {
-                    self.notify_stored(owner, namespace_id, &hashes[at..=at]);
+                    self.notify_stored(owner, namespace_id, None, &hashes[at..=at]);
                 }
                 last = self.position(owner, engine[at]);
                 (at, parent) = (at + 1, Some(here));

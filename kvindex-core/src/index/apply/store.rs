@@ -25,6 +25,7 @@ struct ChainPart {
     from: usize,
     position: Position,
     n: usize,
+    parent: Option<Position>,
 }
 
 impl BatchApplier<'_> {
@@ -81,7 +82,7 @@ impl BatchApplier<'_> {
         last: &mut Option<Position>,
     ) -> Option<(usize, bool)> {
         let stretch = self.index.view.tree.stretch(chain.namespace_id, *last, &chain.hashes[from..]);
-        let part = ChainPart { from, position: stretch.position, n: stretch.n };
+        let part = ChainPart { from, position: stretch.position, n: stretch.n, parent: *last };
         let stored = if stretch.new { self.store_new(chain, part) } else { self.store_known(chain, part) };
         let (n, new) = stored?;
         self.index.ages.touch(part.position.run);
@@ -177,7 +178,7 @@ impl BatchApplier<'_> {
             freed
         });
         drop(freed);
-        self.notify_stored(chain.owner, chain.namespace_id, blocks);
+        self.notify_stored(chain.owner, chain.namespace_id, part.parent, blocks);
     }
 
     /// Reports to subscribers that an owner now holds these blocks.
@@ -185,6 +186,7 @@ impl BatchApplier<'_> {
         &mut self,
         owner: OwnerSlot,
         namespace_id: NamespaceId,
+        parent: Option<Position>,
         blocks: &[SequenceHash],
     ) {
         let Self { index, on_change, batch, .. } = self;
@@ -195,7 +197,9 @@ impl BatchApplier<'_> {
         let parts = stream.zip(index.registry.owner(owner)).zip(index.view.namespaces.get(namespace_id));
         if let Some(((stream, owner), namespace)) = parts {
             let (stream, tier, group, batch) = (&stream.id, &owner.tier, owner.group, *batch);
-            on_change(ChangeEvent::Stored { stream, batch, tier, group, namespace, blocks });
+            let before = parent.and_then(|at| index.view.tree.run(at.run)?.blocks.get(..=at.offset as usize));
+            let before = before.unwrap_or_default();
+            on_change(ChangeEvent::Stored { stream, batch, tier, group, namespace, blocks, before });
         }
     }
 }

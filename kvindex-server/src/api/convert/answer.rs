@@ -22,24 +22,27 @@ pub(crate) struct MatchAnswer {
     pub(crate) freshness: Option<v1::Freshness>,
     /// Microseconds from the request's arrival until it was decoded.
     pub(crate) decode_us: u64,
+    /// 0 unless a report is expected.
+    pub(crate) sample_id: u64,
 }
 
 impl MatchAnswer {
     pub(crate) fn message(&self) -> v1::MatchResponse {
-        let (tokens, mut response) = (self.found.prompt_tokens, self.without_workers());
-        response.workers = self
-            .found
-            .workers
-            .iter()
-            .map(|worker| worker_match(worker, tokens, self.pool.as_deref()))
-            .collect();
-        response
+        let workers = self.found.workers.iter().map(|worker| self.worker(worker)).collect();
+        v1::MatchResponse { workers, ..self.without_workers() }
+    }
+
+    fn worker(&self, found: &TrustedMatch) -> v1::WorkerMatch {
+        v1::WorkerMatch {
+            sample_id: self.sample_id,
+            ..worker_match(found, self.found.prompt_tokens, self.pool.as_deref())
+        }
     }
 
     /// Returns the encoded message. Takes half as long as encoding [`Self::message`], because the workers' descriptions
     /// are cached.
     pub(crate) fn encode(&self, descriptions: &DescriptionCache) -> Encoded {
-        if self.pool.is_some() {
+        if self.pool.is_some() || self.sample_id != 0 {
             return Encoded(self.message().encode_to_vec().into());
         }
         let (tokens, workers) = (self.found.prompt_tokens, &self.found.workers);
@@ -59,9 +62,7 @@ impl MatchAnswer {
     fn without_workers(&self) -> v1::MatchResponse {
         let (found, decode_us) = (&self.found, self.decode_us);
         let group = |group: &GroupBest| {
-            let worker = |best: &Option<TrustedMatch>| {
-                Some(worker_match(best.as_ref()?, found.prompt_tokens, self.pool.as_deref()))
-            };
+            let worker = |best: &Option<TrustedMatch>| Some(self.worker(best.as_ref()?));
             v1::GroupMatch {
                 pd_group: group.pd_group.clone(),
                 prefill: worker(&group.prefill),
@@ -423,12 +424,13 @@ mod tests {
             prompt_tokens: 40,
             workers,
             groups: vec![best],
+            sample: None,
             no_match: Some(NoMatch::FilteredOut),
             hash_us: 1,
             walk_us: 2,
         };
         let freshness = Some(v1::Freshness { age_ms: Some(1), ..Default::default() });
-        let answer = MatchAnswer { found, pool: None, freshness, decode_us: 3 };
+        let answer = MatchAnswer { found, pool: None, freshness, decode_us: 3, sample_id: 0 };
         let descriptions = DescriptionCache::default();
         for _ in 0..2 {
             let Encoded(bytes) = answer.encode(&descriptions);

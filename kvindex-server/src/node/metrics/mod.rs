@@ -126,6 +126,11 @@ impl Default for Metrics {
     }
 }
 
+/// Escapes a name that callers choose. `prometheus_client` does not, and one quote would make the whole page invalid.
+pub(super) fn escape_label(name: &str) -> String {
+    name.replace('\\', r"\\").replace('"', r#"\""#)
+}
+
 impl Metrics {
     /// Creates all metrics with the value 0.
     #[must_use]
@@ -254,14 +259,17 @@ impl Metrics {
             named.insert(tenant.to_owned());
         }
         let tenant = if named.contains(tenant) { tenant } else { "other" }.to_owned();
-        self.inner.tenant_evicted.get_or_create(&TenantLabels { tenant }).inc_by(entries);
+        self.inner
+            .tenant_evicted
+            .get_or_create(&TenantLabels { tenant: escape_label(&tenant) })
+            .inc_by(entries);
     }
 
     /// Removes a tenant's own series, so that another tenant can have one.
     pub(crate) fn forget_tenant(&self, tenant: &str) {
         let mut named = self.inner.eviction_tenants.lock();
         if named.remove(tenant) {
-            self.inner.tenant_evicted.remove(&TenantLabels { tenant: tenant.to_owned() });
+            self.inner.tenant_evicted.remove(&TenantLabels { tenant: escape_label(tenant) });
         }
     }
 
@@ -316,7 +324,7 @@ impl MetricsInner {
         for (number, usage) in tenants.into_iter().enumerate() {
             let tenant = if number < MAX_TENANTS { usage.tenant.clone() } else { "other".to_owned() };
             let bytes = i64::try_from(usage.bytes).unwrap_or(i64::MAX);
-            self.tenant_bytes.get_or_create(&TenantLabels { tenant }).inc_by(bytes);
+            self.tenant_bytes.get_or_create(&TenantLabels { tenant: escape_label(&tenant) }).inc_by(bytes);
         }
     }
 

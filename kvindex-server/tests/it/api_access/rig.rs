@@ -114,10 +114,13 @@ impl Guarded {
         let (method, path) = match name {
             "list_workers" => ("GET", query("/v1/workers")),
             "hot_prefixes" => ("GET", query("/v1/hot")),
+            "hits" => ("GET", query("/v1/hits")),
             "cluster_status" => ("GET", query("/v1/cluster")),
             "register" => ("POST", "/v1/workers".into()),
             "unregister" => ("DELETE", format!("/v1/workers/{}", request["worker_id"].as_str().unwrap())),
-            "match" | "match_batch" | "explain" | "publish" => ("POST", format!("/v1/{name}")),
+            "match" | "match_batch" | "explain" | "publish" | "report_route" => {
+                ("POST", format!("/v1/{name}"))
+            }
             _ => ("POST", format!("/v1/cluster/{name}")),
         };
         let body = if method == "POST" { request.to_string() } else { String::new() };
@@ -210,6 +213,8 @@ async fn grpc(channel: Channel, token: &str, name: &str, request: Value) -> Answ
         "explain" => reply(query.explain(read::<v1::ExplainRequest>(request)).await),
         "list_workers" => reply(query.list_workers(read::<v1::ListWorkersRequest>(request)).await),
         "hot_prefixes" => reply(query.hot_prefixes(read::<v1::HotPrefixesRequest>(request)).await),
+        "hits" => reply(query.hits(read::<v1::HitsRequest>(request)).await),
+        "report_route" => reply(query.report_route(read::<v1::ReportRouteRequest>(request)).await),
         "register" => reply(ingest.register(read::<v1::RegisterRequest>(request)).await),
         "unregister" => reply(ingest.unregister(read::<v1::UnregisterRequest>(request)).await),
         "publish" => reply(ingest.publish(read::<v1::PublishRequest>(request)).await),
@@ -243,6 +248,8 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
         ("explain", json!({"prompt": prompt})),
         ("list_workers", json!({})),
         ("hot_prefixes", json!({})),
+        ("hits", json!({})),
+        ("report_route", json!({"sample_id": 1, "worker_id": "a/w"})),
         ("register", json!({"worker_id": "a/w", "model": "llama", "tenant": "a"})),
         ("publish", json!({"worker_id": "a/w", "generation": 1, "seq": 0})),
         ("unregister", json!({"worker_id": "a/w"})),

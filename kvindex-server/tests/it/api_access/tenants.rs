@@ -129,6 +129,24 @@ async fn other_tenants_do_not_change_answers() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn tenants_see_and_change_only_their_own_hit_rate() {
+    for way in WAYS {
+        let node = node(true).await;
+        let found =
+            node.call(way, "a", "match", json!({"prompt": prompt(&json!({})), "will_report": true})).await;
+        let report = json!({"sample_id": found.unwrap()["workers"][0]["sample_id"], "worker_id": "a/w", "cached_tokens": 24});
+        for (reporter, hit_rate) in [("b", Value::Null), ("a", json!(0.5))] {
+            node.call(way, reporter, "report_route", report.clone()).await.unwrap();
+            let hits = node.call(way, "a", "hits", json!({})).await.unwrap();
+            let [own] = &hits["models"].as_array().unwrap()[..] else { panic!("{hits}") };
+            assert_eq!((&own["prompt_tokens"], &own["hit_rate"]), (&json!(48), &hit_rate));
+        }
+        let refusal = node.call(way, "a", "hits", json!({"tenant": "b"})).await.unwrap_err();
+        assert_eq!(refusal.code, "permission_denied");
+    }
+}
+
 async fn node_answer(node: &Guarded, way: Way, call: &str, request: &Value) -> Answer {
     node.call(way, "a", call, request.clone()).await.map(without_times)
 }

@@ -48,7 +48,8 @@ async fn each_call_needs_its_own_right() {
     for way in WAYS {
         for (call, request) in every_call() {
             let needs = match call {
-                "match" | "match_batch" | "explain" | "list_workers" | "hot_prefixes" => "reader",
+                "match" | "match_batch" | "explain" | "list_workers" | "hot_prefixes" | "hits"
+                | "report_route" => "reader",
                 "publish" => "publisher",
                 _ => "admin",
             };

@@ -40,7 +40,7 @@ class PromptItem(_message.Message):
     def __init__(self, identifier: _Optional[str] = ..., offset: _Optional[int] = ..., length: _Optional[int] = ...) -> None: ...
 
 class MatchRequest(_message.Message):
-    __slots__ = ("prompt", "candidates", "role", "pd_group", "labels", "tier", "top_k", "min_matched_blocks", "group_rollup", "consistency", "report_applied", "pool")
+    __slots__ = ("prompt", "candidates", "role", "pd_group", "labels", "tier", "top_k", "min_matched_blocks", "group_rollup", "consistency", "report_applied", "pool", "will_report")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -60,6 +60,7 @@ class MatchRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     REPORT_APPLIED_FIELD_NUMBER: _ClassVar[int]
     POOL_FIELD_NUMBER: _ClassVar[int]
+    WILL_REPORT_FIELD_NUMBER: _ClassVar[int]
     prompt: Prompt
     candidates: _containers.RepeatedScalarFieldContainer[str]
     role: str
@@ -72,7 +73,8 @@ class MatchRequest(_message.Message):
     consistency: str
     report_applied: bool
     pool: bool
-    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., min_matched_blocks: _Optional[int] = ..., group_rollup: bool = ..., consistency: _Optional[str] = ..., report_applied: bool = ..., pool: bool = ...) -> None: ...
+    will_report: bool
+    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., min_matched_blocks: _Optional[int] = ..., group_rollup: bool = ..., consistency: _Optional[str] = ..., report_applied: bool = ..., pool: bool = ..., will_report: bool = ...) -> None: ...
 
 class MatchResponse(_message.Message):
     __slots__ = ("workers", "prompt_tokens", "groups", "timing", "freshness", "no_match", "pool")
@@ -134,7 +136,7 @@ class Freshness(_message.Message):
     def __init__(self, age_ms: _Optional[int] = ..., entries_behind: _Optional[int] = ..., applied: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class WorkerMatch(_message.Message):
-    __slots__ = ("worker_id", "address", "pod", "service", "role", "pd_group", "model", "dp_rank", "block_size", "matched_blocks", "matched_tokens", "uncached_tokens", "tiers", "trust", "ambiguous", "labels", "doubts", "with_pool_tokens")
+    __slots__ = ("worker_id", "address", "pod", "service", "role", "pd_group", "model", "dp_rank", "block_size", "matched_blocks", "matched_tokens", "uncached_tokens", "tiers", "trust", "ambiguous", "labels", "doubts", "with_pool_tokens", "sample_id")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -160,6 +162,7 @@ class WorkerMatch(_message.Message):
     LABELS_FIELD_NUMBER: _ClassVar[int]
     DOUBTS_FIELD_NUMBER: _ClassVar[int]
     WITH_POOL_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    SAMPLE_ID_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     address: str
     pod: Pod
@@ -178,7 +181,8 @@ class WorkerMatch(_message.Message):
     labels: _containers.ScalarMap[str, str]
     doubts: _containers.RepeatedScalarFieldContainer[str]
     with_pool_tokens: int
-    def __init__(self, worker_id: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., model: _Optional[str] = ..., dp_rank: _Optional[int] = ..., block_size: _Optional[int] = ..., matched_blocks: _Optional[int] = ..., matched_tokens: _Optional[int] = ..., uncached_tokens: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[TierMatch, _Mapping]]] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., ambiguous: bool = ..., labels: _Optional[_Mapping[str, str]] = ..., doubts: _Optional[_Iterable[str]] = ..., with_pool_tokens: _Optional[int] = ...) -> None: ...
+    sample_id: int
+    def __init__(self, worker_id: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., model: _Optional[str] = ..., dp_rank: _Optional[int] = ..., block_size: _Optional[int] = ..., matched_blocks: _Optional[int] = ..., matched_tokens: _Optional[int] = ..., uncached_tokens: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[TierMatch, _Mapping]]] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., ambiguous: bool = ..., labels: _Optional[_Mapping[str, str]] = ..., doubts: _Optional[_Iterable[str]] = ..., with_pool_tokens: _Optional[int] = ..., sample_id: _Optional[int] = ...) -> None: ...
 
 class KvCacheGroup(_message.Message):
     __slots__ = ("group_idx", "kind", "block_size", "sliding_window")
@@ -533,6 +537,128 @@ class HotPrefix(_message.Message):
     held_by: int
     sequence_hashes: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., lora_name: _Optional[str] = ..., block_size: _Optional[int] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., sequence_hash: _Optional[int] = ..., share: _Optional[float] = ..., per_s: _Optional[float] = ..., held_by: _Optional[int] = ..., sequence_hashes: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ReportRouteRequest(_message.Message):
+    __slots__ = ("sample_id", "worker_id", "dp_rank", "served", "cached_tokens")
+    SAMPLE_ID_FIELD_NUMBER: _ClassVar[int]
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    SERVED_FIELD_NUMBER: _ClassVar[int]
+    CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    sample_id: int
+    worker_id: str
+    dp_rank: int
+    served: bool
+    cached_tokens: int
+    def __init__(self, sample_id: _Optional[int] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., served: bool = ..., cached_tokens: _Optional[int] = ...) -> None: ...
+
+class ReportRouteResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class HitsRequest(_message.Message):
+    __slots__ = ("model", "tenant", "minutes")
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    MINUTES_FIELD_NUMBER: _ClassVar[int]
+    model: str
+    tenant: str
+    minutes: int
+    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., minutes: _Optional[int] = ...) -> None: ...
+
+class HitsResponse(_message.Message):
+    __slots__ = ("models", "minutes", "period_ms", "missing_nodes")
+    MODELS_FIELD_NUMBER: _ClassVar[int]
+    MINUTES_FIELD_NUMBER: _ClassVar[int]
+    PERIOD_MS_FIELD_NUMBER: _ClassVar[int]
+    MISSING_NODES_FIELD_NUMBER: _ClassVar[int]
+    models: _containers.RepeatedCompositeFieldContainer[ModelHits]
+    minutes: int
+    period_ms: int
+    missing_nodes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, models: _Optional[_Iterable[_Union[ModelHits, _Mapping]]] = ..., minutes: _Optional[int] = ..., period_ms: _Optional[int] = ..., missing_nodes: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ModelHits(_message.Message):
+    __slots__ = ("tenant", "model", "summary", "findings", "hit_rate", "prompt_tokens", "bins", "periods", "curve", "breaks", "computed_tokens", "recomputed_tokens", "samples", "checks")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_FIELD_NUMBER: _ClassVar[int]
+    FINDINGS_FIELD_NUMBER: _ClassVar[int]
+    HIT_RATE_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    BINS_FIELD_NUMBER: _ClassVar[int]
+    PERIODS_FIELD_NUMBER: _ClassVar[int]
+    CURVE_FIELD_NUMBER: _ClassVar[int]
+    BREAKS_FIELD_NUMBER: _ClassVar[int]
+    COMPUTED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    RECOMPUTED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    CHECKS_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    model: str
+    summary: str
+    findings: _containers.RepeatedCompositeFieldContainer[HitFinding]
+    hit_rate: float
+    prompt_tokens: int
+    bins: _containers.RepeatedCompositeFieldContainer[TokenBin]
+    periods: _containers.RepeatedCompositeFieldContainer[HitPeriod]
+    curve: _containers.RepeatedCompositeFieldContainer[CurvePoint]
+    breaks: _containers.RepeatedCompositeFieldContainer[PrefixBreak]
+    computed_tokens: int
+    recomputed_tokens: int
+    samples: int
+    checks: int
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., summary: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ..., hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., bins: _Optional[_Iterable[_Union[TokenBin, _Mapping]]] = ..., periods: _Optional[_Iterable[_Union[HitPeriod, _Mapping]]] = ..., curve: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., breaks: _Optional[_Iterable[_Union[PrefixBreak, _Mapping]]] = ..., computed_tokens: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., samples: _Optional[int] = ..., checks: _Optional[int] = ...) -> None: ...
+
+class HitFinding(_message.Message):
+    __slots__ = ("cause", "alarm", "message", "remedy")
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    ALARM_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    REMEDY_FIELD_NUMBER: _ClassVar[int]
+    cause: str
+    alarm: bool
+    message: str
+    remedy: str
+    def __init__(self, cause: _Optional[str] = ..., alarm: bool = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
+
+class TokenBin(_message.Message):
+    __slots__ = ("name", "description", "tokens")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    description: str
+    tokens: int
+    def __init__(self, name: _Optional[str] = ..., description: _Optional[str] = ..., tokens: _Optional[int] = ...) -> None: ...
+
+class HitPeriod(_message.Message):
+    __slots__ = ("start_ms", "tokens")
+    START_MS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    start_ms: int
+    tokens: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, start_ms: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class CurvePoint(_message.Message):
+    __slots__ = ("cache_size", "hit_rate", "perfect_hit_rate")
+    CACHE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    HIT_RATE_FIELD_NUMBER: _ClassVar[int]
+    PERFECT_HIT_RATE_FIELD_NUMBER: _ClassVar[int]
+    cache_size: float
+    hit_rate: float
+    perfect_hit_rate: float
+    def __init__(self, cache_size: _Optional[float] = ..., hit_rate: _Optional[float] = ..., perfect_hit_rate: _Optional[float] = ...) -> None: ...
+
+class PrefixBreak(_message.Message):
+    __slots__ = ("token", "share", "repeated_share")
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    SHARE_FIELD_NUMBER: _ClassVar[int]
+    REPEATED_SHARE_FIELD_NUMBER: _ClassVar[int]
+    token: int
+    share: float
+    repeated_share: float
+    def __init__(self, token: _Optional[int] = ..., share: _Optional[float] = ..., repeated_share: _Optional[float] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
     __slots__ = ("worker_ids", "model")

@@ -1,0 +1,119 @@
+//! `kvindex hits`.
+
+use clap::Args;
+use kvindex_client::v1;
+use std::process::ExitCode;
+use unicode_width::UnicodeWidthStr;
+
+use crate::args::{Output, ServerArgs};
+use crate::connect::with_client;
+use crate::paint::OutputStyle;
+use crate::tables::{cell, lines, table};
+use crate::{output, printable};
+
+/// Columns of a bar for all tokens.
+const BAR_WIDTH: f64 = 24.0;
+
+#[derive(Debug, Args)]
+pub(crate) struct HitsArgs {
+    /// Show only this model
+    #[arg(long)]
+    model: Option<String>,
+    /// Show only models of this tenant
+    #[arg(long)]
+    tenant: Option<String>,
+    /// How far to look back, up to 1440
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..=1440))]
+    minutes: u32,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
+    let HitsArgs { model, tenant, minutes, server } = args;
+    let response = with_client(&server, async |client| {
+        Ok(client.hits(v1::HitsRequest { model, tenant, minutes }).await?)
+    })?;
+    for node in &response.missing_nodes {
+        eprintln!("warning: node {node} did not respond; its queries are missing");
+    }
+    match format {
+        Output::Json => output::json_line(&response)?,
+        Output::Table if response.models.is_empty() => {
+            output::line("no model found; `kvindex workers` lists the registered ones")?;
+        }
+        Output::Table => {
+            let width = OutputStyle::of_stdout().width.min(100);
+            let sections = Vec::from_iter(response.models.iter().map(|hits| section(hits, minutes, width)));
+            output::line(&sections.join("\n\n\n"))?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn model_name(hits: &v1::ModelHits) -> String {
+    let tenant = if hits.tenant == kvindex_core::DEFAULT_TENANT {
+        String::new()
+    } else {
+        format!(" of tenant {}", hits.tenant)
+    };
+    printable::name(&format!("model {}{tenant}", hits.model)).into_owned()
+}
+
+fn percent(share: f64) -> String {
+    format!("{:.0} %", 100.0 * share)
+}
+
+fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
+    let mut parts = vec![format!(
+        "{}, last {minutes} min: {} tokens queried, {} computed; {} queries sampled",
+        model_name(hits),
+        hits.prompt_tokens,
+        hits.computed_tokens,
+        hits.samples
+    )];
+    let finding = |level: &str, found: &v1::HitFinding| {
+        wrap(&format!("{level} {}: {} {}", found.cause, found.message, found.remedy), width)
+    };
+    parts.extend(hits.findings.iter().filter(|found| found.alarm).map(|found| finding("ALARM", found)));
+    let mut bins = table(&["prompt tokens", ">tokens", ">share", ""]);
+    for bin in hits.bins.iter().filter(|bin| bin.tokens > 0) {
+        let share = bin.tokens as f64 / hits.prompt_tokens as f64;
+        let bar = "█".repeat((share.min(1.0) * BAR_WIDTH).round() as usize);
+        bins.add_row([cell(&bin.description), cell(bin.tokens), cell(percent(share)), cell(bar)]);
+    }
+    let mut breaks = table(&["known prefix ends", ">prompts", ">followed by repeated text"]);
+    for found in hits.breaks.iter().take(3) {
+        breaks.add_row([
+            format!("after {} tokens", found.token),
+            percent(found.share),
+            percent(found.repeated_share),
+        ]);
+    }
+    let mut curve = table(&["cache size", ">today's routing", ">perfect routing"]);
+    for point in &hits.curve {
+        curve.add_row([
+            format!("× {}", point.cache_size),
+            point.hit_rate.map_or("-".into(), percent),
+            percent(point.perfect_hit_rate),
+        ]);
+    }
+    parts.extend([bins, breaks, curve].iter().filter(|table| !table.is_empty()).map(lines));
+    parts.push(wrap(&hits.summary, width));
+    parts.extend(hits.findings.iter().filter(|found| !found.alarm).map(|found| finding("cause", found)));
+    parts.join("\n\n")
+}
+
+/// Breaks a text into lines, but not before a percent sign.
+fn wrap(text: &str, width: usize) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if word.starts_with('%') || line.width() + word.width() + 4 <= width => {
+                line.extend([" ", word]);
+            }
+            _ => lines.push(word.into()),
+        }
+    }
+    lines.join("\n")
+}

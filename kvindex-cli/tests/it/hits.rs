@@ -1,0 +1,187 @@
+//! `kvindex hits` on a simulated fleet with planted faults. Each fault has its own model on one real node.
+
+use kvindex_client::{Client, ClientConfig, v1};
+use kvindex_recording::splitmix64;
+use std::time::{Duration, Instant};
+
+use crate::node::Node;
+
+const BLOCK: usize = 16;
+const WORKERS: usize = 3;
+const CONVERSATIONS: u64 = 16;
+/// With [`CONVERSATIONS`], few enough for every query to be sampled.
+const TURNS: u64 = 5;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Each fault, with the cause that must be named and a part of its message.
+const FAULTS: [(&str, &str, &str); 12] = [
+    ("none", "", ""),
+    ("wrong template", "prompt_mismatch", "from token 48 on"),
+    ("wrong adapter", "prompt_mismatch", "from token 0 on"),
+    ("changing salt", "changing_salt", "new cache salt"),
+    ("small cache", "evicted", "had been evicted"),
+    ("round robin", "routed_past", "did not choose"),
+    ("short prompts", "short_prompts", "one block of 16 tokens"),
+    ("stale stream", "stale_stream", "at stale stream-1)"),
+    ("changing header", "changing_prefix", "within tokens 32 to 47"),
+    ("cleared caches", "cleared", "was cleared"),
+    ("no router", "routed_past", "would have saved"),
+    ("no events", "no_blocks", "announced a block"),
+];
+
+/// An LRU cache that pushes its events, so that no result depends on timing.
+#[derive(Default)]
+struct Engine {
+    /// Least recently used first.
+    blocks: Vec<u64>,
+    next_seq: u64,
+}
+
+impl Engine {
+    /// Returns the cached tokens and the events.
+    fn serve(
+        &mut self,
+        tokens: &[u32],
+        salt: Option<u64>,
+        capacity: usize,
+    ) -> (usize, Vec<v1::PublishEvent>) {
+        let chain = tokens.chunks_exact(BLOCK).scan(salt.unwrap_or(0), |hash, block| {
+            *hash = block.iter().fold(*hash, |hash, token| splitmix64(hash ^ u64::from(*token)));
+            Some(*hash)
+        });
+        let chain: Vec<u64> = chain.collect();
+        let held = chain.iter().take_while(|block| self.blocks.contains(block)).count();
+        self.blocks.retain(|block| !chain.contains(block));
+        self.blocks.extend(chain.iter().rev());
+        let evicted = self.blocks.drain(..self.blocks.len().saturating_sub(capacity)).collect();
+        let stored = v1::PublishEvent {
+            parent_block_hash: chain[..held].last().copied(),
+            token_ids: tokens[held * BLOCK..chain.len() * BLOCK].into(),
+            block_size: BLOCK as u32,
+            cache_salt: salt.map(|salt| salt.to_string()),
+            ..event("stored", chain[held..].into())
+        };
+        let events = [event("removed", evicted), stored];
+        (held * BLOCK, events.into_iter().filter(|event| !event.block_hashes.is_empty()).collect())
+    }
+}
+
+fn event(kind: &str, block_hashes: Vec<u64>) -> v1::PublishEvent {
+    v1::PublishEvent { r#type: kind.into(), block_hashes, ..Default::default() }
+}
+
+fn text(seed: u64, tokens: u64) -> impl Iterator<Item = u32> {
+    (0..tokens).map(move |at| (splitmix64(seed << 32 | at) % 100_000) as u32)
+}
+
+/// Sends conversations with a common system prompt. Returns the queried tokens and those that engines reused.
+async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
+    let (mut engines, mut queried, mut reused) = (<[Engine; WORKERS]>::default(), 0, 0);
+    for worker in 0..WORKERS {
+        let worker = v1::RegisterRequest {
+            worker_id: format!("{fault}-{worker}"),
+            model: fault.into(),
+            ..Default::default()
+        };
+        client.register(worker).await.unwrap();
+    }
+    for request in 0..TURNS * CONVERSATIONS {
+        let (turn, conversation) = (request / CONVERSATIONS, request % CONVERSATIONS);
+        let mut tokens: Vec<u32> = text(0, 300).chain(text(1 + conversation, 1 + 200 * (1 + turn))).collect();
+        match fault {
+            "changing header" => drop(tokens.splice(40..40, text(100 + request, 2 + request % 3 * 2))),
+            "short prompts" if request > 0 => tokens.truncate(12),
+            _ => {}
+        }
+        let salt = (fault == "changing salt").then_some(request);
+        let number = if matches!(fault, "round robin" | "no router") { request } else { conversation }
+            as usize
+            % WORKERS;
+        let (engine, worker_id, mut chosen) = (&mut engines[number], format!("{fault}-{number}"), None);
+        if fault != "no router" {
+            let prompt = v1::Prompt {
+                model: fault.into(),
+                token_ids: tokens.clone(),
+                cache_salt: salt.map(|salt| salt.to_string()),
+                lora_name: (fault == "wrong adapter").then(|| "sql".into()),
+                ..Default::default()
+            };
+            let answer = client
+                .match_prompt(v1::MatchRequest {
+                    prompt: Some(prompt),
+                    will_report: true,
+                    ..Default::default()
+                })
+                .await;
+            chosen = answer.workers().iter().find(|worker| worker.worker_id == worker_id).cloned();
+            queried += tokens.len() as u64;
+        }
+        if fault == "wrong template" {
+            tokens[50] += 1;
+        }
+        let (cached, mut events) =
+            engine.serve(&tokens, salt, if fault == "small cache" { 100 } else { 10_000 });
+        if fault == "cleared caches" {
+            engine.blocks.clear();
+            events.push(event("cleared", Vec::new()));
+        }
+        if fault != "no events" && !(fault == "stale stream" && number == 1 && turn > 0) {
+            let batch = v1::PublishRequest {
+                worker_id,
+                generation: 1,
+                seq: engine.next_seq,
+                events,
+                ..Default::default()
+            };
+            client.publish(batch).await.unwrap();
+            engine.next_seq += 1;
+        }
+        if let Some(chosen) = chosen {
+            client.served(&chosen, Some(cached as u64));
+            reused += cached as u64;
+        }
+    }
+    (queried, reused)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_planted_fault_is_named_and_a_sound_fleet_has_no_finding() {
+    let node = Node::start(&[]);
+    let client =
+        Client::connect(ClientConfig::new(&*node.server).routing_timeout(PATIENCE).admin_timeout(PATIENCE))
+            .unwrap();
+    let mut totals = Vec::new();
+    for (fault, ..) in FAULTS {
+        totals.push(run_fleet(&client, fault).await);
+    }
+    for ((fault, cause, message), (queried, reused)) in FAULTS.into_iter().zip(totals) {
+        // The first query is not checked, because the block size is still unknown.
+        let is_checked = matches!(cause, "" | "prompt_mismatch" | "stale_stream");
+        let (checks, deadline) =
+            (if is_checked { TURNS * CONVERSATIONS - 1 } else { 0 }, Instant::now() + PATIENCE);
+        let hits = loop {
+            let hits: v1::ModelHits =
+                serde_json::from_value(node.json(&["hits", "--model", fault])["models"][0].take()).unwrap();
+            let tokens = |name: &str| hits.bins.iter().find(|bin| bin.name == name).unwrap().tokens;
+            if hits.checks >= checks && (tokens("reused"), tokens("unreported")) == (reused, 0) {
+                break hits;
+            }
+            assert!(Instant::now() < deadline, "{fault}: reports or checks are missing: {hits:?}");
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        };
+        let table = node.ok(&["hits", "--model", fault]);
+        println!("{table}");
+        assert_eq!(hits.bins.iter().map(|bin| bin.tokens).sum::<u64>(), queried, "{fault}");
+        assert_eq!(
+            Vec::from_iter(hits.findings.iter().map(|found| &*found.cause)).join(" "),
+            cause,
+            "{fault}"
+        );
+        assert!(table.replace('\n', " ").contains(message), "{fault}");
+    }
+    let (code, out, _) = node.run(&["doctor", "--listen", "127.0.0.1:0"]);
+    assert!(code == 1 && out.contains("model wrong template: The prompt"), "{out}");
+    let metrics =
+        ureq::get(format!("{}/metrics", node.server)).call().unwrap().into_body().read_to_string().unwrap();
+    assert!(metrics.contains(r#"model="wrong template",result="prompt_mismatch"} 79"#), "{metrics}");
+}

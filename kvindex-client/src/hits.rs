@@ -1,0 +1,58 @@
+//! Reports about routes, and the hit statistics that nodes derive from them.
+
+use kvindex_proto::v1;
+use std::sync::atomic::Ordering;
+
+use crate::calls::{Retry, query_client};
+use crate::error::{self, CallError};
+use crate::pool::Health;
+use crate::routing::Client;
+
+impl Client {
+    /// Reports that a worker has served a request. `worker` is its match for that request, and `cached_tokens` the
+    /// response's `usage.prompt_tokens_details.cached_tokens`. Call it when the response ends.
+    ///
+    /// Returns at once. Only sampled queries are reported, by a task on the current tokio runtime, and only those sent
+    /// after the first call of this function or of [`Client::routed`].
+    pub fn served(&self, worker: &v1::WorkerMatch, cached_tokens: Option<u64>) {
+        self.report(worker, true, cached_tokens);
+    }
+
+    pub(crate) fn report(&self, worker: &v1::WorkerMatch, served: bool, cached_tokens: Option<u64>) {
+        self.pool().speculations.has_routes.store(true, Ordering::Relaxed);
+        let v1::WorkerMatch { sample_id: sample_id @ 1.., dp_rank, .. } = *worker else { return };
+        let (Ok(runtime), Some(endpoint)) =
+            (tokio::runtime::Handle::try_current(), self.pool().pick(Health::Behind, &[]))
+        else {
+            return;
+        };
+        let request = v1::ReportRouteRequest {
+            sample_id,
+            worker_id: worker.worker_id.clone(),
+            dp_rank,
+            served,
+            cached_tokens,
+        };
+        let timeout = self.config.admin_timeout;
+        let mut query = query_client(endpoint.call_channel(Some(timeout)), self.config.max_answer_bytes);
+        // Not retried, and not counted against the node: statistics must not affect routing.
+        runtime.spawn(async move {
+            if let Err((error, _)) = error::with_timeout(timeout, query.report_route(request)).await {
+                tracing::debug!(%error, "route not reported");
+            }
+        });
+    }
+
+    /// Explains the hit rate of each model, for the queries of all nodes.
+    ///
+    /// # Errors
+    /// If no node is reachable, the node does not answer in time, or `minutes` is too large.
+    pub async fn hits(&self, request: v1::HitsRequest) -> Result<v1::HitsResponse, CallError> {
+        let max_bytes = self.config.max_answer_bytes;
+        let call = |channel| {
+            let request = request.clone();
+            async move { query_client(channel, max_bytes).hits(request).await }
+        };
+        self.admin(Retry::Always, call).await
+    }
+}

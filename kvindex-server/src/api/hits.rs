@@ -1,0 +1,158 @@
+//! The calls `ReportRoute` and `Hits`.
+
+use kvindex_core::replication::NodeId;
+use kvindex_core::{DpRank, WorkerId};
+use kvindex_proto::v1;
+
+use super::Api;
+use super::arrived::Arrived;
+use super::error::ApiError;
+use crate::access::{Caller, Right};
+use crate::hits::{self, Bin, HitCounts, ModelTimeline, RETENTION_MS, RouteReport, Timeline};
+
+const DEFAULT_MINUTES: u32 = 15;
+/// Share of the prompts from which a prefix break is listed.
+const MIN_BREAK_SHARE: f64 = 0.05;
+
+impl Api {
+    /// Returns this node's id; 1 for a single node.
+    fn node_id(&self) -> u64 {
+        self.cluster
+            .as_ref()
+            .and_then(|cluster| cluster.replica())
+            .map_or(1, |replica| replica.identity().node.0)
+    }
+
+    /// Returns the public id of a sample. Its upper half names this node, so that any node can take the report.
+    pub(super) fn sample_id(&self, sample: u32) -> u64 {
+        self.node_id() << 32 | u64::from(sample)
+    }
+
+    pub(super) async fn report_route(
+        &self,
+        caller: &Caller,
+        request: v1::ReportRouteRequest,
+    ) -> Result<v1::ReportRouteResponse, ApiError> {
+        caller.require(Right::Read)?;
+        let v1::ReportRouteRequest { sample_id, worker_id, dp_rank, served, cached_tokens } = request;
+        if sample_id == 0 {
+            return Err(ApiError::invalid("sample_id", "is required; report only matches that have one"));
+        }
+        let worker =
+            WorkerId::new(worker_id).map_err(|error| ApiError::invalid("worker_id", error.to_string()))?;
+        // Another tenant's worker is ignored like an unknown one.
+        if self.node.tenant_of(&worker).is_some_and(|tenant| caller.can_access(&tenant)) {
+            let served = served || cached_tokens.is_some();
+            let report = RouteReport {
+                sample: sample_id as u32,
+                worker,
+                dp_rank: DpRank(dp_rank),
+                served,
+                cached_tokens,
+            };
+            match self.cluster.as_ref().filter(|_| sample_id >> 32 != self.node_id()) {
+                Some(cluster) => cluster.forward_report(NodeId(sample_id >> 32), report).await,
+                None => self.node.report_route(report),
+            }
+        }
+        Ok(v1::ReportRouteResponse {})
+    }
+
+    pub(super) async fn hits(
+        &self,
+        caller: &Caller,
+        request: &v1::HitsRequest,
+        arrived: Arrived,
+    ) -> Result<v1::HitsResponse, ApiError> {
+        caller.require(Right::Read)?;
+        let named = request.tenant.as_deref().map(|tenant| caller.tenant(Right::Read, tenant)).transpose()?;
+        let minutes = if request.minutes == 0 { DEFAULT_MINUTES } else { request.minutes };
+        let window_ms = u64::from(minutes) * 60_000;
+        if window_ms > RETENTION_MS {
+            return Err(ApiError::invalid(
+                "minutes",
+                format!("is {minutes}, but nodes keep only {}", RETENTION_MS / 60_000),
+            ));
+        }
+        let slot = self.query_slot(1, 0, arrived).await?;
+        let mut names = self.node.counted_models();
+        names.retain(|(tenant, model)| {
+            caller.can_access(tenant)
+                && named.is_none_or(|named| named == tenant)
+                && request.model.as_ref().is_none_or(|named| named == model)
+        });
+        names.sort_unstable();
+        let (mut models, mut missing_nodes) = (self.node.hit_timelines(&names, window_ms), Vec::new());
+        drop(slot);
+        if let Some(cluster) = &self.cluster {
+            for answer in cluster.hits_of_peers(names, window_ms).await {
+                missing_nodes.extend(answer.as_ref().err().map(|node| node.0));
+                for other in answer.unwrap_or_default() {
+                    if let Some(own) = models
+                        .iter_mut()
+                        .find(|own| (&own.tenant, &own.model) == (&other.tenant, &other.model))
+                    {
+                        own.timeline.add_node(other.timeline);
+                    }
+                }
+            }
+        }
+        Ok(v1::HitsResponse {
+            models: models.into_iter().map(model_hits).collect(),
+            minutes,
+            period_ms: Timeline::period_ms(window_ms),
+            missing_nodes,
+        })
+    }
+}
+
+fn model_hits(ModelTimeline { tenant, model, timeline }: ModelTimeline) -> v1::ModelHits {
+    let total = timeline.total();
+    let bin = |bin: Bin| v1::TokenBin {
+        name: bin.name().into(),
+        description: bin.description().into(),
+        tokens: total.tokens(bin),
+    };
+    let period = |(start_ms, counts): (u64, &HitCounts)| v1::HitPeriod {
+        start_ms,
+        tokens: Bin::ALL.map(|bin| counts.tokens(bin)).into(),
+    };
+    let prefix_break = |(token, prompts): &(u32, f64)| v1::PrefixBreak {
+        token: *token,
+        share: prompts / total.prompts,
+        repeated_share: total.repeats.get(token).min(*prompts) / total.prompts,
+    };
+    let point = |point: hits::CurvePoint| v1::CurvePoint {
+        cache_size: point.size,
+        hit_rate: point.routed,
+        perfect_hit_rate: point.perfect,
+    };
+    let finding = |found: hits::HitFinding| v1::HitFinding {
+        cause: found.cause.into(),
+        alarm: found.is_alarm,
+        message: found.message,
+        remedy: found.remedy.into(),
+    };
+    v1::ModelHits {
+        tenant,
+        model,
+        summary: hits::summary(&total),
+        findings: hits::findings(&total).into_iter().map(finding).collect(),
+        hit_rate: total.hit_rate(),
+        prompt_tokens: total.prompt_tokens(),
+        bins: Bin::ALL.map(bin).into(),
+        periods: timeline.periods().filter(|(_, counts)| counts.samples > 0.0).map(period).collect(),
+        curve: total.curve().into_iter().map(point).collect(),
+        breaks: total
+            .breaks
+            .sorted()
+            .iter()
+            .map(prefix_break)
+            .filter(|found| found.share >= MIN_BREAK_SHARE)
+            .collect(),
+        computed_tokens: total.computed.all as u64,
+        recomputed_tokens: total.computed.recomputed as u64,
+        samples: total.samples as u64,
+        checks: total.checks as u64,
+    }
+}

@@ -1,0 +1,202 @@
+//! Puts a model's counts into words: a summary, and the causes of lost hits with their remedies.
+
+use super::counts::{Bin, FailedChecks, HitCounts, ratio};
+
+/// Number of samples below which shares mean little.
+const MIN_SAMPLES: f64 = 20.0;
+/// The same for tracked blocks that engines computed.
+const MIN_COMPUTED_BLOCKS: u64 = 100;
+/// Share of the tokens from which a bin is named as a cause.
+const MIN_TOKEN_SHARE: f64 = 0.1;
+/// Share of the prompts from which their form is named as a cause.
+const MIN_PROMPT_SHARE: f64 = 0.3;
+/// Number of failed checks that an alarm needs. The chart's alerts use the same number and shares.
+const MIN_FAILED_CHECKS: f64 = 5.0;
+const MIN_MISMATCHED_SHARE: f64 = 0.05;
+/// Lower, because one stream of many may fail.
+const MIN_STALE_SHARE: f64 = 0.01;
+
+/// A cause of lost hits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HitFinding {
+    /// Name of the cause, as in docs/runbook.md.
+    pub cause: &'static str,
+    /// Whether the index gives the router wrong matches.
+    pub is_alarm: bool,
+    /// What was found.
+    pub message: String,
+    /// What to do.
+    pub remedy: &'static str,
+}
+
+fn percent(share: f64) -> String {
+    format!("{:.0} %", 100.0 * share)
+}
+
+/// Returns the hit rate and the possible gains in a few sentences.
+#[must_use]
+pub fn summary(counts: &HitCounts) -> String {
+    let mut text = match counts.hit_rate() {
+        _ if counts.samples == 0.0 => "No router has queried this model.".to_owned(),
+        Some(rate) => format!("The hit rate is {}.", percent(rate)),
+        None => format!(
+            "The hit rate is at most {}; the router does not report which workers it chooses.",
+            percent(counts.cached_share())
+        ),
+    };
+    if counts.samples > 0.0 && counts.samples < MIN_SAMPLES {
+        text += " There are too few queries to name causes.";
+    } else if !alarms(counts).is_empty() {
+        text += " The bins and the curve are unreliable while there is an alarm.";
+    } else if let [_, today, doubled, _] = counts.curve()[..] {
+        let perfect = percent(today.perfect);
+        if let Some((today, doubled)) = today.routed.map(percent).zip(doubled.routed.map(percent)) {
+            if counts.hit_rate().map(percent).as_ref() != Some(&today) {
+                text += &format!(" With full caches it is {today}.");
+            }
+            text += &format!(" Twice the cache memory would give {doubled}, and perfect routing {perfect}.");
+        } else {
+            let doubled = percent(doubled.perfect);
+            text += &format!(
+                " With perfect routing, twice the cache memory would give {doubled} instead of {perfect}."
+            );
+        }
+    }
+    if let Some(share) = recomputed_share(counts) {
+        text += &format!(
+            " Of the tokens that engines computed, {} were cached at another engine.",
+            percent(share)
+        );
+    }
+    text
+}
+
+/// Returns the share of the computed tokens that another engine had cached; `None` if too few blocks were tracked.
+fn recomputed_share(counts: &HitCounts) -> Option<f64> {
+    let computed = counts.computed;
+    ratio(computed.recomputed, computed.all).filter(|_| computed.blocks >= MIN_COMPUTED_BLOCKS)
+}
+
+/// Returns the causes of lost hits, alarms first.
+#[must_use]
+pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
+    let mut all = alarms(counts);
+    let mut add = |cause, message, remedy| all.push(HitFinding { cause, is_alarm: false, message, remedy });
+    let has_samples = counts.samples >= MIN_SAMPLES;
+    let of_prompts = |prompts| {
+        ratio(prompts, counts.prompts).filter(|share| has_samples && *share >= MIN_PROMPT_SHARE).map(percent)
+    };
+    let of_tokens =
+        |bin| Some(counts.share(bin)).filter(|share| has_samples && *share >= MIN_TOKEN_SHARE).map(percent);
+
+    if let Some(share) = of_prompts(counts.resalted_prompts) {
+        add(
+            "changing_salt",
+            format!("{share} of the prompts repeat a known text with a new cache salt."),
+            "Use one cache_salt for all requests that may share their cache.",
+        );
+    }
+    if let Some((start, prompts)) = counts.repeats.sorted().first()
+        && let Some(share) = of_prompts(*prompts)
+    {
+        let last = start + counts.block_size.saturating_sub(1);
+        add(
+            "changing_prefix",
+            format!(
+                "{share} of the prompts diverge within tokens {start} to {last}, and then continue with a known text."
+            ),
+            "Look for a timestamp, an id or a header there, and move it to the end of the prompt.",
+        );
+    }
+    if let Some(share) = of_prompts(counts.short_prompts) {
+        add(
+            "short_prompts",
+            format!("{share} of the prompts are no longer than one block of {} tokens.", counts.block_size),
+            "Engines reuse only whole blocks. If these prompts matter, lower the engines' block size.",
+        );
+    }
+    let recomputed = recomputed_share(counts).filter(|share| *share >= MIN_TOKEN_SHARE);
+    if let Some(share) = of_tokens(Bin::Elsewhere) {
+        add(
+            "routed_past",
+            format!("{share} of the prompt tokens were cached at a worker that the router did not choose."),
+            "Give matches more weight in the router, unless those workers were overloaded.",
+        );
+    } else if let Some(share) = recomputed.filter(|_| !has_samples || counts.hit_rate().is_none()) {
+        add(
+            "routed_past",
+            format!("Cache-aware routing would have saved up to {} of the computed tokens.", percent(share)),
+            "Route by the matches of kvindex, for example with `kvindex picker`.",
+        );
+    }
+    for (bin, what, remedy) in [
+        (
+            Bin::Evicted,
+            "had been evicted",
+            "Enlarge the KV cache, offload it to host memory, or add workers.",
+        ),
+        (
+            Bin::Cleared,
+            "were lost when a cache was cleared",
+            "Find out why engines restart, sleep or are replaced.",
+        ),
+        (
+            Bin::Unused,
+            "were cached at the chosen worker, but it computed them again",
+            "Look for long queues, in which a request outlasts its blocks.",
+        ),
+    ] {
+        if let Some(share) = of_tokens(bin) {
+            add(bin.name(), format!("{share} of the prompt tokens {what}."), remedy);
+        }
+    }
+    all
+}
+
+fn alarms(counts: &HitCounts) -> Vec<HitFinding> {
+    let mut all = Vec::new();
+    let mut add = |cause, message, remedy| all.push(HitFinding { cause, is_alarm: true, message, remedy });
+    let evidence = |failed: &FailedChecks, min_share: f64| {
+        let mut workers: Vec<&str> = failed.workers.sorted().iter().map(|(id, _)| id.as_str()).collect();
+        let more = if workers.len() > 3 { " and others" } else { "" };
+        workers.truncate(3);
+        (failed.requests >= MIN_FAILED_CHECKS.max(min_share * counts.checks)).then(|| {
+            format!(
+                "{} of {} checked requests, at {}{more}",
+                failed.requests,
+                counts.checks,
+                workers.join(", ")
+            )
+        })
+    };
+    if let Some((evidence, (token, _))) =
+        evidence(&counts.mismatched, MIN_MISMATCHED_SHARE).zip(counts.mismatched.positions.sorted().first())
+    {
+        add(
+            "prompt_mismatch",
+            format!(
+                "The prompt that the router asks about differs from the one that the engine sees, from token {token} on ({evidence})."
+            ),
+            if *token == 0 {
+                "Compare the router's cache salt, LoRA adapter, tokenizer and chat template with the engine's."
+            } else {
+                "Compare the router's token ids with those of the engine's /tokenize. Chat template, tools or tokenizer may differ."
+            },
+        );
+    }
+    if let Some(evidence) = evidence(&counts.stale, MIN_STALE_SHARE) {
+        add(
+            "stale_stream",
+            format!("Engines serve prompts, but the index lacks their events ({evidence})."),
+            "Check these streams with `kvindex workers`: each endpoint must belong to the engine at the worker's address.",
+        );
+    }
+    if counts.block_size == 0 && counts.samples >= MIN_SAMPLES {
+        add(
+            "no_blocks",
+            "No worker has announced a block: events do not arrive, or all prompts are shorter than one block.".into(),
+            "Check the streams with `kvindex workers`, and the engines' block size.",
+        );
+    }
+    all
+}

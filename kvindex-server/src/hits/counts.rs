@@ -1,0 +1,294 @@
+//! The results for one model. All are sums, so periods and nodes can be added.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+use super::RETENTION_MS;
+use super::curve::{CurvePoint, CurveSums};
+
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+
+/// What became of a prompt token. The first bin that applies counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs)] // see `description`
+pub enum Bin {
+    Reused,
+    Unused,
+    /// `Reused` and `Unused` as one, if the report has no `cached_tokens`.
+    AtChosen,
+    Elsewhere,
+    /// The bins above as one, if there is no report.
+    Unreported,
+    Evicted,
+    Cleared,
+    NeverSeen,
+    PartialBlock,
+}
+
+impl Bin {
+    /// All bins, in order.
+    pub const ALL: [Self; 9] = [
+        Self::Reused,
+        Self::Unused,
+        Self::AtChosen,
+        Self::Elsewhere,
+        Self::Unreported,
+        Self::Evicted,
+        Self::Cleared,
+        Self::NeverSeen,
+        Self::PartialBlock,
+    ];
+
+    /// Returns the name in the API and in metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.texts().0
+    }
+
+    /// Returns the label in tables.
+    #[must_use]
+    pub fn description(self) -> &'static str {
+        self.texts().1
+    }
+
+    fn texts(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Reused => ("reused", "reused at the chosen worker"),
+            Self::Unused => ("unused", "cached there, but not used"),
+            Self::AtChosen => ("at_chosen", "cached at the chosen worker"),
+            Self::Elsewhere => ("elsewhere", "cached at another worker"),
+            Self::Unreported => ("unreported", "cached, but no route reported"),
+            Self::Evicted => ("evicted", "evicted before"),
+            Self::Cleared => ("cleared", "cleared, or lost in a restart"),
+            Self::NeverSeen => ("never_seen", "never seen"),
+            Self::PartialBlock => ("partial_block", "in the last partial block"),
+        }
+    }
+}
+
+/// Sums by key. Keeps only the largest ones.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct TopSums<K>(Vec<(K, f64)>);
+
+impl<K: PartialEq + Clone> TopSums<K> {
+    const MAX_KEYS: usize = 16;
+
+    pub(super) fn add(&mut self, key: &K, amount: f64) {
+        if let Some((_, sum)) = self.0.iter_mut().find(|(known, _)| known == key) {
+            *sum += amount;
+        } else {
+            // Frees half, so that a new frequent key has time to grow.
+            if self.0.len() == Self::MAX_KEYS {
+                self.0.truncate(Self::MAX_KEYS / 2);
+            }
+            self.0.push((key.clone(), amount));
+        }
+        self.0.sort_by(|a, b| b.1.total_cmp(&a.1));
+    }
+
+    fn merge(&mut self, other: &Self) {
+        other.0.iter().for_each(|(key, sum)| self.add(key, *sum));
+    }
+
+    pub(crate) fn get(&self, key: &K) -> f64 {
+        self.0.iter().find(|(known, _)| known == key).map_or(0.0, |(_, sum)| *sum)
+    }
+
+    /// Returns the sums, largest first.
+    pub(crate) fn sorted(&self) -> &[(K, f64)] {
+        &self.0
+    }
+}
+
+/// Sampled requests whose prompt the chosen engine did not store.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct FailedChecks {
+    pub(crate) requests: f64,
+    pub(super) workers: TopSums<String>,
+    /// First token of the first missing block.
+    pub(super) positions: TopSums<u32>,
+}
+
+impl FailedChecks {
+    fn merge(&mut self, other: &Self) {
+        self.requests += other.requests;
+        self.workers.merge(&other.workers);
+        self.positions.merge(&other.positions);
+    }
+}
+
+/// Tokens that engines computed, estimated from their events alone.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct ComputedTokens {
+    /// Prompt and output tokens, without transferred blocks.
+    pub all: f64,
+    /// The part that another engine had cached.
+    pub recomputed: f64,
+    /// Number of tracked blocks that the estimates are based on.
+    pub(super) blocks: u64,
+}
+
+impl ComputedTokens {
+    /// Adds a tracked block that stands for `tokens`.
+    pub(super) fn add_block(&mut self, tokens: f64, is_recomputed: bool) {
+        self.merge(Self { all: tokens, recomputed: if is_recomputed { tokens } else { 0.0 }, blocks: 1 });
+    }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        self.all += other.all;
+        self.recomputed += other.recomputed;
+        self.blocks += other.blocks;
+    }
+}
+
+/// The counts of one period. Tokens and prompts are estimates for all traffic; samples and checks are not scaled.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct HitCounts {
+    pub(super) bins: [f64; Bin::ALL.len()],
+    pub(super) curve: CurveSums,
+    pub(crate) samples: f64,
+    pub(crate) prompts: f64,
+    /// Tokens per block; 0 if no engine has announced a block.
+    pub(crate) block_size: u32,
+    pub(super) short_prompts: f64,
+    /// Prompts that miss from token 0 on, and whose text was seen with another salt.
+    pub(super) resalted_prompts: f64,
+    /// Prompts by the first token of their first new block.
+    pub(crate) breaks: TopSums<u32>,
+    /// The part of `breaks` whose following text was seen behind another prefix.
+    pub(crate) repeats: TopSums<u32>,
+    /// Requests whose prompt was compared with the blocks that their engine stored.
+    pub(crate) checks: f64,
+    /// The engine stored other blocks.
+    pub(crate) mismatched: FailedChecks,
+    /// The index lacks the engine's events.
+    pub(crate) stale: FailedChecks,
+    /// Tokens that engines computed.
+    pub computed: ComputedTokens,
+}
+
+/// Returns `part / whole` between 0 and 1; `None` if `whole` is no more than a rounding error.
+pub(super) fn ratio(part: f64, whole: f64) -> Option<f64> {
+    (whole > 0.5).then(|| (part / whole).clamp(0.0, 1.0))
+}
+
+impl HitCounts {
+    pub(super) fn merge(&mut self, other: &Self) {
+        self.bins.iter_mut().zip(other.bins).for_each(|(sum, tokens)| *sum += tokens);
+        self.curve.merge(&other.curve);
+        self.samples += other.samples;
+        self.prompts += other.prompts;
+        self.block_size = self.block_size.max(other.block_size);
+        self.short_prompts += other.short_prompts;
+        self.resalted_prompts += other.resalted_prompts;
+        self.breaks.merge(&other.breaks);
+        self.repeats.merge(&other.repeats);
+        self.checks += other.checks;
+        self.mismatched.merge(&other.mismatched);
+        self.stale.merge(&other.stale);
+        self.computed.merge(other.computed);
+    }
+
+    /// Returns the tokens in a bin.
+    #[must_use]
+    pub fn tokens(&self, bin: Bin) -> u64 {
+        self.bins[bin as usize].round() as u64
+    }
+
+    /// Returns the tokens in all bins.
+    #[must_use]
+    pub fn prompt_tokens(&self) -> u64 {
+        Bin::ALL.iter().map(|bin| self.tokens(*bin)).sum()
+    }
+
+    /// Returns a bin's share of the prompt tokens, from 0 to 1.
+    #[must_use]
+    pub fn share(&self, bin: Bin) -> f64 {
+        ratio(self.tokens(bin) as f64, self.prompt_tokens() as f64).unwrap_or(0.0)
+    }
+
+    /// Returns the share of the prompt tokens that any worker had cached.
+    pub(super) fn cached_share(&self) -> f64 {
+        Bin::ALL.into_iter().take_while(|bin| *bin != Bin::Evicted).map(|bin| self.share(bin)).sum()
+    }
+
+    /// Returns the share of the prompt tokens that were not computed again; `None` if most routes were not reported.
+    #[must_use]
+    pub fn hit_rate(&self) -> Option<f64> {
+        let hits = self.share(Bin::Reused) + self.share(Bin::AtChosen);
+        let unreported = self.share(Bin::Unreported);
+        let reported = hits + self.share(Bin::Unused) + self.share(Bin::Elsewhere);
+        // Unreported routes are assumed to be like the others.
+        (self.samples > 0.0 && reported >= unreported)
+            .then(|| hits + unreported * hits / reported.max(f64::MIN_POSITIVE))
+    }
+
+    /// Returns the hit rate by cache size; empty while the caches are not full, because their size is unknown.
+    #[must_use]
+    pub fn curve(&self) -> Vec<CurvePoint> {
+        let stored = self.computed.all / self.prompt_tokens().max(1) as f64;
+        let missed = 1.0 - self.hit_rate().unwrap_or_else(|| self.cached_share());
+        self.curve.points((stored - missed).max(0.0))
+    }
+}
+
+/// Counts by the start of their period: minutes for at least the last hour, hours before.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Timeline(BTreeMap<u64, HitCounts>);
+
+impl Timeline {
+    /// Returns the counts of the minute that contains `at_ms`.
+    pub(super) fn at(&mut self, at_ms: u64) -> &mut HitCounts {
+        let minute = at_ms - at_ms % MINUTE_MS;
+        if !self.0.contains_key(&minute) {
+            self.compact(minute);
+        }
+        self.0.entry(minute).or_default()
+    }
+
+    /// Merges old minutes into hours, and removes expired hours.
+    fn compact(&mut self, now_ms: u64) {
+        let mut recent = self.0.split_off(&now_ms.saturating_sub(HOUR_MS));
+        *self = self.window(RETENTION_MS, now_ms);
+        self.0.append(&mut recent);
+    }
+
+    /// Returns the length of the periods in a window.
+    pub(crate) fn period_ms(window_ms: u64) -> u64 {
+        if window_ms <= HOUR_MS { MINUTE_MS } else { HOUR_MS }
+    }
+
+    /// Returns the periods that overlap the last `window_ms`, all of the same length.
+    pub(super) fn window(&self, window_ms: u64, now_ms: u64) -> Self {
+        let start_of = |at_ms: u64| at_ms - at_ms % Self::period_ms(window_ms);
+        let mut window = Self::default();
+        for (at_ms, counts) in self.0.range(start_of(now_ms.saturating_sub(window_ms))..) {
+            window.0.entry(start_of(*at_ms)).or_default().merge(counts);
+        }
+        window
+    }
+
+    /// Adds the queries of another node. Its events are the same as this node's, so they are left out.
+    pub fn add_node(&mut self, other: Self) {
+        for (at_ms, counts) in other.0 {
+            self.0
+                .entry(at_ms)
+                .or_default()
+                .merge(&HitCounts { computed: ComputedTokens::default(), ..counts });
+        }
+    }
+
+    /// Returns the periods with their start, oldest first.
+    pub(crate) fn periods(&self) -> impl Iterator<Item = (u64, &HitCounts)> {
+        self.0.iter().map(|(at_ms, counts)| (*at_ms, counts))
+    }
+
+    /// Returns the sum of all periods.
+    #[must_use]
+    pub fn total(&self) -> HitCounts {
+        let mut total = HitCounts::default();
+        self.0.values().for_each(|counts| total.merge(counts));
+        total
+    }
+}

@@ -1,0 +1,496 @@
+//! The history of a share of one model's blocks: which streams hold them, and when they were used or removed.
+//!
+//! A block is *tracked* if its sequence hash is below a threshold, which falls when the history is full. Source:
+//! fixed-size SHARDS (Waldspurger et al., FAST 2015).
+//!
+//! Each stream has a *clock*: the number of blocks that it has stored. It gives the ages of blocks for `curve.rs`.
+
+use foldhash::HashMap;
+use kvindex_core::{
+    ChangeEvent, DpRank, Group, HashScheme, IndexReader, SequenceHash, StreamId, StreamRef, Tier, WorkerId,
+    WorkerSpec,
+};
+use smallvec::SmallVec;
+use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::counts::ComputedTokens;
+use super::curve::{AgeHistogram, BlockAge};
+use super::{MAX_HISTORY, RETENTION_MS};
+
+/// Maximum number of copies visited for one command, query or report. Only input that repeats a block reaches it.
+const MAX_VISITS: usize = 4 * MAX_HISTORY;
+/// Length of the prefix that is searched for a tracked block, per stored block.
+const MAX_SEARCH_PER_BLOCK: usize = 32;
+
+/// Numbers of tiers. All named tiers share the number of the disk.
+const DEVICE: usize = 0;
+const EXTERNAL: usize = 3;
+const TIERS: usize = 4;
+
+/// A hash of the worker id, and the rank.
+pub(super) type StreamKey = (u64, DpRank);
+/// The sequence hash, and a hash of the adapter's name.
+type BlockKey = (u64, u64);
+
+pub(super) fn stream_key(stream: StreamRef<'_>) -> StreamKey {
+    (name_hash(Some(stream.worker.as_str())), stream.dp_rank)
+}
+
+pub(super) fn name_hash(name: Option<&str>) -> u64 {
+    name.map_or(0, |name| xxh3_64(name.as_bytes()))
+}
+
+/// Returns true if the worker receives the blocks of prompts from prefill workers.
+pub(super) fn is_decoder(worker: &WorkerSpec) -> bool {
+    worker.role.as_deref() == Some("decode")
+}
+
+fn tier_number(tier: &Tier) -> usize {
+    match tier {
+        Tier::Device => DEVICE,
+        Tier::Host => 1,
+        Tier::External => EXTERNAL,
+        _ => 2,
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum BlockChange {
+    Stored(BlockKey, usize),
+    Removed(BlockKey, usize),
+    /// A request continued the block's chain.
+    Used(BlockKey),
+    Cleared(Option<usize>),
+}
+
+/// The changes of one command that the history needs. Collected while the index is locked, and applied afterwards.
+#[derive(Debug)]
+pub struct BlockChanges {
+    worker: Arc<WorkerSpec>,
+    threshold: u64,
+    dp_rank: Option<DpRank>,
+    tracked: Vec<BlockChange>,
+    /// Blocks stored on the device.
+    stored: usize,
+    /// Blocks removed from any tier.
+    removed: usize,
+    removed_from_device: usize,
+    capacity: Option<usize>,
+    hashing: Option<(u32, HashScheme)>,
+    is_hybrid: bool,
+    is_unregistered: bool,
+}
+
+impl BlockChanges {
+    pub(super) fn new(worker: Arc<WorkerSpec>, threshold: u64) -> Self {
+        let is_hybrid = worker.groups.len() > 1;
+        Self {
+            worker,
+            threshold,
+            dp_rank: None,
+            tracked: Vec::new(),
+            stored: 0,
+            removed: 0,
+            removed_from_device: 0,
+            capacity: None,
+            hashing: None,
+            is_hybrid,
+            is_unregistered: false,
+        }
+    }
+
+    /// Records a change of the index. Of a hybrid model's groups, only the first is tracked.
+    #[inline]
+    pub fn record(&mut self, change: ChangeEvent<'_>) {
+        let is_tracked = |block: &&SequenceHash| block.0 <= self.threshold;
+        match change {
+            ChangeEvent::Stored { stream, tier, group, namespace, blocks, before, .. } => {
+                let (tier, lora) = (tier_number(tier), name_hash(namespace.lora.as_deref()));
+                self.dp_rank = Some(stream.dp_rank);
+                self.stored += if tier == DEVICE { blocks.len() } else { 0 };
+                if group != Group(0) {
+                    self.is_hybrid = true;
+                    return;
+                }
+                if tier == DEVICE {
+                    self.hashing = Some((namespace.block_size, namespace.scheme));
+                    let used = before.iter().rev().take(blocks.len() * MAX_SEARCH_PER_BLOCK).find(is_tracked);
+                    self.tracked.extend(used.map(|block| BlockChange::Used((block.0, lora))));
+                }
+                self.tracked.extend(
+                    blocks.iter().filter(is_tracked).map(|block| BlockChange::Stored((block.0, lora), tier)),
+                );
+            }
+            ChangeEvent::Removed { stream, tier, group, namespace, block, .. } => {
+                self.dp_rank = Some(stream.dp_rank);
+                self.removed += 1;
+                self.removed_from_device += usize::from(matches!(tier, Tier::Device));
+                if is_tracked(&&block) && group == Group(0) {
+                    let key = (block.0, name_hash(namespace.lora.as_deref()));
+                    self.tracked.push(BlockChange::Removed(key, tier_number(tier)));
+                }
+            }
+            ChangeEvent::Cleared { stream, tier, .. } => {
+                self.dp_rank = Some(stream.dp_rank);
+                self.tracked.push(BlockChange::Cleared(tier.map(tier_number)));
+            }
+            ChangeEvent::Unregistered { .. } => self.is_unregistered = true,
+            ChangeEvent::Gap { .. } | ChangeEvent::Generation { .. } | ChangeEvent::Registered { .. } => {}
+        }
+    }
+
+    /// Reads the size of the cache after an engine's events. An engine that removes blocks has a full cache.
+    pub fn read_capacity(&mut self, index: &IndexReader<'_>) {
+        if let Some(dp_rank) = self.dp_rank.filter(|_| self.removed > 0) {
+            let entries = index.entries_of_stream(&StreamId { worker: self.worker.id.clone(), dp_rank });
+            self.capacity = Some(entries + self.removed.saturating_sub(self.stored));
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct StreamHistory {
+    pub(super) clock: u64,
+    /// Size of the cache in blocks; `None` until it is full.
+    pub(super) capacity: Option<usize>,
+    /// Blocks that were evicted for requests whose own blocks are not stored yet.
+    reserved: usize,
+    pub(super) stored_ms: u64,
+    pub(super) cleared_ms: u64,
+    /// Block size and hash scheme of the last stored block.
+    pub(super) hashing: Option<(u32, HashScheme)>,
+    pub(super) is_hybrid: bool,
+    is_decoder: bool,
+    /// For each tier, the epoch that began with its last clear.
+    epochs: [u32; TIERS],
+}
+
+/// A block that a stream holds or held.
+#[derive(Debug, Clone, Copy)]
+struct BlockCopy {
+    stream: StreamKey,
+    /// One bit for each tier that has not removed the block. Clears are not included, see `epoch`.
+    tiers: u8,
+    epoch: u32,
+    /// The stream's clock at the last known use, or at the removal from the last tier.
+    clock: u64,
+    /// Time of the last store, use or removal.
+    seen_ms: u64,
+}
+
+impl BlockCopy {
+    /// Returns the tiers that hold the block.
+    fn held_tiers(&self, stream: &StreamHistory) -> u8 {
+        (0..TIERS)
+            .filter(|tier| stream.epochs[*tier] <= self.epoch)
+            .map(|tier| self.tiers & (1 << tier))
+            .sum()
+    }
+
+    /// `stream` is `None` if the worker has left.
+    fn is_held(&self, stream: Option<&StreamHistory>) -> bool {
+        stream.is_some_and(|stream| self.held_tiers(stream) != 0)
+    }
+
+    fn is_expired(&self, stream: Option<&StreamHistory>, now_ms: u64) -> bool {
+        self.seen_ms + RETENTION_MS < now_ms && !self.is_held(stream)
+    }
+
+    /// Returns the age of the block at `position` of a prompt; `None` if the cache size makes no difference. `last_use`
+    /// is the stream's clock at the last use of the blocks after this one, and is updated.
+    fn age(
+        &self,
+        stream: &StreamHistory,
+        position: usize,
+        matched: usize,
+        last_use: &mut u64,
+    ) -> Option<BlockAge> {
+        let turnovers = |blocks: u64| stream.capacity.map_or(0.0, |size| blocks as f64 / size.max(1) as f64);
+        if position >= matched {
+            let is_evicted = self.tiers == 0 && self.epoch >= stream.epochs[DEVICE];
+            return is_evicted.then(|| BlockAge::Evicted(turnovers(stream.clock.saturating_sub(self.clock))));
+        }
+        if !self.is_held(Some(stream)) {
+            return None;
+        }
+        *last_use = self.clock.max(*last_use);
+        // Engines evict a prompt from its end, and must also keep the space of running requests.
+        let ahead = (position + stream.reserved) as u64;
+        Some(BlockAge::Cached(turnovers(stream.clock.saturating_sub(*last_use) + ahead)))
+    }
+}
+
+/// What the history knows about a prompt. Estimates in blocks, which are accurate only in the sum of many prompts.
+#[derive(Debug, Default)]
+pub(super) struct PromptHistory {
+    pub(super) evicted: f64,
+    pub(super) cleared: f64,
+    /// The blocks by the age of their youngest copy.
+    pub(super) youngest: AgeHistogram,
+    /// All their copies.
+    pub(super) all: AgeHistogram,
+    /// Number of copies that the lookup visited.
+    pub(super) visits: usize,
+}
+
+/// Where an engine got a block that it stores on the device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum BlockSource {
+    Computed,
+    /// Computed, although another engine had it cached.
+    Recomputed,
+    /// Loaded from a prefill worker, a slower tier or a shared store.
+    Transferred,
+}
+
+#[derive(Debug)]
+pub(super) struct BlockHistory {
+    pub(super) threshold: u64,
+    pub(super) max_copies: usize,
+    pub(super) streams: HashMap<StreamKey, StreamHistory>,
+    /// Block size and hash scheme of the last stored block.
+    pub(super) hashing: Option<(u32, HashScheme)>,
+    blocks: HashMap<BlockKey, SmallVec<[BlockCopy; 1]>>,
+    pub(super) copies: usize,
+    /// Increases with each clear and each new stream, so that a clear need not visit blocks.
+    epoch: u32,
+}
+
+impl BlockHistory {
+    pub(super) fn new() -> Self {
+        Self {
+            threshold: u64::MAX,
+            max_copies: MAX_HISTORY,
+            streams: HashMap::default(),
+            hashing: None,
+            blocks: HashMap::default(),
+            copies: 0,
+            epoch: 0,
+        }
+    }
+
+    /// Returns the number of blocks that a tracked one stands for.
+    pub(super) fn weight(&self) -> f64 {
+        u64::MAX as f64 / self.threshold.max(1) as f64
+    }
+
+    /// Applies the changes of a command. Returns the tokens that its engine computed.
+    pub(super) fn apply(&mut self, changes: &BlockChanges, now_ms: u64) -> ComputedTokens {
+        let mut computed = ComputedTokens::default();
+        if changes.is_unregistered {
+            self.remove_worker(&changes.worker.id);
+            return computed;
+        }
+        let Some(dp_rank) = changes.dp_rank else { return computed };
+        let key = stream_key(StreamRef { worker: &changes.worker.id, dp_rank });
+        self.update_stream(key, changes, now_ms);
+        let block_size = changes.hashing.map_or(0.0, |(size, _)| f64::from(size));
+        let mut visits = 0;
+        for change in &changes.tracked {
+            match *change {
+                BlockChange::Cleared(tier) => self.clear(key, tier, now_ms),
+                // The threshold may have fallen since the changes were collected.
+                BlockChange::Stored(block, _) | BlockChange::Removed(block, _) | BlockChange::Used(block)
+                    if block.0 > self.threshold || visits > MAX_VISITS => {}
+                BlockChange::Stored(block, tier) => {
+                    let source = (tier == DEVICE).then(|| self.source(key, block));
+                    if let Some(source @ (BlockSource::Computed | BlockSource::Recomputed)) = source {
+                        computed.add_block(block_size * self.weight(), source == BlockSource::Recomputed);
+                    }
+                    visits += self.update_copy(key, block, now_ms, |tiers| tiers | (1 << tier));
+                }
+                BlockChange::Removed(block, tier) => {
+                    visits += self.update_copy(key, block, now_ms, |tiers| tiers & !(1 << tier));
+                }
+                BlockChange::Used(block) => visits += self.mark_used(key, block, now_ms),
+            }
+            self.enforce_limit(now_ms);
+        }
+        computed
+    }
+
+    /// Removes a worker's streams. Their blocks then count as cleared.
+    pub(super) fn remove_worker(&mut self, worker: &WorkerId) {
+        let worker = name_hash(Some(worker.as_str()));
+        self.streams.retain(|key, _| key.0 != worker);
+    }
+
+    fn update_stream(&mut self, key: StreamKey, changes: &BlockChanges, now_ms: u64) {
+        let stream = self.streams.entry(key).or_insert_with(|| {
+            self.epoch = self.epoch.wrapping_add(1);
+            StreamHistory { epochs: [self.epoch; TIERS], ..StreamHistory::default() }
+        });
+        stream.clock += changes.stored as u64;
+        stream.capacity = changes.capacity.or(stream.capacity);
+        // Limited, because engines also evict for partial blocks, which they never store.
+        let reserved = (stream.reserved + changes.removed_from_device).saturating_sub(changes.stored);
+        stream.reserved = reserved.min(stream.capacity.unwrap_or(0) / 4);
+        stream.is_hybrid |= changes.is_hybrid;
+        stream.is_decoder = is_decoder(&changes.worker);
+        if changes.hashing.is_some() {
+            stream.stored_ms = now_ms;
+            stream.hashing = changes.hashing;
+            self.hashing = changes.hashing;
+        }
+    }
+
+    /// Returns where a stream got a block that it is about to store on the device.
+    fn source(&self, key: StreamKey, block: BlockKey) -> BlockSource {
+        if self.streams.get(&key).is_some_and(|stream| stream.is_decoder) {
+            return BlockSource::Transferred;
+        }
+        let mut source = BlockSource::Computed;
+        for copy in self.blocks.get(&block).into_iter().flatten() {
+            let Some(holder) = self.streams.get(&copy.stream) else { continue };
+            match copy.held_tiers(holder) {
+                0 => {}
+                tiers if copy.stream == key || tiers & (1 << EXTERNAL) != 0 => {
+                    return BlockSource::Transferred;
+                }
+                _ if holder.is_decoder => {}
+                _ => source = BlockSource::Recomputed,
+            }
+        }
+        source
+    }
+
+    /// Changes the tiers on which a stream holds a block. Returns the number of the block's other copies.
+    fn update_copy(
+        &mut self,
+        key: StreamKey,
+        block: BlockKey,
+        now_ms: u64,
+        change: impl Fn(u8) -> u8,
+    ) -> usize {
+        let Some(stream) = self.streams.get(&key) else { return 0 };
+        let copies = self.blocks.entry(block).or_default();
+        let mut new = BlockCopy {
+            stream: key,
+            tiers: change(0),
+            epoch: self.epoch,
+            clock: stream.clock,
+            seen_ms: now_ms,
+        };
+        if let Some(copy) = copies.iter_mut().find(|copy| copy.stream == key) {
+            let before = copy.held_tiers(stream);
+            new.tiers = change(before);
+            // A move between tiers is not a use, unless it loads the block onto the device.
+            let is_loaded = (new.tiers & !before) == 1 << DEVICE;
+            if before != 0 && new.tiers != 0 && !is_loaded {
+                new.clock = copy.clock;
+            }
+            *copy = new;
+        } else {
+            copies.push(new);
+            self.copies += 1;
+        }
+        copies.len() - 1
+    }
+
+    /// Records that a stream has used the blocks of a prompt.
+    pub(super) fn mark_prompt_used(
+        &mut self,
+        key: StreamKey,
+        hashes: &[SequenceHash],
+        lora: u64,
+        now_ms: u64,
+    ) {
+        let mut visits = 0;
+        for hash in hashes {
+            if hash.0 <= self.threshold && visits <= MAX_VISITS {
+                visits += self.mark_used(key, (hash.0, lora), now_ms);
+            }
+        }
+    }
+
+    /// Returns the number of the block's copies.
+    fn mark_used(&mut self, key: StreamKey, block: BlockKey, now_ms: u64) -> usize {
+        let Some((copies, stream)) = self.blocks.get_mut(&block).zip(self.streams.get(&key)) else {
+            return 0;
+        };
+        if let Some(copy) = copies.iter_mut().find(|copy| copy.stream == key && copy.tiers != 0) {
+            copy.clock = stream.clock;
+            copy.seen_ms = now_ms;
+        }
+        copies.len()
+    }
+
+    fn clear(&mut self, key: StreamKey, tier: Option<usize>, now_ms: u64) {
+        let Some(stream) = self.streams.get_mut(&key) else { return };
+        self.epoch = self.epoch.wrapping_add(1);
+        stream.epochs[tier.map_or(0..TIERS, |tier| tier..tier + 1)].fill(self.epoch);
+        stream.cleared_ms = now_ms;
+    }
+
+    /// Looks up a prompt. `matched` has the streams that could get it, each with its match in blocks.
+    pub(super) fn look_up(
+        &self,
+        hashes: &[SequenceHash],
+        lora: u64,
+        matched: &HashMap<StreamKey, usize>,
+        now_ms: u64,
+    ) -> PromptHistory {
+        let mut found = PromptHistory::default();
+        let weight = self.weight();
+        let best = matched.values().copied().max().unwrap_or(0);
+        // From the end, because a request that used a block has also used all blocks before it.
+        let mut last_uses = HashMap::<StreamKey, u64>::default();
+        for (i, hash) in hashes.iter().enumerate().rev().filter(|(_, hash)| hash.0 <= self.threshold) {
+            let copies = self.blocks.get(&(hash.0, lora)).map_or(&[][..], SmallVec::as_slice);
+            found.visits += 1 + copies.len();
+            if found.visits > MAX_VISITS {
+                break;
+            }
+            let (mut was_evicted, mut was_cleared) = (false, false);
+            let mut youngest = None;
+            for copy in copies {
+                let stream = self.streams.get(&copy.stream);
+                if copy.is_expired(stream, now_ms) {
+                    continue;
+                }
+                was_evicted |= copy.tiers == 0;
+                was_cleared |= copy.tiers != 0 && !copy.is_held(stream);
+                let Some((stream, &matched)) = stream.zip(matched.get(&copy.stream)) else { continue };
+                let last_use = last_uses.entry(copy.stream).or_default();
+                if let Some(age) = copy.age(stream, i, matched, last_use) {
+                    found.all.add(age, weight);
+                    youngest = youngest.filter(|known| *known < age).or(Some(age));
+                }
+            }
+            // A matched block has no cached copy here if it came from a snapshot.
+            if let Some(age) = youngest.filter(|age| i >= best || matches!(age, BlockAge::Cached(_))) {
+                found.youngest.add(age, weight);
+            }
+            if i >= best && was_evicted {
+                found.evicted += weight;
+            } else if i >= best && was_cleared {
+                found.cleared += weight;
+            }
+        }
+        found
+    }
+
+    /// Lowers the threshold if the history is too large. O(1) if it is not.
+    pub(super) fn enforce_limit(&mut self, now_ms: u64) {
+        if self.copies > self.max_copies {
+            self.remove_old(now_ms);
+            while self.copies > self.max_copies / 8 * 7 {
+                self.threshold = self.threshold / 4 * 3;
+                self.remove_old(now_ms);
+            }
+            self.blocks.shrink_to(self.max_copies);
+        }
+    }
+
+    fn remove_old(&mut self, now_ms: u64) {
+        self.copies = 0;
+        self.blocks.retain(|block, copies| {
+            copies.retain(|copy| {
+                block.0 < self.threshold && !copy.is_expired(self.streams.get(&copy.stream), now_ms)
+            });
+            self.copies += copies.len();
+            !copies.is_empty()
+        });
+    }
+}

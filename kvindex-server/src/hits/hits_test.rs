@@ -1,0 +1,247 @@
+//! Transfers, retention and limits, with a simulated clock. The planted faults are in kvindex-cli's tests.
+#![allow(clippy::unwrap_used)]
+
+use kvindex_core::{
+    BatchSeq, ChangeEvent, DpRank, Group, HashScheme, Namespace, Prompt, Query, SequenceHash, StreamId, Tier,
+    WorkerId, WorkerSpec,
+};
+use std::ops::Range;
+
+use super::*;
+
+fn hashes(blocks: Range<u64>) -> Vec<SequenceHash> {
+    blocks.map(|block| SequenceHash(xxhash_rust::xxh3::xxh3_64(&block.to_le_bytes()))).collect()
+}
+
+/// Returns a worker whose role is its name.
+fn worker(name: &str) -> WorkerSpec {
+    WorkerSpec { role: Some(name.into()), ..WorkerSpec::new(WorkerId::new(name).unwrap(), "m") }
+}
+
+/// Applies steps such as `a stores host`, separated by commas. A block has one token.
+fn apply(hits: &ModelHits, steps: &str, blocks: Range<u64>, now_ms: u64) {
+    let namespace = &Namespace {
+        tenant: "t".into(),
+        model: "m".into(),
+        lora: None,
+        block_size: 1,
+        scheme: HashScheme::default(),
+    };
+    let (blocks, batch, group) = (&hashes(blocks), BatchSeq(0), Group(0));
+    for words in steps.split(", ").map(|step| Vec::from_iter(step.split(' '))) {
+        let stream = &StreamId { worker: worker(words[0]).id, dp_rank: DpRank(0) };
+        let tier = &match words.get(2) {
+            None => Tier::Device,
+            Some(&"host") => Tier::Host,
+            Some(_) => Tier::External,
+        };
+        let mut changes = hits.collector(worker(words[0]).into());
+        match words[1] {
+            "stores" => changes.record(ChangeEvent::Stored {
+                stream,
+                batch,
+                tier,
+                group,
+                namespace,
+                blocks,
+                before: &[],
+            }),
+            "removes" => blocks.iter().for_each(|&block| {
+                changes.record(ChangeEvent::Removed { stream, batch, tier, group, namespace, block });
+            }),
+            "clears" => changes.record(ChangeEvent::Cleared { stream, tier: Some(tier), blocks: 1 }),
+            _ => changes.record(ChangeEvent::Unregistered { worker: &stream.worker }),
+        }
+        hits.apply(&changes, now_ms);
+    }
+}
+
+/// Records a query that no worker matches.
+fn miss(hits: &ModelHits, blocks: Range<u64>, now_ms: u64) -> u32 {
+    let hashes = hashes(blocks);
+    let query =
+        Query { prompt: Prompt::SequenceHashes(&hashes), block_size: Some(1), ..Query::tokens("m", &[]) };
+    hits.record(hashes.len() as u64, &query, &[], true, now_ms).unwrap()
+}
+
+/// Returns a report that worker `a` has served a sample.
+fn served(sample: u32) -> RouteReport {
+    RouteReport { sample, worker: worker("a").id, dp_rank: DpRank(0), served: true, cached_tokens: None }
+}
+
+#[test]
+fn transferred_blocks_count_neither_as_computed_nor_as_recomputed() {
+    for (steps, expected) in [
+        ("a stores, b stores", (2.0, 1.0)),
+        ("a stores, a stores host, a removes, b stores", (2.0, 1.0)),
+        ("a stores, a removes, b stores", (2.0, 0.0)),
+        ("a stores, a clears, b stores", (2.0, 0.0)),
+        ("a stores, a leaves, a stores", (2.0, 0.0)),
+        ("a stores, decode stores", (1.0, 0.0)),
+        ("decode stores, a stores", (1.0, 0.0)),
+        ("a stores, a stores host, a clears, a stores", (1.0, 0.0)),
+        ("a stores, a stores external, b stores", (1.0, 0.0)),
+    ] {
+        let hits = ModelHits::new("t", "m", 0);
+        apply(&hits, steps, 0..1, 0);
+        let computed = hits.total().computed;
+        assert_eq!((computed.all, computed.recomputed), expected, "{steps}");
+    }
+}
+
+#[test]
+fn lost_blocks_are_remembered_for_a_day() {
+    for (steps, at_ms, bin) in [
+        ("a stores, a removes", RETENTION_MS, Bin::Evicted),
+        ("a stores, a removes", RETENTION_MS + 1, Bin::NeverSeen),
+        ("a stores, a clears", 1, Bin::Cleared),
+        ("a stores, a leaves", 1, Bin::Cleared),
+        ("a stores, a removes, a stores, a clears", 1, Bin::Cleared),
+        ("a stores, b stores, a clears, b removes", 1, Bin::Evicted),
+    ] {
+        let hits = ModelHits::new("t", "m", 0);
+        apply(&hits, steps, 0..10, 0);
+        miss(&hits, 0..10, at_ms);
+        assert_eq!(hits.timeline(1, at_ms).total().tokens(bin), 10, "{steps}");
+    }
+}
+
+#[test]
+fn a_block_in_use_for_days_counts_as_cleared_after_a_restart() {
+    for restart in ["a clears", "a leaves"] {
+        let (hits, later_ms) = (ModelHits::new("t", "m", 0), 2 * RETENTION_MS);
+        apply(&hits, "a stores", 0..10, 0);
+        let sample = miss(&hits, 0..10, later_ms);
+        hits.report(served(sample), &worker("a"), later_ms);
+        apply(&hits, restart, 0..10, later_ms);
+        miss(&hits, 0..10, later_ms);
+        assert_eq!(hits.timeline(1, later_ms).total().tokens(Bin::Cleared), 10, "{restart}");
+    }
+}
+
+#[test]
+fn memory_is_bounded_and_a_sparse_history_still_adds_up() {
+    let hits = ModelHits::new("t", "m", 0);
+    hits.limit_history(1000, 0);
+    // Half of each prompt was evicted. In the end, most prompts have no sampled block.
+    for i in 0..5000 {
+        apply(&hits, "a stores, a removes", 20 * i..20 * i + 10, 10 * i);
+        miss(&hits, 20 * i..20 * i + 20, 10 * i);
+        let state = hits.state.lock();
+        assert!(state.history.copies <= 1000 && state.open_bytes <= state.max_open_bytes());
+    }
+    let total = hits.timeline(RETENTION_MS, 0).total();
+    assert_eq!(total.prompt_tokens(), 100_000);
+    assert!((total.share(Bin::Evicted) - 0.5).abs() < 0.03, "{total:?}");
+}
+
+#[test]
+fn old_minutes_become_hours_and_then_expire() {
+    let (mut timeline, end_ms) = (Timeline::default(), 26 * 3_600_000);
+    for at_ms in (0..=end_ms).step_by(60_000) {
+        timeline.at(at_ms).samples += 1.0;
+        assert!(timeline.periods().count() <= 61 + 25);
+    }
+    for minutes in [15, 60, 1440] {
+        assert_eq!(timeline.window(minutes * 60_000, end_ms).total().samples, minutes as f64 + 1.0);
+    }
+}
+
+#[test]
+fn the_served_prefill_worker_counts_in_any_order_of_reports() {
+    for reports in [
+        [("a", None), ("b", Some(4))],
+        [("a", Some(4)), ("a", None)],
+        [("a", Some(4)), ("a", Some(9))],
+        [("prefill", Some(4)), ("decode", Some(9))],
+        [("decode", Some(9)), ("prefill", Some(4))],
+    ] {
+        // The sample's number does not fit into its id.
+        let (hits, now_ms) = (ModelHits::new("t", "m", (2 << 32) - 1), 0);
+        let sample = miss(&hits, 0..10, now_ms);
+        for (name, cached_tokens) in reports {
+            let report = RouteReport {
+                sample,
+                worker: worker(name).id,
+                dp_rank: DpRank(0),
+                served: cached_tokens.is_some(),
+                cached_tokens,
+            };
+            hits.report(report, &worker(name), now_ms);
+        }
+        hits.run_checks(10_000, |_, _| None);
+        for counts in [hits.total(), hits.timeline(1, now_ms).total()] {
+            assert_eq!((counts.tokens(Bin::Reused), counts.prompt_tokens()), (4, 10), "{reports:?}");
+        }
+    }
+}
+
+#[test]
+fn a_check_fails_only_if_the_prompt_is_still_missing_later() {
+    // The match at the first and at the second check, and the numbers of checks, mismatches and stale streams.
+    let (live, suspect) = (|tokens| Some((tokens, true)), |tokens| Some((tokens, false)));
+    for (first, second, expected) in [
+        (live(9), live(0), [1.0, 0.0, 0.0]),
+        (live(3), live(9), [1.0, 0.0, 0.0]),
+        (suspect(0), live(9), [1.0, 0.0, 0.0]),
+        (live(3), live(3), [1.0, 1.0, 0.0]),
+        (live(3), suspect(3), [1.0, 0.0, 1.0]),
+        (None, None, [0.0; 3]),
+    ] {
+        let hits = ModelHits::new("t", "m", 0);
+        apply(&hits, "a stores", 20..21, 1);
+        let sample = miss(&hits, 0..10, 1);
+        hits.report(served(sample), &worker("a"), 1);
+        for (found, now_ms) in [(first, 3_000), (first, 4_000), (second, 12_000)] {
+            hits.run_checks(now_ms, |_, _| found.map(|(tokens, is_live)| StoredPrefix { tokens, is_live }));
+        }
+        let total = hits.total();
+        let counted = [total.checks, total.mismatched.requests, total.stale.requests];
+        assert_eq!(counted, expected, "{first:?} {second:?}");
+    }
+}
+
+#[test]
+fn queries_do_bounded_work_and_do_not_thin_out_the_history() {
+    let hits = ModelHits::new("t", "m", 0);
+    for stream in 0..1000 {
+        apply(&hits, &format!("w{stream} stores"), 0..1, 0);
+    }
+    let repeated = hashes(0..1).repeat(100_000);
+    let found = hits.state.lock().history.look_up(&repeated, 0, &HashMap::default(), 0);
+    assert!(found.visits < 5 * MAX_HISTORY, "{found:?}");
+    miss(&hits, 0..100_000, 0);
+    assert_eq!(hits.state.lock().history.threshold, u64::MAX);
+}
+
+#[test]
+fn a_burst_of_misses_on_one_evicted_block_does_not_change_many_later_prompts() {
+    let hits = ModelHits::new("t", "m", 0);
+    hits.limit_history(100, 0);
+    apply(&hits, "a stores, a removes", 0..1000, 0);
+    let tracked = (0..1000).min_by_key(|block| hashes(*block..block + 1)).unwrap();
+    for _ in 0..1000 {
+        miss(&hits, tracked..tracked + 1, 0);
+    }
+    miss(&hits, 10_000..20_000, 0);
+    let evicted = hits.timeline(1, 0).total().tokens(Bin::Evicted);
+    assert!((1000..1400).contains(&evicted), "{evicted}");
+}
+
+#[test]
+fn a_model_without_workers_is_kept_for_a_day_or_until_its_place_is_needed() {
+    let tracker = HitTracker::default();
+    tracker.add("a", "old", 0);
+    tracker.mark_unused("a", "old", 0);
+    assert_eq!((tracker.all(RETENTION_MS).len(), tracker.all(RETENTION_MS + 1).len()), (1, 0));
+    tracker.add("a", "old", 0);
+    assert_eq!(tracker.all(RETENTION_MS + 1).len(), 1, "a worker has returned");
+    tracker.mark_unused("a", "old", 0);
+    tracker.add("b", "old", 0);
+    tracker.mark_unused("b", "old", 0);
+    (0..MAX_MODELS).for_each(|model| tracker.add("a", &model.to_string(), 0));
+    assert!(tracker.get("a", "old").is_none() && tracker.all(0).len() < MAX_MODELS);
+    tracker.add("b", "m", 0);
+    assert!(tracker.get("b", "old").is_some(), "another tenant's models do not replace it");
+    assert_eq!(tracker.get("b", "m").unwrap().state.lock().history.max_copies, MAX_HISTORY);
+}

@@ -1,0 +1,127 @@
+//! Explains the hit rate of each tenant's model: which prompt tokens were reused, and why the others were not.
+//!
+//! `history.rs` tracks a share of the blocks, selected by hash, through the engines' events. `sampler.rs` selects a few
+//! queries per second, the *samples*. `model.rs` compares each sample with the history and with the router's reports.
+//! `counts.rs` adds up the results, `curve.rs` extends them to other cache sizes, and `advice.rs` puts them into words.
+//!
+//! Every node sees all events, but only its own queries. So the bins of a cluster are the sum of its nodes' bins. This
+//! module reads no clock: `now_ms` is always the caller's Unix time in milliseconds. Method and limits: docs/hit-rate.md.
+
+mod advice;
+mod counts;
+mod curve;
+mod history;
+mod model;
+mod repeats;
+mod sampler;
+
+use foldhash::HashMap;
+use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+use crate::net::is_within_fair_share;
+pub use advice::{HitFinding, findings, summary};
+pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
+pub use curve::CurvePoint;
+pub use history::BlockChanges;
+pub use model::{ModelHits, RouteReport, StoredPrefix};
+
+/// How long removed blocks and counts are kept.
+pub const RETENTION_MS: u64 = 24 * 3_600_000;
+
+/// Maximum number of models over all tenants. Further ones are not counted.
+const MAX_MODELS: usize = 256;
+/// Maximum number of block copies in the history of one model. A model's other limits follow from it.
+const MAX_HISTORY: usize = 100_000;
+/// The same for all models together.
+const MAX_HISTORIES: usize = 4 * MAX_HISTORY;
+
+/// The statistics of all models.
+#[derive(Debug, Default)]
+pub(crate) struct HitTracker(RwLock<Tenants>);
+
+/// The models of each tenant, by name.
+type Tenants = HashMap<String, HashMap<String, TrackedModel>>;
+
+#[derive(Debug)]
+struct TrackedModel {
+    hits: Arc<ModelHits>,
+    /// When its last worker left. The statistics stay, because they explain the misses after a rollout.
+    unused_since_ms: Option<u64>,
+}
+
+impl TrackedModel {
+    fn is_expired(&self, now_ms: u64) -> bool {
+        self.unused_since_ms.is_some_and(|since| since + RETENTION_MS < now_ms)
+    }
+}
+
+/// The counts of one model on one node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ModelTimeline {
+    pub(crate) tenant: String,
+    pub(crate) model: String,
+    pub(crate) timeline: Timeline,
+}
+
+impl HitTracker {
+    pub(crate) fn get(&self, tenant: &str, model: &str) -> Option<Arc<ModelHits>> {
+        Some(Arc::clone(&self.0.read().get(tenant)?.get(model)?.hits))
+    }
+
+    pub(crate) fn all(&self, now_ms: u64) -> Vec<Arc<ModelHits>> {
+        let tenants = self.0.read();
+        let models = tenants.values().flat_map(HashMap::values);
+        models.filter(|model| !model.is_expired(now_ms)).map(|model| Arc::clone(&model.hits)).collect()
+    }
+
+    /// Starts to count for a model that has a worker. Do not call it with the index locked.
+    pub(crate) fn add(&self, tenant: &str, model: &str, now_ms: u64) {
+        let mut tenants = self.0.write();
+        if let Some(known) = tenants.get_mut(tenant).and_then(|models| models.get_mut(model)) {
+            known.unused_since_ms = None;
+            return;
+        }
+        let free = |tenants: &Tenants| MAX_MODELS - tenants.values().map(HashMap::len).sum::<usize>();
+        let has_space = |tenants: &Tenants| {
+            is_within_fair_share(tenants.get(tenant).map_or(0, HashMap::len), free(tenants))
+        };
+        let (is_node_full, is_tenant_full) = (free(&tenants) == 0, !has_space(&tenants));
+        let mut removed = Vec::new();
+        for (name, models) in tenants.iter_mut() {
+            let needs_space = is_node_full || (is_tenant_full && name == tenant);
+            removed.extend(models.extract_if(|_, model| {
+                model.is_expired(now_ms) || (needs_space && model.unused_since_ms.is_some())
+            }));
+        }
+        tenants.retain(|_, models| !models.is_empty());
+        if has_space(&tenants) {
+            let hits = Arc::new(ModelHits::new(tenant, model, now_ms));
+            let tracked = TrackedModel { hits, unused_since_ms: None };
+            tenants.entry(tenant.into()).or_default().insert(model.into(), tracked);
+        }
+        // Tenants get equal shares, so that the models of one do not reduce the accuracy of another.
+        let mut limits = Vec::new();
+        for models in tenants.values() {
+            let copies = MAX_HISTORY.min(MAX_HISTORIES / tenants.len() / models.len());
+            limits.extend(models.values().map(|model| (Arc::clone(&model.hits), copies)));
+        }
+        // Queries must not wait while histories shrink or are freed.
+        drop(tenants);
+        drop(removed);
+        for (hits, copies) in limits {
+            hits.limit_history(copies, now_ms);
+        }
+    }
+
+    /// Records that a model's last worker has left.
+    pub(crate) fn mark_unused(&self, tenant: &str, model: &str, now_ms: u64) {
+        if let Some(known) = self.0.write().get_mut(tenant).and_then(|models| models.get_mut(model)) {
+            known.unused_since_ms.get_or_insert(now_ms);
+        }
+    }
+}
+
+#[cfg(test)]
+mod hits_test;

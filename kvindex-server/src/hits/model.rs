@@ -1,0 +1,520 @@
+//! Follows the sampled queries of one model: from the answer, through the router's reports, to the check that the chosen
+//! engine has stored the prompt.
+
+use foldhash::HashMap;
+use kvindex_core::{
+    DpRank, Filter, HashScheme, Prompt, Query, SequenceHash, StreamRef, WorkerId, WorkerMatch, WorkerSpec,
+};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use super::counts::{Bin, HitCounts, Timeline};
+use super::curve::CurveSums;
+use super::history::{
+    BlockChanges, BlockHistory, PromptHistory, StreamKey, is_decoder, name_hash, stream_key,
+};
+use super::repeats::{RepeatCause, RepeatDetector, SEARCHED_TOKENS};
+use super::sampler::{QuerySampler, SamplingWindow};
+
+/// How long a sample waits for its reports.
+const REPORT_TIMEOUT_MS: u64 = 300_000;
+/// Time that an engine's events get to arrive after its response.
+const EVENT_DELAY_MS: u64 = 2_000;
+/// Time until a failed check is repeated, because events or this node may lag.
+const RECHECK_DELAY_MS: u64 = 8_000;
+/// Work for one stream's match, in the sampler's unit.
+const WORK_PER_STREAM: usize = 16;
+/// Maximum of a [`Surplus`], in tracked blocks.
+const MAX_SURPLUS_BLOCKS: f64 = 16.0;
+/// Memory for open samples, per block copy that the history may hold.
+const OPEN_BYTES_PER_COPY: usize = 64;
+
+/// A router's report about a sampled query.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct RouteReport {
+    /// The result of [`ModelHits::record`].
+    pub sample: u32,
+    /// The chosen worker.
+    pub worker: WorkerId,
+    /// The chosen rank.
+    pub dp_rank: DpRank,
+    /// Whether the engine has computed the prompt.
+    pub served: bool,
+    /// Prompt tokens that the engine reused, according to its response.
+    pub cached_tokens: Option<u64>,
+}
+
+/// How much of a served prompt the index has for the stream that served it.
+#[derive(Debug, Clone, Copy)]
+pub struct StoredPrefix {
+    /// Length of the match.
+    pub tokens: usize,
+    /// Whether the stream's trust state is `live`.
+    pub is_live: bool,
+}
+
+/// The hit statistics of one tenant's model.
+#[derive(Debug)]
+pub struct ModelHits {
+    pub(crate) tenant: String,
+    pub(crate) model: String,
+    sampler: QuerySampler,
+    /// The history's threshold, for reading without the lock.
+    threshold: AtomicU64,
+    /// Never locked by a thread that has locked the index.
+    pub(super) state: Mutex<ModelState>,
+}
+
+#[derive(Debug)]
+pub(super) struct ModelState {
+    pub(super) history: BlockHistory,
+    window: SamplingWindow,
+    repeats: RepeatDetector,
+    /// Samples that wait for a report or for their check, by number.
+    open: BTreeMap<u64, QuerySample>,
+    pub(super) open_bytes: usize,
+    next_number: u64,
+    /// Time and sample of each pending check.
+    checks: BTreeSet<(u64, u64)>,
+    evicted_surplus: Surplus,
+    cleared_surplus: Surplus,
+    /// Includes open samples, whose bins a report may still change.
+    timeline: Timeline,
+    /// Without open samples, so that it never decreases.
+    total: HitCounts,
+}
+
+/// Tokens of a bin that did not fit into their prompt, because one tracked block stands for many. They replace tokens
+/// of later prompts that would count as never seen.
+#[derive(Debug, Default)]
+struct Surplus(f64);
+
+impl Surplus {
+    /// Adds `tokens`, and takes up to `wanted` out again. Keeps at most `limit`.
+    fn exchange(&mut self, tokens: f64, wanted: f64, limit: f64) -> f64 {
+        let available = self.0 + tokens;
+        let taken = available.min(wanted);
+        self.0 = (available - taken).min(limit);
+        taken
+    }
+}
+
+/// A sampled query. Lengths are in tokens.
+#[derive(Debug)]
+struct QuerySample {
+    at_ms: u64,
+    /// Number of queries that it stands for.
+    queries: f64,
+    tokens: f64,
+    /// Length of the blocks that an engine can reuse.
+    reusable: f64,
+    /// Longest and mean match.
+    best: f64,
+    mean: f64,
+    evicted: f64,
+    cleared: f64,
+    is_in_curve: bool,
+    /// The matches that are not empty.
+    matches: Vec<(StreamKey, f64)>,
+    lora: Option<String>,
+    hashing: Option<(u32, HashScheme)>,
+    /// Hashes of the reusable blocks; empty if memory is short.
+    hashes: Vec<SequenceHash>,
+    route: Option<ChosenStream>,
+}
+
+#[derive(Debug)]
+struct ChosenStream {
+    report: RouteReport,
+    key: StreamKey,
+    is_decoder: bool,
+    /// The stream's clock when it may have released the prompt's blocks.
+    clock: u64,
+    has_failed_check: bool,
+}
+
+impl ChosenStream {
+    /// Returns true if a later report replaces this one. Reports may arrive in any order.
+    fn is_replaced_by(&self, is_decoder: bool) -> bool {
+        match (self.is_decoder, is_decoder) {
+            // Of a prefill-decode pair, the prefill worker counts.
+            (true, false) => true,
+            (false, true) => false,
+            // A router that retries chooses again.
+            _ => !self.report.served,
+        }
+    }
+}
+
+impl ModelHits {
+    /// Creates empty statistics.
+    #[must_use]
+    pub fn new(tenant: &str, model: &str, now_ms: u64) -> Self {
+        let state = ModelState {
+            history: BlockHistory::new(),
+            window: SamplingWindow::default(),
+            repeats: RepeatDetector::default(),
+            open: BTreeMap::new(),
+            open_bytes: 0,
+            // So that reports from before a restart match no sample.
+            next_number: now_ms,
+            checks: BTreeSet::new(),
+            evicted_surplus: Surplus::default(),
+            cleared_surplus: Surplus::default(),
+            timeline: Timeline::default(),
+            total: HitCounts::default(),
+        };
+        Self {
+            tenant: tenant.into(),
+            model: model.into(),
+            sampler: QuerySampler::default(),
+            threshold: state.history.threshold.into(),
+            state: state.into(),
+        }
+    }
+
+    /// Sets the maximum number of block copies in the history.
+    pub fn limit_history(&self, copies: usize, now_ms: u64) {
+        let history = &mut self.state.lock().history;
+        history.max_copies = copies;
+        history.enforce_limit(now_ms);
+    }
+
+    /// Starts to collect the changes of one command for `worker`.
+    #[must_use]
+    pub fn collector(&self, worker: Arc<WorkerSpec>) -> BlockChanges {
+        BlockChanges::new(worker, self.threshold.load(Relaxed))
+    }
+
+    /// Adds the changes of one command to the history.
+    pub fn apply(&self, changes: &BlockChanges, now_ms: u64) {
+        let state = &mut *self.state.lock();
+        let computed = state.history.apply(changes, now_ms);
+        self.threshold.store(state.history.threshold, Relaxed);
+        if computed.blocks > 0 {
+            state.timeline.at(now_ms).computed.merge(computed);
+            state.total.computed.merge(computed);
+        }
+    }
+
+    /// Forgets which blocks a worker holds, because a snapshot has replaced them.
+    pub(crate) fn reset_worker(&self, worker: &WorkerId) {
+        self.state.lock().history.remove_worker(worker);
+    }
+
+    /// Counts a valid query without locking. If it is sampled, returns the weight for [`record`](Self::record).
+    #[must_use]
+    pub fn sample(&self, query: &Query<'_>) -> Option<u64> {
+        self.sampler.sample(query.prompt_tokens() as u64)
+    }
+
+    /// Records a sampled query with the matches of all its streams. With `will_report`, returns the sample's id.
+    /// O(tokens + streams).
+    pub fn record(
+        &self,
+        weight: u64,
+        query: &Query<'_>,
+        matches: &[WorkerMatch],
+        will_report: bool,
+        now_ms: u64,
+    ) -> Option<u32> {
+        let hashing = self.state.lock().history.hashing;
+        let hashing = hashing.filter(|(size, _)| query.block_size.is_none_or(|asked| asked == *size));
+        let hashes = hashing.map(|(size, scheme)| query.block_hashes(size, scheme).into_owned());
+        let state = &mut *self.state.lock();
+        let (mut sample, visits) = state.analyse(weight, query, matches, hashing.zip(hashes), now_ms);
+        let work = visits + sample.hashes.len() + WORK_PER_STREAM * matches.len();
+        self.sampler.adapt(&mut state.window, weight, query.prompt_tokens() as u64, work, now_ms);
+        sample.count(state.timeline.at(now_ms), 1.0);
+        if !will_report {
+            sample.count(&mut state.total, 1.0);
+            return None;
+        }
+        if state.open_bytes + sample.bytes() > state.max_open_bytes() / 2 {
+            sample.hashes = Vec::new();
+        }
+        let number = state.next_number;
+        state.next_number += 1;
+        state.open_bytes += sample.bytes();
+        state.open.insert(number, sample);
+        state.close_old(now_ms);
+        Some(number as u32)
+    }
+
+    /// Records a report about `worker`. A later choice replaces an earlier one, as after a retry. Ignores reports about
+    /// unknown samples.
+    pub fn report(&self, report: RouteReport, worker: &WorkerSpec, now_ms: u64) {
+        let state = &mut *self.state.lock();
+        // An id is the lower half of the sample's number.
+        let age = (state.next_number as u32).wrapping_sub(report.sample);
+        let number = state.next_number.wrapping_sub(age.into());
+        let Some(sample) = state.open.get_mut(&number) else { return };
+        let is_decoder = is_decoder(worker);
+        if sample.route.as_ref().is_some_and(|route| !route.is_replaced_by(is_decoder)) {
+            return;
+        }
+        let key = stream_key(StreamRef { worker: &report.worker, dp_rank: report.dp_rank });
+        let earlier = sample.route.as_ref().filter(|route| route.key == key);
+        if earlier.is_none() {
+            state.history.mark_prompt_used(key, &sample.hashes, name_hash(sample.lora.as_deref()), now_ms);
+        }
+        // A prefill worker releases the blocks long before the response ends.
+        let clock = match earlier.filter(|_| worker.role.as_deref() == Some("prefill")) {
+            Some(route) => route.clock,
+            None => state.history.streams.get(&key).map_or(0, |stream| stream.clock),
+        };
+        if report.served {
+            state.checks.insert((now_ms + EVENT_DELAY_MS, number));
+        }
+        let counts = state.timeline.at(sample.at_ms);
+        sample.count(counts, -1.0);
+        sample.route = Some(ChosenStream { report, key, is_decoder, clock, has_failed_check: false });
+        sample.count(counts, 1.0);
+    }
+
+    /// Checks whether the engines have stored the prompts that they served. `find` answers a query for one rank, or
+    /// returns `None` if the index may lack older blocks of that stream.
+    pub fn run_checks(&self, now_ms: u64, mut find: impl FnMut(&Query<'_>, DpRank) -> Option<StoredPrefix>) {
+        let state = &mut *self.state.lock();
+        while let Some(&(due_ms, number)) = state.checks.first()
+            && due_ms <= now_ms
+        {
+            state.checks.pop_first();
+            let Some(sample) = state.open.get_mut(&number) else { continue };
+            if let Some(result) = self.check(sample, &state.history, &mut find) {
+                let has_failed = result.mismatched.requests + result.stale.requests > 0.0;
+                if let Some(route) =
+                    sample.route.as_mut().filter(|route| has_failed && !route.has_failed_check)
+                {
+                    route.has_failed_check = true;
+                    state.checks.insert((now_ms + RECHECK_DELAY_MS, number));
+                    continue;
+                }
+                state.timeline.at(sample.at_ms).merge(&result);
+                state.total.merge(&result);
+            }
+            state.close(number);
+        }
+        state.close_old(now_ms);
+    }
+
+    /// Returns the counts of one check; `None` if a missing block would prove nothing.
+    fn check(
+        &self,
+        sample: &QuerySample,
+        history: &BlockHistory,
+        find: impl FnOnce(&Query<'_>, DpRank) -> Option<StoredPrefix>,
+    ) -> Option<HitCounts> {
+        let (route, (block_size, scheme)) = sample.route.as_ref().zip(sample.hashing)?;
+        // With speculative decoding, engines may leave out the last block.
+        let (_, hashes) = sample.hashes.split_last().filter(|(_, hashes)| !hashes.is_empty())?;
+        let stream = history.streams.get(&route.key);
+        if let Some(stream) = stream {
+            // Half of the cache, because evictions are only roughly in LRU order.
+            let stored_since = stream.clock.saturating_sub(route.clock) as usize;
+            let may_have_evicted = stream.capacity.is_some_and(|size| stored_since + hashes.len() > size / 2);
+            let is_comparable = stream.hashing == sample.hashing && !stream.is_hybrid && !scheme.content_only;
+            if (may_have_evicted && !route.has_failed_check)
+                || stream.cleared_ms >= sample.at_ms
+                || !is_comparable
+            {
+                return None;
+            }
+        }
+        let query = Query {
+            tenant: &self.tenant,
+            lora: sample.lora.as_deref(),
+            prompt: Prompt::SequenceHashes(hashes),
+            block_size: Some(block_size),
+            filter: Filter { candidates: &[route.report.worker.as_str()], ..Filter::default() },
+            ..Query::tokens(&self.model, &[])
+        };
+        let stored = find(&query, route.report.dp_rank)?;
+        let mut result = HitCounts { checks: 1.0, ..HitCounts::default() };
+        if stored.tokens < query.prompt_tokens() {
+            let has_events = stream.is_some_and(|stream| stream.stored_ms >= sample.at_ms);
+            let had_nothing_to_store =
+                route.report.cached_tokens.is_some_and(|cached| cached >= query.prompt_tokens() as u64);
+            let failed = match (stored.is_live, has_events) {
+                (true, true) => &mut result.mismatched,
+                (true, false) if had_nothing_to_store => return None,
+                _ => &mut result.stale,
+            };
+            failed.requests = 1.0;
+            failed.workers.add(&route.report.worker.to_string(), 1.0);
+            failed.positions.add(&(stored.tokens as u32), 1.0);
+        }
+        Some(result)
+    }
+
+    /// Returns the periods that overlap the last `window_ms`.
+    #[must_use]
+    pub fn timeline(&self, window_ms: u64, now_ms: u64) -> Timeline {
+        self.state.lock().timeline.window(window_ms, now_ms)
+    }
+
+    /// Returns the bins, checks and computed tokens since the start, for counters.
+    pub(crate) fn total(&self) -> HitCounts {
+        self.state.lock().total.clone()
+    }
+}
+
+impl ModelState {
+    /// Compares a query with the history, and counts everything that does not depend on the route. Also returns the
+    /// number of visited copies.
+    fn analyse(
+        &mut self,
+        weight: u64,
+        query: &Query<'_>,
+        matches: &[WorkerMatch],
+        hashed: Option<((u32, HashScheme), Vec<SequenceHash>)>,
+        now_ms: u64,
+    ) -> (QuerySample, usize) {
+        let (hashing, hashes) = hashed.unzip();
+        let announced_size = || matches.iter().map(|found| found.block_size).max().unwrap_or(0);
+        let block_size = hashing.map_or_else(announced_size, |(size, _)| size);
+        let size = block_size.max(1) as usize;
+        let in_tokens = |blocks: usize| (blocks * size) as f64;
+        let tokens = query.prompt_tokens();
+        // An engine always computes the last token, and so its whole block.
+        let blocks = (tokens - usize::from(matches!(query.prompt, Prompt::Tokens { .. }))) / size;
+        let mut hashes = hashes.unwrap_or_default();
+        hashes.truncate(blocks);
+
+        let matched_blocks =
+            |found: &WorkerMatch| (stream_key(found.stream_id()), blocks.min(found.matched_tokens / size));
+        let only_decoders = matches.iter().all(|found| is_decoder(&found.worker));
+        let candidates = matches.iter().filter(|found| only_decoders || !is_decoder(&found.worker));
+        let candidates: HashMap<StreamKey, usize> = candidates.map(matched_blocks).collect();
+        let best = candidates.values().copied().max().unwrap_or(0);
+        let streams = candidates.len().max(1) as f64;
+        let full_caches = candidates.keys().filter_map(|key| self.history.streams.get(key)?.capacity).count();
+        let found = self.history.look_up(&hashes, name_hash(query.lora), &candidates, now_ms);
+
+        let queries = weight as f64 / tokens as f64;
+        // Tokens of all traffic that one block of this prompt stands for.
+        let scale = queries * size as f64;
+        let missing = scale * (blocks - best) as f64;
+        let limit = scale * MAX_SURPLUS_BLOCKS * self.history.weight();
+        let evicted = self.evicted_surplus.exchange(scale * found.evicted, missing, limit);
+        let cleared = self.cleared_surplus.exchange(scale * found.cleared, missing - evicted, limit);
+
+        let matches = matches.iter().filter(|found| found.matched_tokens > 0).map(matched_blocks);
+        let sample = QuerySample {
+            at_ms: now_ms,
+            queries,
+            tokens: tokens as f64,
+            reusable: in_tokens(blocks),
+            best: in_tokens(best),
+            mean: in_tokens(candidates.values().sum()) / streams,
+            evicted: evicted / queries,
+            cleared: cleared / queries,
+            is_in_curve: full_caches as f64 >= streams / 2.0
+                && !matches!(query.prompt, Prompt::EngineHashes(_)),
+            matches: matches.map(|(key, blocks)| (key, in_tokens(blocks))).collect(),
+            lora: query.lora.map(str::to_owned),
+            hashing,
+            hashes,
+            route: None,
+        };
+
+        let counts = self.timeline.at(now_ms);
+        counts.samples += 1.0;
+        counts.prompts += queries;
+        counts.block_size = counts.block_size.max(block_size);
+        counts.short_prompts += if blocks == 0 { queries } else { 0.0 };
+        if sample.is_in_curve {
+            sample.count_curve(&mut counts.curve, &found, size as f64, streams);
+        }
+        if best < sample.hashes.len() && found.evicted + found.cleared == 0.0 {
+            self.count_break(query, &sample, size);
+        }
+        (sample, found.visits)
+    }
+
+    /// Counts the position at which a prompt leaves all known prefixes.
+    fn count_break(&mut self, query: &Query<'_>, sample: &QuerySample, block_size: usize) {
+        let (counts, start) = (self.timeline.at(sample.at_ms), sample.best as usize);
+        counts.breaks.add(&(start as u32), sample.queries);
+        let Prompt::Tokens { tokens, salt, .. } = query.prompt else { return };
+        // The text differs somewhere in the first block, so the search begins after it.
+        let searched =
+            start + block_size..(start + block_size + SEARCHED_TOKENS).min(sample.hashes.len() * block_size);
+        let text = tokens.slice(searched.start, searched.end).to_vec();
+        let blocks = searched.map(|at| sample.hashes[at / block_size]);
+        match self.repeats.record(text.into_iter().zip(blocks), name_hash(salt) as u32) {
+            Some(RepeatCause::Salt) if start == 0 => counts.resalted_prompts += sample.queries,
+            Some(_) => counts.repeats.add(&(start as u32), sample.queries),
+            None => {}
+        }
+    }
+
+    pub(super) fn max_open_bytes(&self) -> usize {
+        self.history.max_copies * OPEN_BYTES_PER_COPY
+    }
+
+    fn close_old(&mut self, now_ms: u64) {
+        while let Some((number, oldest)) = self.open.first_key_value()
+            && (oldest.at_ms + REPORT_TIMEOUT_MS < now_ms || self.open_bytes > self.max_open_bytes())
+        {
+            self.close(*number);
+        }
+    }
+
+    /// Makes a sample's bins final.
+    fn close(&mut self, number: u64) {
+        if let Some(sample) = self.open.remove(&number) {
+            self.open_bytes -= sample.bytes();
+            sample.count(&mut self.total, 1.0);
+        }
+    }
+}
+
+impl QuerySample {
+    fn bytes(&self) -> usize {
+        size_of::<Self>() + size_of_val(&*self.matches) + size_of_val(&*self.hashes)
+    }
+
+    /// Adds the longest and the mean match, with the ages of their blocks.
+    fn count_curve(&self, curve: &mut CurveSums, found: &PromptHistory, block_size: f64, streams: f64) {
+        curve.asked += self.queries * self.tokens;
+        curve.best.today += self.queries * self.best;
+        curve.best.by_age.add_scaled(&found.youngest, self.queries * block_size);
+        curve.mean.today += self.queries * self.mean;
+        curve.mean.by_age.add_scaled(&found.all, self.queries * block_size / streams);
+    }
+
+    /// Adds everything that depends on the route to `counts`. With a `sign` of -1, takes it back.
+    fn count(&self, counts: &mut HitCounts, sign: f64) {
+        let weight = sign * self.queries;
+        // The bins are consecutive parts of the prompt: each starts where the previous one ended.
+        let mut start = 0.0;
+        let mut extend_to = |bin: Bin, end: f64| {
+            let end = end.clamp(start, self.tokens);
+            counts.bins[bin as usize] += weight * (end - start);
+            start = end;
+        };
+        if let Some(route) = &self.route {
+            let chosen =
+                self.matches.iter().find(|(key, _)| *key == route.key).map_or(0.0, |(_, tokens)| *tokens);
+            let reused = route.report.cached_tokens.map(|tokens| self.tokens.min(tokens as f64));
+            extend_to(Bin::Reused, reused.unwrap_or(0.0));
+            extend_to(if reused.is_some() { Bin::Unused } else { Bin::AtChosen }, chosen);
+            extend_to(Bin::Elsewhere, self.best);
+            if self.is_in_curve {
+                counts.curve.reported += weight * self.tokens;
+                counts.curve.hits += weight * reused.unwrap_or(chosen);
+                counts.curve.chosen_gain += weight * (chosen - self.mean);
+                counts.curve.best_gain += weight * (self.best - self.mean);
+            }
+        }
+        extend_to(Bin::Unreported, self.best);
+        extend_to(Bin::Evicted, self.best + self.evicted);
+        extend_to(Bin::Cleared, self.best + self.evicted + self.cleared);
+        extend_to(Bin::NeverSeen, self.reusable);
+        extend_to(Bin::PartialBlock, self.tokens);
+    }
+}

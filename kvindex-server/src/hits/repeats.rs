@@ -1,0 +1,65 @@
+//! Finds text that repeats behind different prefixes. It separates a timestamp in a system prompt, which wastes the
+//! rest of that prompt, from the end of the system prompt, where requests differ anyway.
+//!
+//! An *anchor* is the hash of 16 consecutive tokens. The hash itself selects one anchor in eight, so a text has the
+//! same anchors at any position.
+
+use kvindex_core::SequenceHash;
+
+/// Number of tokens behind a break that are searched.
+pub(super) const SEARCHED_TOKENS: usize = 512;
+const TABLE_SLOTS: usize = 4096;
+/// About 64 tokens.
+const MIN_REPEATED_ANCHORS: usize = 8;
+const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// What differed when a text was seen before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RepeatCause {
+    Prefix,
+    Salt,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Anchor {
+    text: u32,
+    /// Sequence hash of the block in which the text ended.
+    block: u32,
+    salt: u32,
+}
+
+/// Recent anchors. A new one replaces the one in its slot.
+#[derive(Debug, Default)]
+pub(super) struct RepeatDetector(Vec<Anchor>);
+
+impl RepeatDetector {
+    /// Records tokens, each with the hash of its block. Returns a cause if most were last seen in other blocks.
+    pub(super) fn record(
+        &mut self,
+        tokens: impl Iterator<Item = (u32, SequenceHash)>,
+        salt: u32,
+    ) -> Option<RepeatCause> {
+        self.0.resize(TABLE_SLOTS, Anchor::default());
+        let (mut rolling, mut anchors) = (0_u64, Vec::new());
+        for (token, block) in tokens {
+            rolling = (rolling << 4).wrapping_add((u64::from(token) + 1).wrapping_mul(MULTIPLIER));
+            let text = ((rolling ^ (rolling >> 32)).wrapping_mul(MULTIPLIER) >> 32) as u32;
+            if text >> 29 == 1 {
+                anchors.push(Anchor { text, block: block.0 as u32, salt });
+            }
+        }
+        // A text that repeats within one prompt counts once.
+        anchors.sort_by_key(|anchor| anchor.text);
+        anchors.dedup_by_key(|anchor| anchor.text);
+        let (mut repeated, mut with_other_salt) = (0, 0);
+        for anchor in &anchors {
+            let before = std::mem::replace(&mut self.0[anchor.text as usize % TABLE_SLOTS], *anchor);
+            if before.text == anchor.text && before.block != anchor.block {
+                repeated += 1;
+                with_other_salt += usize::from(before.salt != salt);
+            }
+        }
+        let cause = if with_other_salt > repeated / 2 { RepeatCause::Salt } else { RepeatCause::Prefix };
+        (repeated >= MIN_REPEATED_ANCHORS.max(anchors.len() / 2)).then_some(cause)
+    }
+}

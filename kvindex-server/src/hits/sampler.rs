@@ -1,0 +1,106 @@
+//! Selects the queries to analyse, with a probability in proportion to their length.
+//!
+//! A counter holds the tokens until the next sample. The query that reaches it is sampled, and adds whole steps to the
+//! counter. The added tokens are the sample's *weight*. So the weights of all samples add up to the tokens of all
+//! queries, plus less than a step.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// Interval at which the step follows the load.
+const WINDOW_MS: u64 = 8_000;
+/// Samples per window: 16 per second.
+const MAX_SAMPLES: usize = 128;
+/// Samples per window if they are expensive.
+const MIN_SAMPLES: usize = 8;
+/// Work for the samples of a window, in visits of a block's copy.
+const MAX_WORK: usize = 512 << 10;
+
+#[derive(Debug, Default)]
+pub(super) struct QuerySampler {
+    /// Tokens until the next sample.
+    remaining: AtomicU64,
+    /// Mean number of tokens between two samples; 0 to sample every query.
+    step: AtomicU64,
+}
+
+/// The samples since the start of a window.
+#[derive(Debug, Default)]
+pub(super) struct SamplingWindow {
+    start_ms: u64,
+    samples: u64,
+    tokens: u64,
+    /// Estimated number of queries.
+    queries: u64,
+}
+
+impl QuerySampler {
+    /// Counts a query. If it is sampled, returns the number of tokens that it stands for.
+    pub(super) fn sample(&self, tokens: u64) -> Option<u64> {
+        let mut weight = 0;
+        let count = |remaining: u64| {
+            weight = tokens.saturating_sub(remaining);
+            if weight > 0 {
+                // Random, so that periodic traffic does not always give the same sample.
+                let step = self.step.load(Relaxed);
+                weight = weight.next_multiple_of(1 + step / 2 + fastrand::u64(..=step));
+            }
+            Some(remaining + weight - tokens)
+        };
+        self.remaining.fetch_update(Relaxed, Relaxed, count).ok()?;
+        (weight > 0).then_some(weight)
+    }
+
+    /// Adapts the step after a sample of a prompt with `tokens`, which took `work`.
+    pub(super) fn adapt(
+        &self,
+        window: &mut SamplingWindow,
+        weight: u64,
+        tokens: u64,
+        work: usize,
+        now_ms: u64,
+    ) {
+        let limit = (MAX_WORK / work.max(1)).clamp(MIN_SAMPLES, MAX_SAMPLES) as u64;
+        let elapsed = now_ms.abs_diff(window.start_ms);
+        if elapsed >= WINDOW_MS {
+            let is_busy = window.queries * WINDOW_MS / elapsed > limit;
+            self.step.store(if is_busy { window.tokens / limit * WINDOW_MS / elapsed } else { 0 }, Relaxed);
+            *window = SamplingWindow { start_ms: now_ms, ..SamplingWindow::default() };
+        }
+        window.samples += 1;
+        window.tokens += weight;
+        window.queries += (weight / tokens).max(1);
+        // A burst must not wait for the end of the window.
+        if window.samples > limit {
+            self.step.fetch_max(window.tokens / limit * 2, Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_samples_stand_for_all_tokens_at_any_rate() {
+        fastrand::seed(1);
+        for per_s in [2, 100, 5000] {
+            let (sampler, mut window) = (QuerySampler::default(), SamplingWindow::default());
+            let (mut asked, mut counted, mut samples) = ([0; 2], [0; 2], 0);
+            for query in 0..100 * per_s {
+                let kind = (query % 2) as usize;
+                let tokens = [1000, 3000][kind];
+                asked[kind] += tokens;
+                if let Some(weight) = sampler.sample(tokens) {
+                    sampler.adapt(&mut window, weight, tokens, 8, query * 1000 / per_s);
+                    counted[kind] += weight;
+                    samples += 1;
+                }
+            }
+            let total = asked[0] + asked[1];
+            assert_eq!(counted[0] + counted[1], total + sampler.remaining.load(Relaxed));
+            assert!(samples <= 2200, "{per_s} per second: {samples} samples");
+            let allowed = if per_s == 2 { 0 } else { total / 25 };
+            assert!(asked[0].abs_diff(counted[0]) <= allowed, "{asked:?} {counted:?}");
+        }
+    }
+}

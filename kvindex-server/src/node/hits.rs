@@ -1,0 +1,106 @@
+//! Connects the hit statistics to the node's index, workers and metrics.
+
+use kvindex_core::{Filter, PreparedQuery, Query, Scratch, WorkerMatch, find_matches};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+use std::sync::Arc;
+
+use super::metrics::escape_label;
+use super::{Node, RegisteredWorker, Trust, TrustState, unix_ms};
+use crate::hits::{Bin, ModelHits, ModelTimeline, RouteReport, StoredPrefix};
+
+impl Node {
+    /// Starts to count for a worker's model.
+    pub(super) fn count_hits_of(&self, worker: &RegisteredWorker) {
+        self.hits.add(&worker.definition.spec.tenant, &worker.definition.spec.model, unix_ms());
+    }
+
+    /// Counts an answered query. Returns the id of its sample if it is sampled and `will_report` is set.
+    pub(super) fn count_query(
+        &self,
+        query: &Query<'_>,
+        matches: &[WorkerMatch],
+        will_report: bool,
+    ) -> Option<u32> {
+        let hits = self.hits.get(query.tenant, query.model)?;
+        let weight = hits.sample(query)?;
+        if query.filter == Filter::default() && query.top_k.is_none() && query.min_blocks == 0 {
+            return hits.record(weight, query, matches, will_report, unix_ms());
+        }
+        // The bins compare the chosen worker with all others, also with those that the router left out.
+        let query = Query { filter: Filter::default(), top_k: None, min_blocks: 0, ..query.clone() };
+        let (all, _) = self.run_query(&query, PreparedQuery::new, true, PreparedQuery::find).ok()?;
+        hits.record(weight, &query, &all.workers, will_report, unix_ms())
+    }
+
+    /// Records a router's report about a query that this node has sampled.
+    pub(crate) fn report_route(&self, report: RouteReport) {
+        let Some(worker) = self.index.read().reader().worker(&report.worker) else { return };
+        if let Some(hits) = self.hits.get(&worker.tenant, &worker.model) {
+            hits.report(report, &worker, unix_ms());
+            self.run_checks(&hits);
+        }
+    }
+
+    /// Returns the tenant and the name of each counted model.
+    pub(crate) fn counted_models(&self) -> Vec<(String, String)> {
+        self.hits.all(unix_ms()).iter().map(|hits| (hits.tenant.clone(), hits.model.clone())).collect()
+    }
+
+    /// Returns this node's counts for some tenants' models.
+    pub(crate) fn hit_timelines(&self, models: &[(String, String)], window_ms: u64) -> Vec<ModelTimeline> {
+        let timeline = |hits: Arc<ModelHits>| {
+            self.run_checks(&hits);
+            ModelTimeline {
+                tenant: hits.tenant.clone(),
+                model: hits.model.clone(),
+                timeline: hits.timeline(window_ms, unix_ms()),
+            }
+        };
+        models.iter().filter_map(|(tenant, model)| self.hits.get(tenant, model)).map(timeline).collect()
+    }
+
+    /// Returns the counters of all models.
+    pub(crate) fn hit_metrics(&self) -> Registry {
+        let [bins, checks, computed, recomputed] = <[Family<Vec<(&str, String)>, Counter>; 4]>::default();
+        for hits in self.hits.all(unix_ms()) {
+            self.run_checks(&hits);
+            let total = hits.total();
+            let model = vec![("tenant", escape_label(&hits.tenant)), ("model", escape_label(&hits.model))];
+            let with = |label, value: &str| [&model[..], &[(label, value.into())]].concat();
+            for bin in Bin::ALL {
+                bins.get_or_create(&with("bin", bin.name())).inc_by(total.tokens(bin));
+            }
+            for (result, count) in [
+                ("ok", total.checks - total.mismatched.requests - total.stale.requests),
+                ("prompt_mismatch", total.mismatched.requests),
+                ("stale_stream", total.stale.requests),
+            ] {
+                checks.get_or_create(&with("result", result)).inc_by(count as u64);
+            }
+            computed.get_or_create(&model).inc_by(total.computed.all as u64);
+            recomputed.get_or_create(&model).inc_by(total.computed.recomputed as u64);
+        }
+        let mut registry = Registry::with_prefix("kvindex");
+        for (name, help, family) in [
+            ("prompt_tokens", "Tokens of this node's queries, by what became of them", bins),
+            ("prompt_checks", "Sampled requests, by whether their engine stored the queried prompt", checks),
+            ("computed_tokens", "Tokens that engines computed; every node counts all engines", computed),
+            ("recomputed_tokens", "Computed tokens that another engine had cached", recomputed),
+        ] {
+            registry.register(name, help, family);
+        }
+        registry
+    }
+
+    fn run_checks(&self, hits: &ModelHits) {
+        hits.run_checks(unix_ms(), |query, dp_rank| {
+            let found = find_matches(&self.index.read().reader(), query, &mut Scratch::default()).ok()?;
+            let found = found.workers.into_iter().find(|found| found.dp_rank == dp_rank)?;
+            let state = Trust::evaluate(&found.stream, self.health_lookup()(found.stream_id())).state;
+            (state != TrustState::Rebuilding)
+                .then_some(StoredPrefix { tokens: found.matched_tokens, is_live: state == TrustState::Live })
+        });
+    }
+}

@@ -1,0 +1,56 @@
+// Shows where the prompt tokens of each model went.
+
+import { byId, compact, el, percent, setText, svg, updateChildren } from "./draw.js";
+
+const MAX_MODELS = 8;
+
+const nameOf = ({ tenant, model }) => (tenant === "default" ? model : `${model} of tenant ${tenant}`);
+
+/** Returns a notice for each alarm. */
+export const hitAlarms = (hits) =>
+  (hits?.models ?? []).flatMap((model) =>
+    model.findings.filter(({ alarm }) => alarm).map(({ message, remedy }) => ({ level: "bad", text: `Model ${nameOf(model)}: ${message}`, details: remedy })));
+
+export function drawHits(hits) {
+  if (hits === undefined) return;
+  const traffic = (model) => model.prompt_tokens + model.computed_tokens;
+  const active = hits.models.filter(traffic).sort((a, b) => traffic(b) - traffic(a));
+  const latest = Math.max(Date.now() - (Date.now() % hits.period_ms), ...active.map(({ periods }) => periods.at(-1)?.start_ms ?? 0));
+  const axis = { latest, step: hits.period_ms, slots: (hits.minutes * 60_000) / hits.period_ms + 1 };
+  const shown = active.slice(0, MAX_MODELS).sort((a, b) => nameOf(a).localeCompare(nameOf(b)));
+  updateChildren(byId("hit-models"), shown.map((model) => ({ key: nameOf(model), model, axis })), section);
+  const notes = hits.missing_nodes.map((node) => `Node ${node} did not respond; its queries are missing.`);
+  if (active.length === 0) notes.push("No queries or events in this time.");
+  if (active.length > MAX_MODELS) notes.push(`These are the busiest of ${active.length} models; "kvindex hits" shows all.`);
+  setText("hit-note", notes.join(" "));
+}
+
+function section({ model, axis }) {
+  const entry = ({ name, description, tokens }) =>
+    el("li", {}, svg("svg", { viewBox: "0 0 1 1", "aria-hidden": "true" }, svg(`rect.bin-${name}`, { width: 1, height: 1 })), description, el("b", {}, percent(tokens / model.prompt_tokens)));
+  const finding = ({ alarm, message, remedy }) => el(alarm ? "li.bad" : "li.warn", {}, message, el("span.muted", {}, remedy));
+  const legend = el("ul", {}, model.bins.filter(({ tokens }) => tokens > 0).map(entry).reverse());
+  return el("div.hit-model", {},
+    el("p", {}, el("b", {}, `${nameOf(model)}: `), model.summary),
+    model.prompt_tokens > 0 ? el("div.hit-chart", {}, chart(model, axis), legend) : "",
+    el("ul.notices", {}, model.findings.map(finding)));
+}
+
+/** Creates one stacked bar for each period. */
+function chart({ bins, periods }, { latest, step, slots }) {
+  const highest = Math.max(1, ...periods.map(({ tokens }) => tokens.reduce((sum, part) => sum + part)));
+  const clock = (ms) => new Date(ms).toLocaleString("en-GB", { weekday: "short", hour: "2-digit", minute: "2-digit" });
+  const bars = periods.flatMap(({ start_ms, tokens }) => {
+    let y = 100;
+    return tokens.map((part, i) => {
+      const height = (100 * part) / highest;
+      y -= height;
+      const title = svg("title", {}, `${clock(start_ms)}: ${compact(part)} tokens ${bins[i].description}`);
+      return part > 0 ? svg(`rect.bin-${bins[i].name}`, { x: slots - 0.92 - (latest - start_ms) / step, y, width: 0.84, height }, title) : "";
+    });
+  });
+  const labels = [clock(latest - (slots - 1) * step), `up to ${compact(highest)} tokens per ${step === 60_000 ? "minute" : "hour"}`, "now"];
+  return el("figure", {},
+    svg("svg", { viewBox: `0 0 ${slots} 100`, preserveAspectRatio: "none", role: "img", "aria-label": "Prompt tokens over time" }, bars),
+    el("figcaption.muted", {}, labels.map((label) => el("span", {}, label))));
+}
