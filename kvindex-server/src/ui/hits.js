@@ -3,6 +3,8 @@
 import { byId, compact, el, percent, setText, svg, updateChildren } from "./draw.js";
 
 const MAX_MODELS = 8;
+// A model without queries is shown once its engines have computed this many tokens.
+const MIN_COMPUTED = 2000;
 
 const nameOf = ({ tenant, model }) => (tenant === "default" ? model : `${model} of tenant ${tenant}`);
 
@@ -14,13 +16,13 @@ export const hitAlarms = (hits) =>
 export function drawHits(hits) {
   if (hits === undefined) return;
   const traffic = (model) => model.prompt_tokens + model.computed_tokens;
-  const active = hits.models.filter(traffic).sort((a, b) => traffic(b) - traffic(a));
+  const active = hits.models.filter((model) => model.prompt_tokens > 0 || model.computed_tokens >= MIN_COMPUTED).sort((a, b) => traffic(b) - traffic(a));
   const latest = Math.max(Date.now() - (Date.now() % hits.period_ms), ...active.map(({ periods }) => periods.at(-1)?.start_ms ?? 0));
   const axis = { latest, step: hits.period_ms, slots: (hits.minutes * 60_000) / hits.period_ms + 1 };
   const shown = active.slice(0, MAX_MODELS).sort((a, b) => nameOf(a).localeCompare(nameOf(b)));
   updateChildren(byId("hit-models"), shown.map((model) => ({ key: nameOf(model), model, axis })), section);
   const notes = hits.missing_nodes.map((node) => `Node ${node} did not respond; its queries are missing.`);
-  if (active.length === 0) notes.push("No queries or events in this time.");
+  if (active.length === 0) notes.push("No queries and hardly any events in this time.");
   if (active.length > MAX_MODELS) notes.push(`These are the busiest of ${active.length} models; "kvindex hits" shows all.`);
   setText("hit-note", notes.join(" "));
 }
