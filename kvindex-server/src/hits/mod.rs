@@ -101,7 +101,7 @@ impl HitTracker {
             let tracked = TrackedModel { hits, unused_since_ms: None };
             tenants.entry(tenant.into()).or_default().insert(model.into(), tracked);
         }
-        // Tenants get equal shares, so that the models of one do not reduce the accuracy of another.
+        // Tenants get equal shares, so that one with many models cannot take the history of the others.
         let mut limits = Vec::new();
         for models in tenants.values() {
             let copies = MAX_HISTORY.min(MAX_HISTORIES / tenants.len() / models.len());
