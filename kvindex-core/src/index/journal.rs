@@ -86,7 +86,7 @@ pub(crate) struct Journal {
     freed_schemes: VecDeque<(u32, HashScheme)>,
     max: usize,
     /// Tiers by number, each with its number of removals. Kept here because the owner may be gone when a removal is
-    /// explained.
+    /// explained. Number 0 is the device, whose removals are not counted.
     tiers: Vec<(Tier, usize)>,
     /// Removals up to this time may be missing, in milliseconds since the Unix epoch.
     pub(crate) discarded_until_ms: Option<u64>,
@@ -106,6 +106,7 @@ impl Journal {
     }
 
     /// Adds the removal of a block from `tier`. Discards the oldest removal if the journal is full.
+    #[inline]
     pub(crate) fn record(&mut self, mut removal: Removal, tier: &Tier) {
         if self.max == 0 || removal.cause() == RemovalCause::Unregistered {
             return;
@@ -114,11 +115,13 @@ impl Journal {
             && let Some(oldest) = self.removals.pop_front()
         {
             self.discarded_until_ms = Some(oldest.at_ms);
-            if let Some((_, removals)) = self.tiers.get_mut(oldest.tier()) {
+            if let Some((_, removals)) = self.tiers.get_mut(oldest.tier()).filter(|_| oldest.tier() != 0) {
                 *removals -= 1;
             }
         }
-        removal.tier_and_cause |= (self.count_tier(tier) as u32) << CAUSE_BITS;
+        if !matches!(tier, Tier::Device) {
+            removal.tier_and_cause |= (self.count_tier(tier) as u32) << CAUSE_BITS;
+        }
         self.removals.push_back(removal);
     }
 
@@ -141,6 +144,7 @@ impl Journal {
     }
 
     /// Counts a removal from a tier. Returns the tier's number, or [`MAX_NAMED_TIERS`] if all numbers are in use.
+    #[inline(never)]
     fn count_tier(&mut self, tier: &Tier) -> usize {
         let known = self.tiers.iter().position(|(known, _)| known == tier);
         let unused = || self.tiers.iter().position(|(_, removals)| *removals == 0);

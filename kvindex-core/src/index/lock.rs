@@ -63,6 +63,13 @@ impl<T> WriteHandle<T> {
 
     /// Changes the value. Readers wait until `change` returns.
     pub(crate) fn edit<R>(&mut self, change: impl FnOnce(&mut T) -> R) -> R {
+        // Without read handles, as in a server, there is nothing to lock. The count is checked first, because
+        // `get_mut` writes to a cache line that readers use.
+        if Arc::strong_count(&self.0) == 1
+            && let Some(shared) = Arc::get_mut(&mut self.0)
+        {
+            return change(shared.value.get_mut());
+        }
         let guard = WriteGuard::lock(&self.0.words);
         // SAFETY: all words are held exclusively, so no reader refers to the value; there is one writer, whose own
         // references have ended, because this borrows it mutably.

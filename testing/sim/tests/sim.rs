@@ -24,8 +24,9 @@ fn check(seeds: std::ops::RangeInclusive<u64>) {
     }
 }
 
-/// Without `--cfg tokio_unstable` the order in which tokio wakes tasks is random, so runs do not repeat.
-#[cfg(tokio_unstable)]
+/// Runs repeat only in the build of `cargo sim`. In others, the order in which tokio wakes tasks and the sizes of the
+/// index's tables are random.
+#[cfg(all(tokio_unstable, feature = "mutations"))]
 #[test]
 fn same_seed_gives_the_same_trace() {
     for seed in [1, 2, 3, 5, 8, 13, 660] {

@@ -1,55 +1,67 @@
-//! A hash table that finds numbers below 2^36 by keys that are stored elsewhere. It takes 5.5 bytes per slot.
+//! A hash table that finds numbers below 2^40 by keys that are stored elsewhere. It takes 6 to 7 bytes per number, a
+//! fifth more if numbers exceed 32 bits, and more after it has shrunk.
 //!
-//! Slots are grouped in buckets of eight. Each slot has a tag, one byte of its key's hash, and one comparison of eight
-//! bytes finds the slots that may match. If a bucket is full, a number goes to the next one with a free slot, and every
-//! bucket counts the numbers that passed it. A search ends at the first bucket that no number has passed. So numbers
-//! can be removed without tombstones.
+//! Each slot has a number and a tag, one byte of its key's hash. A number is in one of two buckets, and either bucket
+//! follows from the other and the tag (partial-key cuckoo hashing, Fan et al., "Cuckoo Filter", 2014). Reading a key is
+//! a cache miss, so the table grows without it where it can: each bucket gets another slot, from four up to eight.
 //!
-//! The table consists of parts of about 4,000 numbers. It grows by splitting one part after the other (linear
-//! hashing), so no change moves more than two parts. Hashes have a random seed, because engines choose their keys. So
-//! nothing may depend on the order of the table.
+//! The table consists of parts of about 4,000 numbers. One part after the other is split (linear hashing), so no change
+//! moves more than two parts. Hashes have a random seed, because engines choose their keys. So nothing may depend on
+//! the order of the table.
 
-use foldhash::fast::RandomState;
+use smallvec::SmallVec;
 use std::hash::{BuildHasher, Hash};
 
 use crate::index::memory::vec_bytes;
 
-const SLOTS: usize = 8;
+#[cfg(not(feature = "mutations"))]
+type Hasher = foldhash::quality::RandomState;
+/// The table's size depends on the seed, and a simulation must repeat exactly.
+#[cfg(feature = "mutations")]
+type Hasher = foldhash::quality::FixedState;
+
 /// Bits per number.
-pub(crate) const NUMBER_BITS: u32 = 36;
+pub(crate) const NUMBER_BITS: u32 = 40;
+/// Slots per bucket of a new part.
+const MIN_WIDTH: usize = 4;
+/// Maximum number of slots per bucket. The tags of a bucket are compared as one word.
+const MAX_WIDTH: usize = 8;
 /// Average number of entries per part above which the table gets another part.
 const PARTITION_LEN: usize = 4096;
-/// Number of keys that are read at a time.
+/// Number of slots whose keys are read at a time.
 const BATCH: usize = 64;
+/// Tag of an empty slot.
+const EMPTY: u8 = 0;
 const ONES: u64 = 0x0101_0101_0101_0101;
 const LOW_BITS: u64 = 0x7f7f_7f7f_7f7f_7f7f;
 
-/// Eight slots. A tag of 0 marks an empty slot.
-#[derive(Debug, Clone, Copy, Default)]
-struct Bucket {
-    tags: [u8; SLOTS],
-    /// The lower 32 bits of each number.
-    low: [u32; SLOTS],
-    /// The upper 4 bits of each number.
-    high: u32,
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct NumberTable {
-    hasher: RandomState,
+    hasher: Hasher,
     parts: Vec<Partition>,
+    /// The smallest mask of low bits that covers the numbers of all parts.
+    mask: usize,
     len: usize,
-    /// Bytes of the parts' buckets.
+    /// Bytes of the parts' slots.
     bytes: usize,
 }
 
-/// A part of the table: the numbers whose hashes agree in some bits.
-#[derive(Debug, Default)]
+/// A part of the table: the numbers whose hashes agree in some bits. Its slots are stored in columns.
+#[derive(Debug)]
 struct Partition {
-    buckets: Box<[Bucket]>,
-    /// For each bucket, how many numbers passed it because it was full. A count that has reached 255 stays there.
-    overflows: Box<[u8]>,
-    len: usize,
+    buckets: usize,
+    /// Slots per bucket.
+    width: usize,
+    /// The top bit of each of the first `width` bytes.
+    slot_bits: u64,
+    /// Has [`MAX_WIDTH`] more bytes than there are slots, so that a whole word can be read for the last bucket.
+    tags: Box<[u8]>,
+    /// The lower 32 bits of each number.
+    low: Box<[u32]>,
+    /// The upper 8 bits of each number; empty until a number needs them.
+    high: Box<[u8]>,
+    /// Bytes of the three columns.
+    bytes: usize,
 }
 
 /// Returns the part that contains the numbers of `part` until that part is created.
@@ -61,122 +73,139 @@ fn tag(hash: u64) -> u8 {
     (hash as u8).max(1)
 }
 
-/// Returns a mask with the top bit of every byte of `tags` that equals `tag`.
-fn match_tag(tags: [u8; SLOTS], tag: u8) -> u64 {
-    let differs = u64::from_le_bytes(tags) ^ (ONES * u64::from(tag));
-    !(((differs & LOW_BITS) + LOW_BITS) | differs | LOW_BITS)
-}
-
-/// Returns the slots in a mask from [`match_tag`].
-fn slots(mut found: u64) -> impl Iterator<Item = usize> {
-    std::iter::from_fn(move || {
-        let slot = (found != 0).then(|| found.trailing_zeros() as usize / 8);
-        found &= found.wrapping_sub(1);
-        slot
-    })
-}
-
-impl Bucket {
-    fn number(&self, slot: usize) -> u64 {
-        u64::from(self.high >> (4 * slot) & 0xf) << 32 | u64::from(self.low[slot])
-    }
-
-    fn put(&mut self, slot: usize, number: u64) {
-        self.low[slot] = number as u32;
-        self.high = self.high & !(0xf << (4 * slot)) | ((number >> 32) as u32 & 0xf) << (4 * slot);
-    }
-}
-
 impl Partition {
-    /// Creates an empty part for this many numbers.
+    fn new(buckets: usize, width: usize) -> Self {
+        let slots = buckets * width;
+        let (tags, low) = (vec![EMPTY; slots + MAX_WIDTH].into(), vec![0; slots].into());
+        let bytes = vec_bytes::<u8>(slots + MAX_WIDTH) + vec_bytes::<u32>(slots);
+        let slot_bits = !LOW_BITS >> (64 - 8 * width);
+        Self { buckets, width, slot_bits, tags, low, high: Box::default(), bytes }
+    }
+
+    /// Creates an empty part for this many numbers. It can take twice as many by widening its buckets.
     fn with_capacity(numbers: usize) -> Self {
-        let buckets = numbers * 12 / (11 * SLOTS) + 2;
-        Self { buckets: vec![Bucket::default(); buckets].into(), overflows: vec![0; buckets].into(), len: 0 }
+        // At this load, filling the part rarely widens it.
+        Self::new(numbers * 10 / 29 + 1, MIN_WIDTH)
     }
 
-    fn has_capacity(&self, more: usize) -> bool {
-        (self.len + more) * 12 <= self.buckets.len() * SLOTS * 11
+    fn number(&self, slot: usize) -> u64 {
+        u64::from(self.high.get(slot).copied().unwrap_or(0)) << 32 | u64::from(self.low[slot])
     }
 
-    fn heap_bytes(&self) -> usize {
-        vec_bytes::<Bucket>(self.buckets.len()) + vec_bytes::<u8>(self.overflows.len())
-    }
-
-    fn home(&self, hash: u64) -> usize {
-        ((u128::from(hash) * self.buckets.len() as u128) >> 64) as usize
-    }
-
-    fn next_bucket(&self, at: usize) -> usize {
-        if at + 1 == self.buckets.len() { 0 } else { at + 1 }
-    }
-
-    /// Returns the bucket and slot of a number with this hash for which `is_match` returns true.
     #[inline(always)]
-    fn find(&self, hash: u64, is_match: impl Fn(u64) -> bool) -> Option<(usize, usize)> {
-        let home = self.home(hash);
-        match self.find_in(home, hash, &is_match) {
-            None if self.overflows[home] > 0 => self.find_after(home, hash, is_match),
-            found => found,
+    fn put(&mut self, slot: usize, tag: u8, number: u64) {
+        debug_assert!(number >> NUMBER_BITS == 0, "{number}");
+        (self.tags[slot], self.low[slot]) = (tag, number as u32);
+        if number >> 32 != 0 || !self.high.is_empty() {
+            self.put_high(slot, (number >> 32) as u8);
         }
-    }
-
-    #[inline(always)]
-    fn find_in(&self, at: usize, hash: u64, is_match: impl Fn(u64) -> bool) -> Option<(usize, usize)> {
-        let bucket = &self.buckets[at];
-        let slot = slots(match_tag(bucket.tags, tag(hash))).find(|slot| is_match(bucket.number(*slot)))?;
-        Some((at, slot))
     }
 
     #[inline(never)]
-    fn find_after(&self, home: usize, hash: u64, is_match: impl Fn(u64) -> bool) -> Option<(usize, usize)> {
-        let mut at = home;
-        // A part always has a free slot, but numbers may have passed every bucket: stop after one round.
-        for _ in 1..self.buckets.len() {
-            at = self.next_bucket(at);
-            let found = self.find_in(at, hash, &is_match);
-            if found.is_some() || self.overflows[at] == 0 {
-                return found;
-            }
+    fn put_high(&mut self, slot: usize, bits: u8) {
+        if self.high.is_empty() {
+            self.high = vec![0; self.low.len()].into();
+            self.bytes += vec_bytes::<u8>(self.high.len());
         }
-        None
+        self.high[slot] = bits;
     }
 
-    /// Adds a number that is not in the part. The part must not be full.
-    fn add(&mut self, hash: u64, number: u64) {
-        let mut at = self.home(hash);
-        loop {
-            let bucket = &mut self.buckets[at];
-            let empty = match_tag(bucket.tags, 0);
-            if empty != 0 {
-                let slot = empty.trailing_zeros() as usize / 8;
-                bucket.tags[slot] = tag(hash);
-                bucket.put(slot, number);
-                self.len += 1;
-                return;
-            }
-            self.overflows[at] = self.overflows[at].saturating_add(1);
-            at = self.next_bucket(at);
-        }
+    /// Returns the two buckets for a hash.
+    #[inline]
+    fn buckets_of(&self, hash: u64) -> [usize; 2] {
+        let first = (((hash >> 40) * self.buckets as u64) >> 24) as usize;
+        [first, self.other_bucket(first, tag(hash))]
     }
 
-    /// Removes a number. Returns false if it is not there.
-    fn remove(&mut self, hash: u64, number: u64) -> bool {
-        let Some((bucket, slot)) = self.find(hash, |found| found == number) else { return false };
-        self.buckets[bucket].tags[slot] = 0;
-        self.len -= 1;
-        let mut at = self.home(hash);
-        while at != bucket {
-            if self.overflows[at] < u8::MAX {
-                self.overflows[at] -= 1;
-            }
-            at = self.next_bucket(at);
-        }
-        true
+    /// Returns the other bucket of a number with this tag. The sum of both depends only on the tag.
+    #[inline]
+    fn other_bucket(&self, bucket: usize, tag: u8) -> usize {
+        let sum =
+            ((u64::from(u32::from(tag).wrapping_mul(0x9e37_79b1)) * self.buckets as u64) >> 32) as usize;
+        sum + std::hint::select_unpredictable(bucket <= sum, 0, self.buckets) - bucket
     }
 
-    fn numbers(&self) -> impl Iterator<Item = u64> {
-        let used = |bucket: &Bucket| !match_tag(bucket.tags, 0) & !LOW_BITS;
-        self.buckets.iter().flat_map(move |bucket| slots(used(bucket)).map(|slot| bucket.number(slot)))
+    /// Returns a mask with bit `8 * i + 7` set if slot `i` of a bucket has this tag.
+    #[inline]
+    fn match_tag(&self, bucket: usize, tag: u8) -> u64 {
+        let tags = &self.tags[bucket * self.width..bucket * self.width + MAX_WIDTH];
+        let word = tags.try_into().map_or(0, u64::from_le_bytes);
+        let differs = word ^ (ONES * u64::from(tag));
+        !(((differs & LOW_BITS) + LOW_BITS) | differs) & self.slot_bits
+    }
+
+    /// Returns the slots in the buckets of a hash that have its tag. The flag is true for the last such slot.
+    #[inline(always)]
+    fn candidates(&self, hash: u64) -> impl Iterator<Item = (usize, bool)> {
+        let buckets = self.buckets_of(hash);
+        // One mask for both buckets: a branch on the bucket would be mispredicted half of the time.
+        let mut mask = self.match_tag(buckets[0], tag(hash)) >> 1 | self.match_tag(buckets[1], tag(hash));
+        std::iter::from_fn(move || {
+            let bit = (mask != 0).then(|| mask.trailing_zeros() as usize)?;
+            mask &= mask - 1;
+            Some((buckets[bit & 1] * self.width + bit / 8, mask == 0))
+        })
+    }
+
+    /// Returns a number with this hash for which `is_match` returns true.
+    #[inline(always)]
+    fn find(&self, hash: u64, is_match: impl Fn(u64) -> bool) -> Option<u64> {
+        self.candidates(hash).map(|(slot, _)| self.number(slot)).find(|number| is_match(*number))
+    }
+
+    /// Adds a number to one of its buckets. Returns false if the part is full.
+    #[inline(always)]
+    fn add(&mut self, hash: u64, number: u64) -> bool {
+        let buckets = self.buckets_of(hash);
+        // Buckets fill from their first slot, so the first free slot of both is usually in the emptier one.
+        let free = self.match_tag(buckets[0], EMPTY) >> 1 | self.match_tag(buckets[1], EMPTY);
+        let bit = free.trailing_zeros() as usize;
+        let slot =
+            if free == 0 { self.free_slot(buckets) } else { Some(buckets[bit & 1] * self.width + bit / 8) };
+        slot.map(|slot| self.put(slot, tag(hash), number)).is_some()
+    }
+
+    /// Frees a slot of two full buckets: moves a number to its other bucket, or else widens all buckets.
+    #[inline(never)]
+    fn free_slot(&mut self, buckets: [usize; 2]) -> Option<usize> {
+        let width = self.width;
+        for bucket in buckets {
+            for slot in bucket * width..(bucket + 1) * width {
+                let other = self.other_bucket(bucket, self.tags[slot]);
+                let free = self.match_tag(other, EMPTY);
+                if free != 0 {
+                    self.put(
+                        other * width + free.trailing_zeros() as usize / 8,
+                        self.tags[slot],
+                        self.number(slot),
+                    );
+                    return Some(slot);
+                }
+            }
+        }
+        (width < MAX_WIDTH).then(|| {
+            self.widen();
+            buckets[0] * self.width + width
+        })
+    }
+
+    /// Appends an empty slot to each bucket.
+    fn widen(&mut self) {
+        fn copy<T: Copy>(from: &[T], to: &mut [T], width: usize) {
+            for (from, to) in from.chunks_exact(width).zip(to.chunks_exact_mut(width + 1)) {
+                // Two overlapping copies of a constant size are faster than a call to `memcpy`.
+                to[..MIN_WIDTH].copy_from_slice(&from[..MIN_WIDTH]);
+                to[width - MIN_WIDTH..width].copy_from_slice(&from[width - MIN_WIDTH..]);
+            }
+        }
+        let mut wider = Self::new(self.buckets, self.width + 1);
+        if !self.high.is_empty() {
+            wider.put_high(0, 0);
+        }
+        copy(&self.tags, &mut wider.tags, self.width);
+        copy(&self.low, &mut wider.low, self.width);
+        copy(&self.high, &mut wider.high, self.width);
+        *self = wider;
     }
 }
 
@@ -192,21 +221,16 @@ impl NumberTable {
 
     /// Returns the part for a hash, selected by some of its bits; one bit fewer if that part does not exist yet.
     fn part_of(&self, hash: u64) -> usize {
-        let mask = self.parts.len().next_power_of_two() - 1;
-        let part = (hash >> 20) as usize & mask;
-        if part < self.parts.len() { part } else { part & (mask >> 1) }
+        let part = (hash >> 8) as usize & self.mask;
+        std::hint::select_unpredictable(part < self.parts.len(), part, part & (self.mask >> 1))
     }
 
     /// Returns the number with this key.
     #[inline]
     pub(crate) fn find<K: Copy + Eq + Hash>(&self, key: K, key_of: impl Fn(u64) -> K) -> Option<u64> {
-        if self.len == 0 {
-            return None;
-        }
         let hash = self.hasher.hash_one(key);
-        let part = &self.parts[self.part_of(hash)];
-        let (bucket, slot) = part.find(hash, |number| key_of(number) == key)?;
-        Some(part.buckets[bucket].number(slot))
+        let part = self.parts.get(self.part_of(hash))?;
+        part.find(hash, |number| key_of(number) == key)
     }
 
     /// Adds a number. Returns false and changes nothing if there is one with the same key.
@@ -217,131 +241,121 @@ impl NumberTable {
         number: u64,
         key_of: impl Fn(u64) -> K,
     ) -> bool {
-        debug_assert!(number >> NUMBER_BITS == 0, "{number}");
         if self.len >= self.parts.len() * PARTITION_LEN {
             self.split(&key_of);
         }
         let hash = self.hasher.hash_one(key);
-        let at = self.part_of(hash);
-        if !self.parts[at].has_capacity(1) {
-            self.resize(at, 1, &key_of);
-        }
-        let part = &mut self.parts[at];
-        let new = part.find(hash, |number| key_of(number) == key).is_none();
+        let new = self.parts[self.part_of(hash)].find(hash, |number| key_of(number) == key).is_none();
         if new {
-            part.add(hash, number);
+            self.add(hash, number, &key_of);
             self.len += 1;
         }
         new
     }
 
+    #[inline(always)]
+    fn add<K: Hash>(&mut self, hash: u64, number: u64, key_of: &impl Fn(u64) -> K) {
+        let at = self.part_of(hash);
+        while !self.change_part(at, |part| part.add(hash, number)) {
+            self.rebuild(at, self.parts[at].low.len(), key_of);
+        }
+    }
+
+    /// Changes a part, and counts its change in size.
+    #[inline]
+    fn change_part<T>(&mut self, at: usize, change: impl FnOnce(&mut Partition) -> T) -> T {
+        let part = &mut self.parts[at];
+        let before = part.bytes;
+        let result = change(part);
+        self.bytes = self.bytes + part.bytes - before;
+        result
+    }
+
+    /// Adds the numbers of a part that was taken out of the table.
+    fn add_all<K: Hash>(&mut self, old: &Partition, key_of: &impl Fn(u64) -> K) {
+        for first in (0..old.low.len()).step_by(BATCH) {
+            let (mut numbers, mut len) = ([0; BATCH], 0);
+            for slot in first..old.low.len().min(first + BATCH) {
+                numbers[len] = old.number(slot);
+                len += usize::from(old.tags[slot] != EMPTY);
+            }
+            // Keys are far apart in memory. In a loop that only reads them, the CPU waits for many at a time.
+            let keys: SmallVec<[K; BATCH]> = numbers[..len].iter().map(|number| key_of(*number)).collect();
+            for (key, number) in keys.iter().zip(numbers) {
+                self.add(self.hasher.hash_one(key), number, key_of);
+            }
+        }
+    }
+
+    /// Replaces a part by one for `capacity` numbers.
+    #[cold]
+    fn rebuild<K: Hash>(&mut self, at: usize, capacity: usize, key_of: &impl Fn(u64) -> K) {
+        let old = self.change_part(at, |part| std::mem::replace(part, Partition::with_capacity(capacity)));
+        self.add_all(&old, key_of);
+    }
+
     /// Adds a part, and moves the numbers that now belong there.
     #[cold]
     fn split<K: Hash>(&mut self, key_of: &impl Fn(u64) -> K) {
-        let new = self.parts.len();
-        if new == 0 {
-            return self.put_part(0, Partition::with_capacity(0));
+        if self.parts.is_empty() {
+            self.parts = vec![Partition::with_capacity(0)];
+            self.bytes = self.parts[0].bytes;
+            return;
         }
-        let old = split_source(new);
-        self.put_part(new, Partition::default());
-        let (mut kept, mut moved) = (
-            Partition::with_capacity(self.capacity_for(old)),
-            Partition::with_capacity(self.capacity_for(new)),
-        );
-        self.for_each(&self.parts[old], key_of, |hash, number| {
-            let part = if self.part_of(hash) == old { &mut kept } else { &mut moved };
-            part.add(hash, number);
-        });
-        self.put_part(old, kept);
-        self.put_part(new, moved);
-    }
-
-    /// Returns how many numbers a part has when it is split next, plus a margin. With `shares` equal parts, part `n` is
-    /// split when there are `n + shares` parts.
-    fn capacity_for(&self, part: usize) -> usize {
-        let shares = self.parts.len().next_power_of_two();
-        PARTITION_LEN * (part + shares) / shares * 17 / 16
-    }
-
-    /// Calls `f` for each number of a part, with its hash. Keys are far apart in memory; in a loop that only reads them,
-    /// the CPU waits for many at a time.
-    fn for_each<K: Hash>(&self, part: &Partition, key_of: &impl Fn(u64) -> K, mut f: impl FnMut(u64, u64)) {
-        let (mut numbers, mut batch) = (part.numbers(), [(0, 0); BATCH]);
-        loop {
-            let filled = batch.iter_mut().zip(&mut numbers).map(|((_, number), next)| *number = next).count();
-            for (hash, number) in &mut batch[..filled] {
-                *hash = self.hasher.hash_one(key_of(*number));
-            }
-            batch[..filled].iter().for_each(|(hash, number)| f(*hash, *number));
-            if filled < BATCH {
-                return;
-            }
-        }
+        let source = split_source(self.parts.len());
+        let half = self.parts[source].tags.iter().filter(|tag| **tag != EMPTY).count() / 2;
+        let new = Partition::with_capacity(half);
+        self.bytes += new.bytes;
+        self.parts.push(new);
+        self.mask = self.parts.len().next_power_of_two() - 1;
+        self.rebuild(source, half, key_of);
     }
 
     /// Removes the last part, and moves its numbers to the part that it was split from.
     #[cold]
     fn merge<K: Hash>(&mut self, key_of: &impl Fn(u64) -> K) {
         let Some(last) = self.parts.pop() else { return };
-        self.bytes -= last.heap_bytes();
-        let at = split_source(self.parts.len());
-        if !self.parts[at].has_capacity(last.len) {
-            self.resize(at, last.len, key_of);
-        }
-        let mut part = std::mem::take(&mut self.parts[at]);
-        self.for_each(&last, key_of, |hash, number| part.add(hash, number));
-        self.parts[at] = part;
+        self.bytes -= last.bytes;
+        self.mask = self.parts.len().next_power_of_two() - 1;
+        self.add_all(&last, key_of);
         if self.parts.len() * 4 < self.parts.capacity() {
             self.parts.shrink_to(self.parts.len() * 2);
         }
     }
 
-    /// Rebuilds a part for twice as many numbers as it has with `more` new ones.
-    #[cold]
-    fn resize<K: Hash>(&mut self, at: usize, more: usize, key_of: &impl Fn(u64) -> K) {
-        let old = &self.parts[at];
-        let mut part = Partition::with_capacity(2 * (old.len + more));
-        self.for_each(old, key_of, |hash, number| part.add(hash, number));
-        self.put_part(at, part);
-    }
-
-    fn put_part(&mut self, at: usize, part: Partition) {
-        if at == self.parts.len() {
-            if at == 0 {
-                self.parts.reserve_exact(1);
-            }
-            self.parts.push(Partition::default());
-        }
-        self.bytes = self.bytes + part.heap_bytes() - self.parts[at].heap_bytes();
-        self.parts[at] = part;
-    }
-
-    /// Removes the number with this key.
-    pub(crate) fn remove<K: Copy + Hash>(&mut self, key: K, number: u64, key_of: impl Fn(u64) -> K) {
+    /// Returns the part and the slot of a number that is in the table.
+    #[inline]
+    fn slot_of<K: Hash>(&self, key: K, number: u64) -> Option<(usize, usize)> {
         let hash = self.hasher.hash_one(key);
         let at = self.part_of(hash);
-        if !self.parts.get_mut(at).is_some_and(|part| part.remove(hash, number)) {
-            return;
-        }
+        let part = self.parts.get(at)?;
+        // The number is in the table, so the last candidate needs no comparison. That saves a cache miss.
+        let (slot, _) =
+            part.candidates(hash).find(|(slot, is_last)| *is_last || part.number(*slot) == number)?;
+        debug_assert_eq!(part.number(slot), number);
+        Some((at, slot))
+    }
+
+    /// Removes a number, which must be in the table with this key.
+    pub(crate) fn remove<K: Copy + Hash>(&mut self, key: K, number: u64, key_of: impl Fn(u64) -> K) {
+        let Some((at, slot)) = self.slot_of(key, number) else { return };
+        self.parts[at].tags[slot] = EMPTY;
         self.len -= 1;
         if self.len == 0 {
-            (self.parts, self.bytes) = (Vec::new(), 0);
+            (self.parts, self.mask, self.bytes) = (Vec::new(), 0, 0);
         } else if self.parts.len() > 1 {
-            if self.len * 2 < self.parts.len() * PARTITION_LEN {
+            if self.len * 2 < (self.parts.len() - 1) * PARTITION_LEN {
                 self.merge(&key_of);
             }
-        } else if self.len * 5 < self.parts[0].buckets.len() * SLOTS && self.parts[0].buckets.len() > 16 {
-            self.resize(0, 0, &key_of);
+        } else if self.len.max(16) * 5 < self.parts[0].low.len() {
+            self.rebuild(0, self.len, &key_of);
         }
     }
 
-    /// Replaces the number of a key.
+    /// Replaces a number, which must be in the table with this key.
     pub(crate) fn renumber<K: Copy + Hash>(&mut self, key: K, from: u64, to: u64) {
-        let hash = self.hasher.hash_one(key);
-        let at = self.part_of(hash);
-        let Some(part) = self.parts.get_mut(at) else { return };
-        if let Some((bucket, slot)) = part.find(hash, |found| found == from) {
-            part.buckets[bucket].put(slot, to);
+        if let Some((at, slot)) = self.slot_of(key, from) {
+            self.change_part(at, |part| part.put(slot, part.tags[slot], to));
         }
     }
 
@@ -352,7 +366,8 @@ impl NumberTable {
             let tags = keys.map(|key| {
                 let hash = self.hasher.hash_one(key);
                 let part = &self.parts[self.part_of(hash)];
-                part.buckets[part.home(hash)].tags[0]
+                let [first, second] = part.buckets_of(hash);
+                part.tags[first * part.width] ^ part.tags[second * part.width]
             });
             std::hint::black_box(tags.fold(0, |all, tag| all ^ tag));
         }
@@ -372,11 +387,6 @@ mod tests {
     /// Returns keys that differ only in their high bits or only in their low bits.
     fn key_of(number: u64) -> u64 {
         if number.is_multiple_of(2) { number << 20 } else { number }
-    }
-
-    #[test]
-    fn bucket_size_is_44_bytes() {
-        assert_eq!(size_of::<Bucket>(), 44);
     }
 
     #[test]
@@ -419,7 +429,6 @@ mod tests {
             most = most.max(asked.get());
             all += asked.take();
         }
-        assert!(table.heap_bytes() < 14 * NUMBERS as usize, "{} bytes", table.heap_bytes());
         assert!((PARTITION_LEN..5 * PARTITION_LEN).contains(&most), "{most} moved by one of {NUMBERS}");
         assert!(all < 3 * NUMBERS as usize, "{all} moved by all");
         for number in 0..NUMBERS {
@@ -427,5 +436,44 @@ mod tests {
             most = most.max(asked.take());
         }
         assert!(most < 5 * PARTITION_LEN, "{most} moved by one of {NUMBERS}");
+    }
+
+    /// Regression test: at 4,096 numbers, every other change split or merged the table.
+    #[test]
+    fn table_of_nearly_constant_size_is_not_rebuilt() {
+        let mut table = NumberTable::default();
+        for number in 0..5 * PARTITION_LEN as u64 {
+            table.insert(number, number, |number| number);
+            let (parts, newest) = (table.parts.len(), number.saturating_sub(2)..=number);
+            newest.clone().for_each(|number| table.remove(number, number, |number| number));
+            assert!(number < 3 || table.parts.len() == parts, "merged at {} numbers", table.len());
+            newest.for_each(|number| assert!(table.insert(number, number, |number| number)));
+        }
+    }
+
+    #[test]
+    fn growing_table_takes_less_than_seven_bytes_per_number() {
+        let mut table = NumberTable::default();
+        for number in 0..300_000 {
+            table.insert(key_of(number), number, key_of);
+            let (len, bytes) = (table.len(), table.heap_bytes());
+            assert!(len < 100_000 || bytes < 7 * len, "{bytes} bytes for {len} numbers");
+        }
+        assert_eq!(table.bytes, table.parts.iter().map(|part| part.bytes).sum());
+    }
+
+    #[test]
+    fn numbers_can_be_replaced_by_larger_ones() {
+        const LARGE: u64 = 1 << (NUMBER_BITS - 1);
+        let (mut table, key_of) = (NumberTable::default(), |number| number % LARGE);
+        for key in 0..20_000 {
+            table.insert(key, key, key_of);
+            if key % 1000 == 999 {
+                table.renumber(key - 500, key - 500, LARGE + key - 500);
+            }
+        }
+        for key in 0..20_000 {
+            assert_eq!(table.find(key, key_of), Some(if key % 1000 == 499 { LARGE + key } else { key }));
+        }
     }
 }

@@ -277,7 +277,8 @@ impl RunTree {
         self.sizes.change(run.namespace_id, 1, run.blocks.len() as isize, run.heap_bytes() as isize);
         let (id, head) = (self.ids.allocate(), (run.namespace_id, run.blocks[0]));
         *self.runs.get_or_default(id) = run;
-        self.heads.insert(head, u64::from(id), |run| head_of(&self.runs, run));
+        let is_new = self.heads.insert(head, u64::from(id), |run| head_of(&self.runs, run));
+        debug_assert!(is_new, "two runs start with the same block");
         id
     }
 

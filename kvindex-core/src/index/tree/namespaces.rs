@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use crate::index::Index;
@@ -46,15 +47,26 @@ impl<'a> NamespaceKey<'a> {
 
 /// Namespaces that were just created or lost a use, so that they may be unused. Clones share the list.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ReleaseQueue(Arc<Mutex<Vec<NamespaceId>>>);
+pub(crate) struct ReleaseQueue(Arc<Released>);
+
+#[derive(Debug, Default)]
+struct Released {
+    list: Mutex<Vec<NamespaceId>>,
+    /// Set after each push. Lets a step skip the lock, which would take a twentieth of an event's time.
+    is_pending: AtomicBool,
+}
 
 impl ReleaseQueue {
     pub(crate) fn push(&self, namespace_id: NamespaceId) {
-        self.0.lock().push(namespace_id);
+        self.0.list.lock().push(namespace_id);
+        self.0.is_pending.store(true, Ordering::Relaxed);
     }
 
-    fn take(&self) -> Vec<NamespaceId> {
-        std::mem::take(&mut self.0.lock())
+    fn take(&self) -> Option<Vec<NamespaceId>> {
+        self.0.is_pending.load(Ordering::Relaxed).then(|| {
+            self.0.is_pending.store(false, Ordering::Relaxed);
+            std::mem::take(&mut *self.0.list.lock())
+        })
     }
 }
 
@@ -351,8 +363,9 @@ impl Index {
     }
 
     /// Frees the namespaces that went out of use since the last call. O(uses that ended since then).
+    #[inline]
     pub(crate) fn free_namespaces(&mut self) {
-        let mut released = self.view.namespaces.released.take();
+        let Some(mut released) = self.view.namespaces.released.take() else { return };
         released.retain(|namespace_id| !self.is_used(*namespace_id));
         for namespace in released.iter().filter_map(|namespace_id| self.view.namespaces.get(*namespace_id)) {
             self.journal.record_freed_scheme(namespace.block_size, namespace.scheme);
@@ -371,7 +384,7 @@ impl Index {
     /// Checks that every namespace is in use or about to be freed, and that the namespaces of all runs exist.
     pub(crate) fn check_namespaces(&self) -> Result<(), String> {
         let namespaces = &self.view.namespaces;
-        let released = namespaces.released.0.lock();
+        let released = namespaces.released.0.list.lock();
         let unused =
             (0u32..).map(NamespaceId).zip(namespaces.by_number()).find(|(namespace_id, namespace)| {
                 namespace.is_some() && !self.is_used(*namespace_id) && !released.contains(namespace_id)
