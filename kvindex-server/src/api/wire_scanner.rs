@@ -11,6 +11,7 @@ use tonic::Status;
 use super::error::{ApiError, ApiErrorKind};
 use super::message_limits::{LEAF, MessageLimits, MessageShape};
 use crate::config::ApiLimits;
+use crate::net::size_hint_with;
 
 /// Bytes before each message: a flag and the length.
 const HEADER_BYTES: usize = 5;
@@ -267,13 +268,13 @@ pub(crate) fn walk(call: &str, message: &[u8], limits: &ApiLimits) -> bool {
 pub(super) struct ScannedBody {
     body: Body,
     scanner: WireScanner,
-    /// Error to return at the next poll, after the valid messages before it.
-    refused: Option<Status>,
+    /// The second half of a frame that was split: its remaining bytes, or the error after its valid messages.
+    next: Option<Result<Bytes, Status>>,
 }
 
 impl ScannedBody {
     pub(super) fn wrap(body: Body, bounds: MessageLimits) -> Body {
-        Body::new(Self { body, scanner: WireScanner::new(bounds), refused: None })
+        Body::new(Self { body, scanner: WireScanner::new(bounds), next: None })
     }
 }
 
@@ -286,34 +287,36 @@ impl HttpBody for ScannedBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = &mut *self;
-        if let Some(refused) = this.refused.take() {
-            return Poll::Ready(Some(Err(axum::Error::new(refused))));
+        if let Some(next) = this.next.take() {
+            return Poll::Ready(Some(next.map(Frame::data).map_err(axum::Error::new)));
         }
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
-        let chunk = frame.as_ref().and_then(|frame| frame.as_ref().ok()).and_then(Frame::data_ref);
-        let Some(Err(refused)) = chunk.map(|chunk| this.scanner.read(chunk)) else {
+        let Some(chunk) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) else {
             return Poll::Ready(frame);
         };
-        let refused = Status::from(refused);
-        // The complete messages before the invalid one are still delivered, even if they are in the same frame.
-        let complete = chunk
-            .map(|chunk| chunk.slice(..this.scanner.complete_bytes()))
-            .filter(|complete| !complete.is_empty());
-        Poll::Ready(Some(match complete {
-            Some(complete) => {
-                this.refused = Some(refused);
-                Ok(Frame::data(complete))
+        let starts_message = matches!(this.scanner.state, ScanState::Header(0));
+        let scanned = this.scanner.read(chunk).map_err(Status::from);
+        let (now, next) = match (scanned, this.scanner.complete_bytes()) {
+            // Pass the header on alone. tonic then enlarges its buffer, which copies all bytes that it already has.
+            (Ok(()), 0) if starts_message && chunk.len() > HEADER_BYTES => {
+                (HEADER_BYTES, Ok(chunk.slice(HEADER_BYTES..)))
             }
-            None => Err(axum::Error::new(refused)),
-        }))
+            (Ok(()), _) => return Poll::Ready(frame),
+            (Err(refused), 0) => return Poll::Ready(Some(Err(axum::Error::new(refused)))),
+            // The complete messages before the invalid one are still delivered, even if they are in the same frame.
+            (Err(refused), complete) => (complete, Err(refused)),
+        };
+        this.next = Some(next);
+        Poll::Ready(Some(Ok(Frame::data(chunk.slice(..now)))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.refused.is_none() && self.body.is_end_stream()
+        self.next.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        let held = self.next.as_ref().and_then(|next| next.as_ref().ok()).map_or(0, Bytes::len);
+        size_hint_with(&self.body.size_hint(), held)
     }
 }
 

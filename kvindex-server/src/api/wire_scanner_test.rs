@@ -114,6 +114,20 @@ async fn queries_before_an_invalid_message_are_delivered() {
     }
 }
 
+#[tokio::test]
+async fn header_of_an_unfinished_message_is_delivered_alone() {
+    let bytes = framed(&question(1, 1, 1).encode_to_vec());
+    let (whole, rest) = (bytes.len(), bytes.len() - 100);
+    for (cut, lengths) in [(whole, vec![whole]), (rest, vec![5, rest - 5, 100])] {
+        let frames: Vec<std::io::Result<_>> = bytes.chunks(cut).map(|frame| Ok(frame.to_vec())).collect();
+        let body = Body::from_stream(tokio_stream::iter(frames));
+        let body = ScannedBody::wrap(body, MessageLimits::of("match", &limits()));
+        let pieces: Vec<Bytes> = body.into_data_stream().map(Result::unwrap).collect().await;
+        assert_eq!(pieces.iter().map(Bytes::len).collect::<Vec<_>>(), lengths);
+        assert_eq!(pieces.concat(), bytes);
+    }
+}
+
 #[test]
 fn empty_elements_are_limited_by_their_decoded_size() {
     let event = |keys: usize| v1::PublishEvent {
