@@ -48,8 +48,8 @@ pub(crate) enum Command {
     Explain(Box<explain::ExplainArgs>),
     /// Explain the cache hit rate of all traffic, and what would raise it
     ///
-    /// Sorts the prompt tokens of all nodes' queries by what became of them. Without queries, shows what cache-aware
-    /// routing would have saved. The numbers are estimates from samples.
+    /// Sorts the prompt tokens of all nodes' queries by what became of them. Without queries, shows how many computed
+    /// tokens were cached at another worker. The numbers are estimates from samples.
     Hits(hits::HitsArgs),
     /// Show live statistics of a node's workers, shards and queries
     Top(Box<top::TopArgs>),

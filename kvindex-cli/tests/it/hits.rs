@@ -25,7 +25,7 @@ const FAULTS: [(&str, &str, &str); 12] = [
     ("stale stream", "stale_stream", "at stale stream-1)"),
     ("changing header", "changing_prefix", "within tokens 32 to 47"),
     ("cleared caches", "cleared", "was cleared"),
-    ("no router", "routed_past", "would have saved"),
+    ("no router", "routed_past", "were cached at another worker"),
     ("no events", "no_blocks", "announced a block"),
 ];
 

@@ -125,7 +125,7 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     } else if let Some(share) = recomputed.filter(|_| !has_samples || counts.hit_rate().is_none()) {
         add(
             "routed_past",
-            format!("Cache-aware routing would have saved up to {} of the computed tokens.", percent(share)),
+            format!("{} of the computed tokens were cached at another worker.", percent(share)),
             "Route by the matches of kvindex, for example with `kvindex picker`.",
         );
     }
