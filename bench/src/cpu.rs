@@ -85,8 +85,8 @@ pub(crate) async fn run(args: &CpuArgs) -> anyhow::Result<String> {
     let tokens = some_tokens(TOKENS);
     let questions = queries(&tokens);
     pin("0")?;
-    let (empty, address) = start_empty()?;
-    let mut servers = vec![Server { name: "empty call", pid: empty.0.id(), address }];
+    let (empty_process, empty) = start_empty()?;
+    let mut servers = vec![Server { name: "request ignored", address: empty.address.clone(), ..empty }];
     let mut nodes = Vec::new();
     for (name, program) in [("kvindex", Some(&program)), ("baseline", args.baseline.as_ref())] {
         let Some(program) = program else { continue };
@@ -101,20 +101,20 @@ pub(crate) async fn run(args: &CpuArgs) -> anyhow::Result<String> {
     }
     pin("1")?;
     let mut page = page_head(&servers);
+    let time = Duration::from_secs_f64(args.seconds);
     for question in &questions {
-        let body = question.body();
-        let mut rounds = vec![Vec::new(); servers.len()];
+        let (mut empty_costs, mut rounds) = (Vec::new(), vec![Vec::new(); servers.len()]);
         for _ in 0..args.rounds {
+            empty_costs.push(empty.cost(framed(&()), time).await?);
             for (server, costs) in servers.iter().zip(&mut rounds) {
-                // An empty call has no message, unlike the other calls.
-                let is_empty = server.name == "empty call";
-                let body = if is_empty { framed(&()) } else { body.clone() };
-                costs.push(server.cost(body, Duration::from_secs_f64(args.seconds)).await?);
+                costs.push(server.cost(question.body(), time).await?);
             }
         }
-        page += &row(question, &rounds);
+        let columns: String = rounds.iter().map(|costs| ratio_and_micros(costs, &empty_costs)).collect();
+        let (name, micros) = (&question.name, median(&empty_costs) * 1e6);
+        page += &format!("| {name} | {micros:.1} |{columns} ≤ {} |\n", question.target);
     }
-    drop((nodes, empty));
+    drop((nodes, empty_process));
     Ok(page + &two_cores(args, &program, &tokens).await?)
 }
 
@@ -123,13 +123,17 @@ async fn two_cores(args: &CpuArgs, program: &Path, tokens: &[u32]) -> anyhow::Re
     let time = Duration::from_secs_f64(args.seconds);
     let mut page = format!(
         "\nCPU time per query while the node receives {EVENTS} events of {BLOCKS} blocks per second, without the CPU \
-         time of the events.\n\n\
-         | query | one core, µs | two cores, µs | ratio | target |\n\
+         time of the events. The client shares the two cores with the server.\n\n\
+         | query | one core, µs | two cores ÷ one | µs | target |\n\
          |---|---:|---:|---:|---:|\n"
     );
-    let mut nodes = Vec::new();
+    let row = |name: &str, [one, two]: [Vec<f64>; 2], target: &str| {
+        format!("| {name} | {:.1} |{} {target} |\n", median(&one) * 1e6, ratio_and_micros(&two, &one))
+    };
+    let (mut nodes, mut empty_servers) = (Vec::new(), Vec::new());
     for (name, cores) in [("one-core", "0"), ("two-cores", "0,1")] {
         pin(cores)?;
+        empty_servers.push(start_empty()?);
         let options = Options { program: program.into(), network: Network::Loopback, flags: Vec::new() };
         let mut node = Cluster::standalone(options, name)?;
         node.run(0)?;
@@ -137,8 +141,15 @@ async fn two_cores(args: &CpuArgs, program: &Path, tokens: &[u32]) -> anyhow::Re
         fill(node.channel(0)?, tokens).await?;
         nodes.push(node);
     }
+    let mut rounds = [Vec::new(), Vec::new()];
+    for _ in 0..args.rounds {
+        for ((_, server), costs) in empty_servers.iter().zip(&mut rounds) {
+            costs.push(server.cost(framed(&()), time).await?);
+        }
+    }
+    page += &row("empty call", rounds, "–");
     for question in queries(tokens) {
-        let mut rounds = vec![Vec::new(); nodes.len()];
+        let mut rounds = [Vec::new(), Vec::new()];
         for _ in 0..args.rounds {
             for (node, costs) in nodes.iter().zip(&mut rounds) {
                 let server = Server { name: "kvindex", pid: node.pid(0)?, address: node.address(0) };
@@ -152,9 +163,7 @@ async fn two_cores(args: &CpuArgs, program: &Path, tokens: &[u32]) -> anyhow::Re
                 costs.push((cost - of_events) / f64::from(answered));
             }
         }
-        let [one, two] = rounds.try_into().map(|both: [Vec<f64>; 2]| both.map(median)).unwrap_or_default();
-        let (ratio, name) = (two / one, question.name);
-        page += &format!("| {name} | {:.1} | {:.1} | {ratio:.2} | ≤ 1.1 |\n", one * 1e6, two * 1e6);
+        page += &row(&question.name, rounds, "≤ 1.1");
     }
     Ok(page)
 }
@@ -179,34 +188,32 @@ async fn publish_steadily(channel: Channel, tokens: Vec<u32>) -> anyhow::Result<
     }
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
+fn median(values: &[f64]) -> f64 {
+    let mut values = values.to_vec();
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
 fn page_head(servers: &[Server]) -> String {
-    let others: String = servers.iter().skip(1).map(|server| format!(" {} | µs |", server.name)).collect();
+    let others: String = servers.iter().map(|server| format!(" {} | µs |", server.name)).collect();
     format!(
         "# CPU time per query\n\n\
          Written by `kvindex-bench cpu --out docs/benchmarks/cpu.md` (profile `dist`). The *empty call* is answered by \
-         a `tonic` service with empty messages and without kvindex. All servers run on one core and are queried from \
-         another one. [Notes on the targets](missed-targets.md).\n\n\
+         a `tonic` service with empty messages and without kvindex. *Request ignored* is the same service when it \
+         receives the query. All servers run on one core and are queried from another one. \
+         [Notes on the targets](missed-targets.md).\n\n\
          CPU time per query, as a multiple of an empty call. {WORKERS} workers, all in the answer; {CONNECTIONS} \
          connections with {IN_FLIGHT} concurrent queries each.\n\n\
          | query | empty call, µs |{others} target |\n\
          |---|{}---:|\n",
-        "---:|".repeat(servers.len() * 2 - 1)
+        "---:|".repeat(servers.len() * 2 + 1)
     )
 }
 
-fn row(question: &QueryCase, rounds: &[Vec<f64>]) -> String {
-    let empty = rounds.first().cloned().unwrap_or_default();
-    let of_server = |costs: &Vec<f64>| {
-        let ratios = costs.iter().zip(&empty).map(|(cost, empty)| cost / empty).collect();
-        format!(" {:.2} | {:.1} |", median(ratios), median(costs.clone()) * 1e6)
-    };
-    let others: String = rounds.iter().skip(1).map(of_server).collect();
-    format!("| {} | {:.1} |{others} ≤ {} |\n", question.name, median(empty.clone()) * 1e6, question.target)
+/// Returns two cells of a table: the median ratio of `costs` to those of the same round in `base`, and the median cost.
+fn ratio_and_micros(costs: &[f64], base: &[f64]) -> String {
+    let ratios: Vec<f64> = costs.iter().zip(base).map(|(cost, base)| cost / base).collect();
+    format!(" {:.2} | {:.1} |", median(&ratios), median(costs) * 1e6)
 }
 
 impl QueryCase {
@@ -247,13 +254,14 @@ impl Server {
     }
 }
 
-fn start_empty() -> anyhow::Result<(EmptyServer, String)> {
+fn start_empty() -> anyhow::Result<(EmptyServer, Server)> {
     let mut command = Command::new(std::env::current_exe()?);
     let mut child = command.arg("empty-server").stdout(Stdio::piped()).spawn()?;
     let output = child.stdout.take().context("no output")?;
     let (server, mut address) = (EmptyServer(child), String::new());
     BufReader::new(output).read_line(&mut address)?;
-    Ok((server, address.trim().to_owned()))
+    let pid = server.0.id();
+    Ok((server, Server { name: "empty call", pid, address: address.trim().to_owned() }))
 }
 
 /// Returns the queries, the longest last.

@@ -27,7 +27,8 @@ thread_local! {
 /// The index, and each worker's stream with its next batch number.
 pub(crate) struct Kvindex {
     index: RwLock<Index>,
-    scorer: Scorer,
+    /// `None` in a [`Node`]. An index without a scorer takes no inner lock.
+    scorer: Option<Scorer>,
     streams: Mutex<Vec<(StreamId, u64)>>,
     /// True if each engine uses its own block hashes.
     private: bool,
@@ -36,7 +37,7 @@ pub(crate) struct Kvindex {
 impl Kvindex {
     pub(crate) fn new(private: bool) -> Self {
         let index = Index::new(IndexLimits::default());
-        let scorer = index.scorer();
+        let scorer = Some(index.scorer());
         Self { index: RwLock::new(index), scorer, streams: Mutex::default(), private }
     }
 
@@ -144,7 +145,7 @@ impl KvIndex for Kvindex {
     fn find(&self, query: &Vec<SequenceHash>) -> Vec<Score> {
         let query = ScoreQuery::new(MODEL, BLOCK_SIZE, query);
         SCRATCH.with_borrow_mut(|scratch| {
-            let found = self.scorer.score(&query, scratch).ok().flatten();
+            let found = self.scorer.as_ref().and_then(|scorer| scorer.score(&query, scratch).ok()?);
             found.map(<[Score]>::to_vec).unwrap_or_default()
         })
     }
@@ -158,7 +159,13 @@ impl KvIndex for Kvindex {
 }
 
 /// The index as a node uses it: commands are applied in steps, and queries return whole matches.
-pub(crate) struct Node(pub(crate) Kvindex);
+pub(crate) struct Node(Kvindex);
+
+impl Node {
+    pub(crate) fn new() -> Self {
+        Self(Kvindex { scorer: None, ..Kvindex::new(false) })
+    }
+}
 
 impl KvIndex for Node {
     type Event = Command;

@@ -145,7 +145,7 @@ pub(crate) fn visit(which: Implementation, visitor: &mut impl Visitor) -> anyhow
     match which {
         Is::Kvindex => visitor.visit(which, &|| kvindex::Kvindex::new(false), Shared::new()),
         Is::KvindexPrivate => visitor.visit(which, &|| kvindex::Kvindex::new(true), Shared::new()),
-        Is::Node => visitor.visit(which, &|| kvindex::Node(kvindex::Kvindex::new(false)), Shared::new()),
+        Is::Node => visitor.visit(which, &kvindex::Node::new, Shared::new()),
         Is::Crtc => visitor.visit(which, &dynamo::compressed, Shared::new()),
         Is::Radix => visitor.visit(which, &dynamo::Radix::default, None),
         Is::Pos => visitor.visit(which, &dynamo::positional, Shared::new()),

@@ -30,7 +30,7 @@ thread.
 pub(crate) fn page(run: &Run, figures: &[Figure], probes: &[Probe]) -> String {
     let samples = &run.samples;
     let mut page = String::from("# Comparison with other indexes\n\n");
-    page.push_str("Written by `just bench`. Compare the ratios: absolute times depend on the machine. All \
+    page.push_str("Written by the command below. Compare the ratios: absolute times depend on the machine. All \
         implementations did the same work in turn, in one run. Other benchmarks: [instruction \
         counts](instructions.md), [ingest speed](ingest.md), [CPU time per query](cpu.md), [query \
         latency](questions.md), [cost of replication](replication.md), [log size](consensus-bytes.md), [comparison with Dynamo's indexer](service.md), \
@@ -87,7 +87,8 @@ fn conditions(run: &Run) -> String {
     let file = run.trace.as_ref().and_then(|path| path.file_name());
     let trace = file.map(|name| format!(" --trace {}", name.to_string_lossy())).unwrap_or_default();
     format!(
-        "- Command: `just bench --rounds {}{trace}`.\n\
+        "- Command: `cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- report \
+         --rounds {}{trace}`.\n\
          - Machine: {}. Built with the release profile (thin LTO).\n\
          - {} rounds; each figure is the median of at most 5 samples, those that other processes disturbed least. \
          Memory is measured once, in a separate process for each index.\n\
