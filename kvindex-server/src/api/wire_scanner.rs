@@ -297,7 +297,7 @@ impl HttpBody for ScannedBody {
         let starts_message = matches!(this.scanner.state, ScanState::Header(0));
         let scanned = this.scanner.read(chunk).map_err(Status::from);
         let (now, next) = match (scanned, this.scanner.complete_bytes()) {
-            // Pass the header on alone. tonic then enlarges its buffer, which copies all bytes that it already has.
+            // Pass the header on alone, so that tonic enlarges its buffer while there is nothing in it to copy.
             (Ok(()), 0) if starts_message && chunk.len() > HEADER_BYTES => {
                 (HEADER_BYTES, Ok(chunk.slice(HEADER_BYTES..)))
             }

@@ -1,5 +1,5 @@
-//! A hash table that finds numbers below 2^40 by keys that are stored elsewhere. It takes 6 to 7 bytes per number, a
-//! fifth more if numbers exceed 32 bits, and more after it has shrunk.
+//! A hash table that finds numbers below 2^40 by keys that are stored elsewhere. A large table takes 6 to 7 bytes per
+//! number, a fifth more if numbers exceed 32 bits, and more after it has shrunk.
 //!
 //! Each slot has a number and a tag, one byte of its key's hash. A number is in one of two buckets, and either bucket
 //! follows from the other and the tag (partial-key cuckoo hashing, Fan et al., "Cuckoo Filter", 2014). Reading a key is
@@ -84,7 +84,7 @@ impl Partition {
 
     /// Creates an empty part for this many numbers. It can take twice as many by widening its buckets.
     fn with_capacity(numbers: usize) -> Self {
-        // At this load, filling the part rarely widens it.
+        // 2.9 numbers in four slots: at this load, filling the part rarely widens it.
         Self::new(numbers * 10 / 29 + 1, MIN_WIDTH)
     }
 
@@ -138,7 +138,7 @@ impl Partition {
     #[inline(always)]
     fn candidates(&self, hash: u64) -> impl Iterator<Item = (usize, bool)> {
         let buckets = self.buckets_of(hash);
-        // One mask for both buckets: a branch on the bucket would be mispredicted half of the time.
+        // One mask for both buckets avoids a branch. Even bits belong to the first bucket, odd bits to the second.
         let mut mask = self.match_tag(buckets[0], tag(hash)) >> 1 | self.match_tag(buckets[1], tag(hash));
         std::iter::from_fn(move || {
             let bit = (mask != 0).then(|| mask.trailing_zeros() as usize)?;
@@ -165,7 +165,8 @@ impl Partition {
         slot.map(|slot| self.put(slot, tag(hash), number)).is_some()
     }
 
-    /// Frees a slot of two full buckets: moves a number to its other bucket, or else widens all buckets.
+    /// Frees a slot of two full buckets: moves a number to its other bucket, or else widens all buckets. Returns
+    /// `None` if neither is possible.
     #[inline(never)]
     fn free_slot(&mut self, buckets: [usize; 2]) -> Option<usize> {
         let width = self.width;
@@ -193,7 +194,7 @@ impl Partition {
     fn widen(&mut self) {
         fn copy<T: Copy>(from: &[T], to: &mut [T], width: usize) {
             for (from, to) in from.chunks_exact(width).zip(to.chunks_exact_mut(width + 1)) {
-                // Two overlapping copies of a constant size are faster than a call to `memcpy`.
+                // Two overlapping copies of a constant size need no call to `memcpy`.
                 to[..MIN_WIDTH].copy_from_slice(&from[..MIN_WIDTH]);
                 to[width - MIN_WIDTH..width].copy_from_slice(&from[width - MIN_WIDTH..]);
             }

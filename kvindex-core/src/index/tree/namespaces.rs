@@ -52,7 +52,7 @@ pub(crate) struct ReleaseQueue(Arc<Released>);
 #[derive(Debug, Default)]
 struct Released {
     list: Mutex<Vec<NamespaceId>>,
-    /// Set after each push. Lets a step skip the lock, which would take a twentieth of an event's time.
+    /// Set after each push. Lets a step skip the lock if the list is empty.
     is_pending: AtomicBool,
 }
 
