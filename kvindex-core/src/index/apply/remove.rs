@@ -46,20 +46,25 @@ impl BatchApplier<'_> {
         else {
             return 0;
         };
-        let (batch, at_ms, namespace) =
-            (self.batch, self.at_ms, index.view.namespaces.get(NamespaceId(run.namespace_id)));
+        let (batch, at_ms) = (self.batch, self.at_ms);
+        let namespace_id = index.has_listeners.then_some(NamespaceId(run.namespace_id));
+        let namespace = namespace_id.and_then(|id| index.view.namespaces.get(id));
         for (offset, engine_hash) in range.offsets().zip(hashes) {
             stream.report_mode.record_removal(group, *engine_hash);
             let block = run.blocks[offset as usize];
             index
                 .journal
                 .record(Removal::new((block, batch, at_ms), stream.serial, RemovalCause::Removed), tier);
-            if let Some(namespace) = namespace.filter(|_| index.has_listeners) {
+            if let Some(namespace) = namespace {
                 let stream = &stream.id;
                 (self.on_change)(ChangeEvent::Removed { stream, batch, tier, group, namespace, block });
             }
         }
         if let Some(owner) = index.registry.owner_mut(slot) {
+            debug_assert!(
+                !owner.blocks.holds_any_private(&hashes[..range.n]),
+                "a hash is both shared and private"
+            );
             owner.blocks.remove_shared(range.n);
             owner.last_removed = Some(range.start());
         }
@@ -74,21 +79,20 @@ impl BatchApplier<'_> {
     fn removable_range(&self, slot: OwnerSlot, hashes: &[EngineBlockHash]) -> Option<BlockRange> {
         let index = &*self.index;
         let owner = index.registry.owner(slot)?;
-        if !owner.blocks.all_shared_single_copy() {
+        if !owner.blocks.can_remove_ranges() {
             return None;
         }
         let block = *hashes.first()?;
         // The next block to be removed is mostly the one before the last removed one, so no search is needed.
         let before =
             owner.last_removed.and_then(|at| Some(Position { offset: at.offset.checked_sub(1)?, ..at }));
-        let before = before.filter(|at| index.shared_hashes.match_len(owner.domain, *at, &[block]) == 1);
+        let before = before.filter(|at| index.shared_hashes.hash_at(*at) == Some(block));
         let first = before.or_else(|| index.shared_hashes.find(owner.domain, block))?;
-        if index.shared_hashes.is_private(first.run, slot) {
+        if index.shared_hashes.is_private(first.run, slot) || !index.view.tree.holds(first, slot) {
             return None;
         }
         if hashes.len() == 1 {
-            let range = BlockRange { first, n: 1, backwards: false };
-            return index.view.tree.holds(first, slot).then_some(range);
+            return Some(BlockRange { first, n: 1, backwards: false });
         }
         let back = index.shared_hashes.match_len_back(first, hashes);
         let n = if back > 1 { back } else { index.shared_hashes.match_len(owner.domain, first, hashes) };

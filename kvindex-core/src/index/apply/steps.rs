@@ -166,20 +166,16 @@ impl Index {
         progress: &mut Progress<'_>,
         on_change: &mut dyn FnMut(ChangeEvent<'_>),
     ) -> bool {
-        let Some(stream) = progress.stream else {
-            if progress.stage != ChangeStage::Begin {
-                return false;
-            }
-            let generation = (events.registration, events.generation);
-            progress.stream = self.enter_generation(
-                &events.stream,
-                generation,
-                events.at_ms,
-                on_change,
-                &mut progress.outcome,
-            );
-            return progress.stream.is_some();
-        };
+        if progress.stream.is_none() {
+            let (generation, outcome) = ((events.registration, events.generation), &mut progress.outcome);
+            progress.stream =
+                self.enter_generation(&events.stream, generation, events.at_ms, on_change, outcome);
+        }
+        let Some(stream) = progress.stream else { return false };
+        // A new generation queues the release of the old blocks.
+        if !self.tasks.is_empty() {
+            return true;
+        }
         let Some(batch) = events.batches.get(progress.batch) else { return false };
         if progress.change == 0 && progress.stage == ChangeStage::Begin && self.was_applied(stream, batch.seq)
         {
@@ -191,7 +187,7 @@ impl Index {
             self.mark_applied(stream, batch.seq, events);
             progress.outcome.batches += 1;
             (progress.batch, progress.change) = (progress.batch + 1, 0);
-            return true;
+            return progress.batch < events.batches.len();
         };
         let mut applier = self.applier(stream, batch.seq, events.at_ms, on_change, &mut progress.outcome);
         match applier.advance_change(change, progress.stage) {

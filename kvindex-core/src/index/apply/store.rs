@@ -150,7 +150,7 @@ impl BatchApplier<'_> {
         self.index.make_hashes_private(position.run, owner);
         let holder = self.index.registry.owner_mut(owner)?;
         if holder.blocks.add_at(blocks, position, held).is_none() {
-            if self.index.has_left_run(position, part.n, owner) {
+            if self.index.held_blocks().parts_of(position.run, owner).next().is_none() {
                 self.index.shared_hashes.unmark_private(position.run, owner);
             }
             return None;

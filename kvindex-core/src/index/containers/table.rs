@@ -9,7 +9,6 @@
 //! moves more than two parts. Hashes have a random seed, because engines choose their keys. So nothing may depend on
 //! the order of the table.
 
-use smallvec::SmallVec;
 use std::hash::{BuildHasher, Hash};
 
 use crate::index::memory::vec_bytes;
@@ -27,7 +26,7 @@ const MIN_WIDTH: usize = 4;
 /// Maximum number of slots per bucket. The tags of a bucket are compared as one word.
 const MAX_WIDTH: usize = 8;
 /// Average number of entries per part above which the table gets another part.
-const PARTITION_LEN: usize = 4096;
+const PART_LEN: usize = 4096;
 /// Number of slots whose keys are read at a time.
 const BATCH: usize = 64;
 /// Tag of an empty slot.
@@ -38,7 +37,7 @@ const LOW_BITS: u64 = 0x7f7f_7f7f_7f7f_7f7f;
 #[derive(Debug, Default)]
 pub(crate) struct NumberTable {
     hasher: Hasher,
-    parts: Vec<Partition>,
+    parts: Vec<Part>,
     /// The smallest mask of low bits that covers the numbers of all parts.
     mask: usize,
     len: usize,
@@ -48,7 +47,7 @@ pub(crate) struct NumberTable {
 
 /// A part of the table: the numbers whose hashes agree in some bits. Its slots are stored in columns.
 #[derive(Debug)]
-struct Partition {
+struct Part {
     buckets: usize,
     /// Slots per bucket.
     width: usize,
@@ -73,7 +72,7 @@ fn tag(hash: u64) -> u8 {
     (hash as u8).max(1)
 }
 
-impl Partition {
+impl Part {
     fn new(buckets: usize, width: usize) -> Self {
         let slots = buckets * width;
         let (tags, low) = (vec![EMPTY; slots + MAX_WIDTH].into(), vec![0; slots].into());
@@ -90,6 +89,16 @@ impl Partition {
 
     fn number(&self, slot: usize) -> u64 {
         u64::from(self.high.get(slot).copied().unwrap_or(0)) << 32 | u64::from(self.low[slot])
+    }
+
+    /// Copies the numbers of [`BATCH`] slots into `buffer`, and returns them.
+    fn numbers_from<'b>(&self, first: usize, buffer: &'b mut [u64; BATCH]) -> &'b [u64] {
+        let mut len = 0;
+        for slot in first..self.low.len().min(first + BATCH) {
+            buffer[len] = self.number(slot);
+            len += usize::from(self.tags[slot] != EMPTY);
+        }
+        &buffer[..len]
     }
 
     #[inline(always)]
@@ -153,21 +162,31 @@ impl Partition {
         self.candidates(hash).map(|(slot, _)| self.number(slot)).find(|number| is_match(*number))
     }
 
-    /// Adds a number to one of its buckets. Returns false if the part is full.
+    /// Returns a free slot in the buckets of a hash.
     #[inline(always)]
-    fn add(&mut self, hash: u64, number: u64) -> bool {
+    fn vacancy(&self, hash: u64) -> Option<usize> {
         let buckets = self.buckets_of(hash);
         // Buckets fill from their first slot, so the first free slot of both is usually in the emptier one.
         let free = self.match_tag(buckets[0], EMPTY) >> 1 | self.match_tag(buckets[1], EMPTY);
-        let bit = free.trailing_zeros() as usize;
-        let slot =
-            if free == 0 { self.free_slot(buckets) } else { Some(buckets[bit & 1] * self.width + bit / 8) };
+        let bit = (free != 0).then(|| free.trailing_zeros() as usize)?;
+        Some(buckets[bit & 1] * self.width + bit / 8)
+    }
+
+    /// Adds a number if that needs neither more memory nor a move of another number. Returns false otherwise.
+    #[inline(always)]
+    fn try_add(&mut self, hash: u64, number: u64) -> bool {
+        let fits = number >> 32 == 0 || !self.high.is_empty();
+        self.vacancy(hash).filter(|_| fits).map(|slot| self.put(slot, tag(hash), number)).is_some()
+    }
+
+    /// Adds a number to one of its buckets. Returns false if the part is full.
+    fn add(&mut self, hash: u64, number: u64) -> bool {
+        let slot = self.vacancy(hash).or_else(|| self.free_slot(self.buckets_of(hash)));
         slot.map(|slot| self.put(slot, tag(hash), number)).is_some()
     }
 
     /// Frees a slot of two full buckets: moves a number to its other bucket, or else widens all buckets. Returns
     /// `None` if neither is possible.
-    #[inline(never)]
     fn free_slot(&mut self, buckets: [usize; 2]) -> Option<usize> {
         let width = self.width;
         for bucket in buckets {
@@ -242,20 +261,25 @@ impl NumberTable {
         number: u64,
         key_of: impl Fn(u64) -> K,
     ) -> bool {
-        if self.len >= self.parts.len() * PARTITION_LEN {
+        if self.len >= self.parts.len() * PART_LEN {
             self.split(&key_of);
         }
         let hash = self.hasher.hash_one(key);
-        let new = self.parts[self.part_of(hash)].find(hash, |number| key_of(number) == key).is_none();
-        if new {
-            self.add(hash, number, &key_of);
-            self.len += 1;
+        let at = self.part_of(hash);
+        let part = &mut self.parts[at];
+        if part.find(hash, |number| key_of(number) == key).is_some() {
+            return false;
         }
-        new
+        if !part.try_add(hash, number) {
+            self.add_growing(hash, number, &key_of);
+        }
+        self.len += 1;
+        true
     }
 
-    #[inline(always)]
-    fn add<K: Hash>(&mut self, hash: u64, number: u64, key_of: &impl Fn(u64) -> K) {
+    /// Adds a number, and enlarges its part if necessary.
+    #[inline(never)]
+    fn add_growing<K: Copy + Hash>(&mut self, hash: u64, number: u64, key_of: &impl Fn(u64) -> K) {
         let at = self.part_of(hash);
         while !self.change_part(at, |part| part.add(hash, number)) {
             self.rebuild(at, self.parts[at].low.len(), key_of);
@@ -264,7 +288,7 @@ impl NumberTable {
 
     /// Changes a part, and counts its change in size.
     #[inline]
-    fn change_part<T>(&mut self, at: usize, change: impl FnOnce(&mut Partition) -> T) -> T {
+    fn change_part<T>(&mut self, at: usize, change: impl FnOnce(&mut Part) -> T) -> T {
         let part = &mut self.parts[at];
         let before = part.bytes;
         let result = change(part);
@@ -273,39 +297,44 @@ impl NumberTable {
     }
 
     /// Adds the numbers of a part that was taken out of the table.
-    fn add_all<K: Hash>(&mut self, old: &Partition, key_of: &impl Fn(u64) -> K) {
+    fn add_all<K: Copy + Hash>(&mut self, old: &Part, key_of: &impl Fn(u64) -> K) {
         for first in (0..old.low.len()).step_by(BATCH) {
-            let (mut numbers, mut len) = ([0; BATCH], 0);
-            for slot in first..old.low.len().min(first + BATCH) {
-                numbers[len] = old.number(slot);
-                len += usize::from(old.tags[slot] != EMPTY);
-            }
+            let mut numbers = [0; BATCH];
+            let numbers = old.numbers_from(first, &mut numbers);
+            let Some(number) = numbers.first() else { continue };
             // Keys are far apart in memory. In a loop that only reads them, the CPU waits for many at a time.
-            let keys: SmallVec<[K; BATCH]> = numbers[..len].iter().map(|number| key_of(*number)).collect();
+            let mut keys = [key_of(*number); BATCH];
+            for (key, number) in keys.iter_mut().zip(numbers) {
+                *key = key_of(*number);
+            }
             for (key, number) in keys.iter().zip(numbers) {
-                self.add(self.hasher.hash_one(key), number, key_of);
+                let hash = self.hasher.hash_one(key);
+                let at = self.part_of(hash);
+                if !self.parts[at].try_add(hash, *number) {
+                    self.add_growing(hash, *number, key_of);
+                }
             }
         }
     }
 
     /// Replaces a part by one for `capacity` numbers.
     #[cold]
-    fn rebuild<K: Hash>(&mut self, at: usize, capacity: usize, key_of: &impl Fn(u64) -> K) {
-        let old = self.change_part(at, |part| std::mem::replace(part, Partition::with_capacity(capacity)));
+    fn rebuild<K: Copy + Hash>(&mut self, at: usize, capacity: usize, key_of: &impl Fn(u64) -> K) {
+        let old = self.change_part(at, |part| std::mem::replace(part, Part::with_capacity(capacity)));
         self.add_all(&old, key_of);
     }
 
     /// Adds a part, and moves the numbers that now belong there.
     #[cold]
-    fn split<K: Hash>(&mut self, key_of: &impl Fn(u64) -> K) {
+    fn split<K: Copy + Hash>(&mut self, key_of: &impl Fn(u64) -> K) {
         if self.parts.is_empty() {
-            self.parts = vec![Partition::with_capacity(0)];
+            self.parts = vec![Part::with_capacity(0)];
             self.bytes = self.parts[0].bytes;
             return;
         }
         let source = split_source(self.parts.len());
         let half = self.parts[source].tags.iter().filter(|tag| **tag != EMPTY).count() / 2;
-        let new = Partition::with_capacity(half);
+        let new = Part::with_capacity(half);
         self.bytes += new.bytes;
         self.parts.push(new);
         self.mask = self.parts.len().next_power_of_two() - 1;
@@ -314,7 +343,7 @@ impl NumberTable {
 
     /// Removes the last part, and moves its numbers to the part that it was split from.
     #[cold]
-    fn merge<K: Hash>(&mut self, key_of: &impl Fn(u64) -> K) {
+    fn merge<K: Copy + Hash>(&mut self, key_of: &impl Fn(u64) -> K) {
         let Some(last) = self.parts.pop() else { return };
         self.bytes -= last.bytes;
         self.mask = self.parts.len().next_power_of_two() - 1;
@@ -338,6 +367,7 @@ impl NumberTable {
     }
 
     /// Removes a number, which must be in the table with this key.
+    #[inline]
     pub(crate) fn remove<K: Copy + Hash>(&mut self, key: K, number: u64, key_of: impl Fn(u64) -> K) {
         let Some((at, slot)) = self.slot_of(key, number) else { return };
         self.parts[at].tags[slot] = EMPTY;
@@ -345,7 +375,7 @@ impl NumberTable {
         if self.len == 0 {
             (self.parts, self.mask, self.bytes) = (Vec::new(), 0, 0);
         } else if self.parts.len() > 1 {
-            if self.len * 2 < (self.parts.len() - 1) * PARTITION_LEN {
+            if self.len * 2 < (self.parts.len() - 1) * PART_LEN {
                 self.merge(&key_of);
             }
         } else if self.len.max(16) * 5 < self.parts[0].low.len() {
@@ -375,7 +405,7 @@ impl NumberTable {
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        vec_bytes::<Partition>(self.parts.capacity()) + self.bytes
+        vec_bytes::<Part>(self.parts.capacity()) + self.bytes
     }
 }
 
@@ -430,20 +460,20 @@ mod tests {
             most = most.max(asked.get());
             all += asked.take();
         }
-        assert!((PARTITION_LEN..5 * PARTITION_LEN).contains(&most), "{most} moved by one of {NUMBERS}");
+        assert!((PART_LEN..5 * PART_LEN).contains(&most), "{most} moved by one of {NUMBERS}");
         assert!(all < 3 * NUMBERS as usize, "{all} moved by all");
         for number in 0..NUMBERS {
             table.remove(number, number, counted);
             most = most.max(asked.take());
         }
-        assert!(most < 5 * PARTITION_LEN, "{most} moved by one of {NUMBERS}");
+        assert!(most < 5 * PART_LEN, "{most} moved by one of {NUMBERS}");
     }
 
     /// Regression test: at 4,096 numbers, every other change split or merged the table.
     #[test]
     fn table_of_nearly_constant_size_is_not_rebuilt() {
         let mut table = NumberTable::default();
-        for number in 0..5 * PARTITION_LEN as u64 {
+        for number in 0..5 * PART_LEN as u64 {
             table.insert(number, number, |number| number);
             let (parts, newest) = (table.parts.len(), number.saturating_sub(2)..=number);
             newest.clone().for_each(|number| table.remove(number, number, |number| number));

@@ -8,7 +8,7 @@ use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::index::Index;
 use crate::index::engine_hashes::shared::SharedHashes;
 use crate::index::tree::owner_set::OwnerSlot;
-use crate::index::tree::{NamespaceId, Position, RunTree, Stretch};
+use crate::index::tree::{NamespaceId, Position, Released, RunTree, Stretch};
 use crate::index::workers::owner_state::CopyRemoval;
 use crate::index::workers::{Owner, Registry};
 use smallvec::SmallVec;
@@ -273,23 +273,14 @@ impl Index {
 
     /// Removes an owner from the holders of `n` consecutive blocks.
     pub(crate) fn release_range(&mut self, at: Position, n: usize, slot: OwnerSlot) {
-        if let Some(len) = self.view.edit(|view| view.tree.release(at, n, slot)) {
+        let Released { new_len, has_left } = self.view.edit(|view| view.tree.release(at, n, slot));
+        if let Some(len) = new_len {
             self.on_run_truncated(at.run, len);
         }
-        if self.has_left_run(at, n, slot)
-            && let Some(owner) = self.registry.owner_mut(slot)
-        {
+        if has_left && let Some(owner) = self.registry.owner_mut(slot) {
             owner.runs.remove(&at.run);
             self.shared_hashes.unmark_private(at.run, slot);
         }
-    }
-
-    /// Returns true if an owner that gave up these blocks holds no others in their run. Checks the neighbouring blocks
-    /// first, which is mostly enough.
-    pub(crate) fn has_left_run(&self, at: Position, n: usize, slot: OwnerSlot) -> bool {
-        let holds = |offset| self.view.tree.holds(Position { offset, ..at }, slot);
-        let neighbour = at.offset.checked_sub(1).is_some_and(holds) || holds(at.offset + n as u32);
-        !neighbour && self.held_blocks().parts_of(at.run, slot).next().is_none()
     }
 
     /// Drops data of blocks that are no longer in a run, which now has `len` blocks; 0 if it was removed.

@@ -7,6 +7,7 @@
 
 use foldhash::fast::FixedState;
 use std::hash::BuildHasher;
+use std::ops::Range;
 
 use crate::hash::EngineBlockHash;
 use crate::index::containers::chunked::ChunkedVec;
@@ -43,24 +44,9 @@ pub(crate) struct SharedHashes {
     runs: ChunkedVec<RunHashes>,
     /// Positions by domain and engine hash.
     table: NumberTable,
-    /// Size of the shared hashes by domain. `all` is their sum.
-    sizes: Map<u32, HashesSize>,
-    all: HashesSize,
-}
-
-/// Size of shared hashes, updated with every change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct HashesSize {
-    /// Blocks from a run's first one to its last one with a shared hash, summed over the runs.
-    pub(crate) hashes: usize,
-    pub(crate) bytes: usize,
-}
-
-impl HashesSize {
-    fn change(&mut self, from: Self, to: Self) {
-        self.hashes = self.hashes + to.hashes - from.hashes;
-        self.bytes = self.bytes + to.bytes - from.bytes;
-    }
+    /// Bytes of the runs' hashes by domain. `all_bytes` is their sum.
+    domain_bytes: Map<HashDomain, usize>,
+    all_bytes: usize,
 }
 
 /// Returns a position as a number for the table.
@@ -86,34 +72,34 @@ impl HashDomain {
 }
 
 impl SharedHashes {
-    /// Updates the sizes after a change of a run. `domain` and `before` are its domain and size before the change.
-    fn update_sizes(&mut self, run: u32, (domain, before): (HashDomain, HashesSize)) {
-        let Some(run) = self.runs.get(run) else { return };
-        let (now, after) = (run.domain, run.size());
-        if now != domain {
-            self.change(domain, before, HashesSize::default());
-            self.change(now, HashesSize::default(), after);
+    /// Changes the hashes of a run, and counts the change in memory.
+    #[inline]
+    fn change_run(&mut self, run: u32, change: impl FnOnce(&mut RunHashes)) {
+        let run = self.runs.get_or_default(run);
+        let (old_domain, before) = (run.domain, run.heap_bytes());
+        change(run);
+        let (domain, after) = (run.domain, run.heap_bytes());
+        if domain != old_domain {
+            self.count_bytes(old_domain, before, 0);
+            self.count_bytes(domain, 0, after);
         } else if before != after {
-            self.change(domain, before, after);
+            self.count_bytes(domain, before, after);
         }
     }
 
-    fn change(&mut self, domain: HashDomain, from: HashesSize, to: HashesSize) {
-        let size = self.sizes.entry(domain.0).or_default();
-        size.change(from, to);
-        if *size == HashesSize::default() {
-            self.sizes.remove(&domain.0);
+    fn count_bytes(&mut self, domain: HashDomain, freed: usize, added: usize) {
+        let bytes = self.domain_bytes.entry(domain).or_default();
+        *bytes = *bytes + added - freed;
+        if *bytes == 0 {
+            self.domain_bytes.remove(&domain);
         }
-        self.all.change(from, to);
+        self.all_bytes = self.all_bytes + added - freed;
     }
 
-    fn run_size(&self, run: u32) -> (HashDomain, HashesSize) {
-        self.runs.get(run).map_or_else(Default::default, |run| (run.domain, run.size()))
-    }
-
-    /// Returns the size of a domain's shared hashes, and of all shared hashes.
-    pub(crate) fn sizes(&self, domain: HashDomain) -> (HashesSize, HashesSize) {
-        (self.sizes.get(&domain.0).copied().unwrap_or_default(), self.all)
+    /// Returns the memory of a domain's hashes, with a proportional share of the table, in bytes.
+    pub(crate) fn domain_bytes(&self, domain: HashDomain) -> usize {
+        let bytes = self.domain_bytes.get(&domain).copied().unwrap_or(0);
+        bytes + (self.table.heap_bytes() as u128 * bytes as u128 / self.all_bytes.max(1) as u128) as usize
     }
 
     /// Returns the shared hashes from a position on, up to the last one of the run. Some may be [`NONE`].
@@ -176,62 +162,40 @@ impl SharedHashes {
         if has_hash || other_domain || blocks.contains(&NONE) || position.run >= MAX_RUN {
             return false;
         }
-        let before = self.run_size(position.run);
-        let run = self.runs.get_or_default(position.run);
-        run.domain = domain;
-        run.grow_to(to);
-        run.hashes[from..to].copy_from_slice(blocks);
+        self.change_run(position.run, |run| {
+            run.domain = domain;
+            run.grow_to(to);
+            run.hashes[from..to].copy_from_slice(blocks);
+        });
         self.table.prefetch(blocks.iter().map(|block| (domain, *block)));
         for (i, block) in blocks.iter().enumerate() {
             let at = Position { run: position.run, offset: position.offset + i as u32 };
             if !self.table.insert((domain, *block), number(at), |number| key_at(&self.runs, number)) {
-                self.undo_insert(position, i);
-                self.runs.get_or_default(position.run).hashes[from..to].fill(NONE);
-                self.runs.get_or_default(position.run).trim();
-                self.update_sizes(position.run, before);
+                self.remove_from_table(position.run, from..from + i);
+                self.runs[position.run].hashes[from..to].fill(NONE);
+                self.runs[position.run].trim();
                 return false;
             }
         }
-        self.update_sizes(position.run, before);
         true
     }
 
-    /// Removes the first `n` hashes from a position on from the table, last one first.
-    fn undo_insert(&mut self, position: Position, n: usize) {
-        for i in (0..n as u32).rev() {
-            let at = Position { run: position.run, offset: position.offset + i };
-            self.remove_hash(at);
-        }
-    }
-
-    fn remove_hash(&mut self, at: Position) {
-        let key = key_at(&self.runs, number(at));
-        if key.1 != NONE {
-            self.table.remove(key, number(at), |number| key_at(&self.runs, number));
+    /// Removes the hashes at these offsets of a run from the table.
+    #[inline]
+    fn remove_from_table(&mut self, run: u32, offsets: Range<usize>) {
+        let Self { runs, table, .. } = self;
+        let (domain, hashes) = (runs[run].domain, &runs[run].hashes[offsets.clone()]);
+        table.prefetch(hashes.iter().map(|hash| (domain, *hash)));
+        for (offset, hash) in (offsets.start as u32..).zip(hashes).filter(|(_, hash)| **hash != NONE) {
+            table.remove((domain, *hash), number(Position { run, offset }), |number| key_at(runs, number));
         }
     }
 
     /// Drops the shared hashes of blocks that are no longer in a run, which now has `len` blocks.
     pub(crate) fn truncate_run(&mut self, run: u32, len: usize) {
-        let Some(hashes) = self.runs.get(run) else { return };
-        if let Some(gone) = hashes.hashes.get(len..) {
-            self.table.prefetch(gone.iter().map(|hash| (hashes.domain, *hash)));
-        }
-        for offset in (len..hashes.hashes.len()).rev() {
-            self.remove_hash(Position { run, offset: offset as u32 });
-        }
-        let before = self.run_size(run);
-        let hashes = &mut self.runs[run];
-        if len == 0 {
-            *hashes = RunHashes::default();
-        } else if hashes.hashes.len() > len {
-            hashes.hashes.truncate(len);
-            hashes.trim();
-            if hashes.hashes.capacity() > 4 * len {
-                hashes.hashes.shrink_to(2 * len);
-            }
-        }
-        self.update_sizes(run, before);
+        let Some(old_len) = self.runs.get(run).map(|run| run.hashes.len()) else { return };
+        self.remove_from_table(run, len.min(old_len)..old_len);
+        self.change_run(run, |run| run.truncate(len));
     }
 
     /// Returns true if the owner keeps its own hashes of this run.
@@ -240,17 +204,13 @@ impl SharedHashes {
     }
 
     pub(crate) fn mark_private(&mut self, run: u32, owner: OwnerSlot) {
-        let before = self.run_size(run);
-        self.runs.get_or_default(run).private_owners.insert(owner);
-        self.update_sizes(run, before);
+        self.change_run(run, |run| run.private_owners.insert(owner));
     }
 
     /// Forgets that the owner keeps its own hashes of this run. Called when it no longer holds a block there.
     pub(crate) fn unmark_private(&mut self, run: u32, owner: OwnerSlot) {
         if self.is_private(run, owner) {
-            let before = self.run_size(run);
-            self.runs.get_or_default(run).private_owners.remove(owner);
-            self.update_sizes(run, before);
+            self.change_run(run, |run| run.private_owners.remove(owner));
         }
     }
 
@@ -258,19 +218,17 @@ impl SharedHashes {
     pub(crate) const RUN_BYTES: usize = size_of::<RunHashes>();
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.all.bytes + self.runs.heap_bytes() + allocated(self.sizes.allocation_size()) + self.table_bytes()
-    }
-
-    /// Returns the memory of the table that finds hashes, in bytes.
-    pub(crate) fn table_bytes(&self) -> usize {
-        self.table.heap_bytes()
+        self.all_bytes
+            + self.runs.heap_bytes()
+            + allocated(self.domain_bytes.allocation_size())
+            + self.table.heap_bytes()
     }
 
     /// Frees the memory of all runs in the chunk of this run number. None of them may exist any more.
     pub(crate) fn free_chunk(&mut self, run: u32) {
         // `private_owners` may have entries for runs that were never created.
         for run in self.runs.take_chunk(run) {
-            self.change(run.domain, run.size(), HashesSize::default());
+            self.count_bytes(run.domain, run.heap_bytes(), 0);
         }
     }
 
@@ -288,26 +246,19 @@ impl SharedHashes {
                 }
             }
         }
-        self.check_sizes()?;
+        self.check_bytes()?;
         (hashes == self.table.len()).then_some(()).ok_or_else(|| "hashes without blocks".to_owned())
     }
 
-    fn check_sizes(&self) -> Result<(), String> {
-        let mut found: Map<u32, HashesSize> = Map::default();
-        for (_, run) in self.runs.iter() {
-            found.entry(run.domain.0).or_default().change(HashesSize::default(), run.size());
+    fn check_bytes(&self) -> Result<(), String> {
+        let mut found: Map<HashDomain, usize> = Map::default();
+        for (_, run) in self.runs.iter().filter(|(_, run)| run.heap_bytes() > 0) {
+            *found.entry(run.domain).or_default() += run.heap_bytes();
         }
-        let counted =
-            self.sizes.iter().find(|(domain, size)| **size != found.remove(*domain).unwrap_or_default());
-        if let Some((domain, size)) = counted {
-            return Err(format!("wrong size of the hashes of domain {domain}: {size:?}"));
-        }
-        match found.into_iter().find(|(_, size)| *size != HashesSize::default()) {
-            Some((domain, size)) => {
-                Err(format!("hashes of domain {domain} take {size:?}, which is not counted"))
-            }
-            None => Ok(()),
-        }
+        let agree = found == self.domain_bytes && self.all_bytes == found.values().sum();
+        agree
+            .then_some(())
+            .ok_or_else(|| format!("hashes take {found:?} bytes, counted {:?}", self.domain_bytes))
     }
 }
 
@@ -316,8 +267,17 @@ impl RunHashes {
         vec_bytes::<EngineBlockHash>(self.hashes.capacity()) + self.private_owners.heap_bytes()
     }
 
-    fn size(&self) -> HashesSize {
-        HashesSize { hashes: self.hashes.len(), bytes: self.heap_bytes() }
+    /// Drops the hashes from offset `len` on. An empty run also forgets its private owners.
+    fn truncate(&mut self, len: usize) {
+        if len == 0 {
+            *self = Self::default();
+        } else if self.hashes.len() > len {
+            self.hashes.truncate(len);
+            self.trim();
+            if self.hashes.capacity() > 4 * len {
+                self.hashes.shrink_to(2 * len);
+            }
+        }
     }
 
     /// Extends the list of hashes to `to` blocks. Grows by a sixteenth, like the run.

@@ -115,10 +115,8 @@ impl<'i> IndexReader<'i> {
         domains.sort_unstable();
         domains.dedup();
         for (tenant, model) in domains {
-            let (size, all) = shared_hashes.sizes(HashDomain::of(tenant, model));
-            let table_share =
-                shared_hashes.table_bytes() as u128 * size.hashes as u128 / all.hashes.max(1) as u128;
-            tenants.entry(tenant).or_default().bytes += size.bytes + table_share as usize;
+            tenants.entry(tenant).or_default().bytes +=
+                shared_hashes.domain_bytes(HashDomain::of(tenant, model));
         }
     }
 

@@ -114,6 +114,13 @@ impl Holders {
         self.segments().get(find(self.segments(), offset)).is_some_and(|s| s.owners.contains(owner))
     }
 
+    /// Returns true if `owner` holds any block. Checks the neighbours of `near` first, which is usually enough.
+    pub(crate) fn has_owner(&self, owner: OwnerSlot, near: &Range<u32>) -> bool {
+        near.start.checked_sub(1).is_some_and(|before| self.contains(before, owner))
+            || self.contains(near.end, owner)
+            || self.segments().iter().any(|s| s.owners.contains(owner))
+    }
+
     /// Returns the offset, `end` at most, up to which `owner` holds either all or none of the blocks from `offset` on,
     /// and true if it holds them.
     pub(crate) fn uniform_until(&self, offset: u32, end: u32, owner: OwnerSlot) -> (u32, bool) {
@@ -164,17 +171,15 @@ impl Holders {
 
     /// Removes `owner` from the blocks in `range`. Returns the change in memory, in bytes.
     pub(crate) fn remove(&mut self, range: Range<u32>, owner: OwnerSlot) -> isize {
-        if self.try_move_boundary(&range, owner) {
-            return 0;
-        }
         let before = self.segments.heap_bytes();
         let sets = self.edit(range, |owners| owners.remove(owner));
         sets + difference(before, self.segments.heap_bytes())
     }
 
     /// Fast path for the ordinary removal, an owner's last blocks: only the border between two segments moves. Returns
-    /// false if this is another kind of removal.
-    fn try_move_boundary(&mut self, range: &Range<u32>, owner: OwnerSlot) -> bool {
+    /// true if so; the owner then still holds the block before `range`. Otherwise changes nothing.
+    #[inline]
+    pub(crate) fn try_move_boundary(&mut self, range: &Range<u32>, owner: OwnerSlot) -> bool {
         let segments = self.segments.as_mut_slice();
         let at = find(segments, range.start);
         let start = at.checked_sub(1).and_then(|i| segments.get(i)).map_or(0, |s| s.end);
@@ -279,7 +284,13 @@ mod tests {
                 if start >= holders.len() { continue; }
                 for row in &mut matrix[start as usize..end as usize] { row[owner as usize] = add; }
                 let owner = OwnerSlot(owner * spread);
-                bytes += if add { holders.insert(start..end, owner) } else { holders.remove(start..end, owner) };
+                if add {
+                    bytes += holders.insert(start..end, owner);
+                } else if holders.try_move_boundary(&(start..end), owner) {
+                    prop_assert!(holders.contains(start - 1, owner));
+                } else {
+                    bytes += holders.remove(start..end, owner);
+                }
                 prop_assert_eq!(bytes, holders.heap_bytes() as isize);
                 holders.check(holders.len() as usize).unwrap();
                 for (offset, row) in matrix.iter().enumerate().take(holders.len() as usize) {

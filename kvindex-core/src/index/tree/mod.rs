@@ -53,6 +53,15 @@ pub(crate) struct Stretch {
     pub(crate) new: bool,
 }
 
+/// Result of [`RunTree::release`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Released {
+    /// The run's length if it has changed, 0 if the run is gone.
+    pub(crate) new_len: Option<usize>,
+    /// True if the owner holds no other block of the run.
+    pub(crate) has_left: bool,
+}
+
 /// Memory for [`RunTree::create`], allocated before readers are locked out.
 #[derive(Debug)]
 pub(crate) enum Preallocated {
@@ -157,6 +166,7 @@ impl RunTree {
         self.run(position.run)?.blocks.get(position.offset as usize).copied()
     }
 
+    #[inline]
     pub(crate) fn head(&self, namespace_id: NamespaceId, first: SequenceHash) -> Option<u32> {
         self.heads.find((namespace_id.0, first), |run| head_of(&self.runs, run)).map(|run| run as u32)
     }
@@ -292,24 +302,27 @@ impl RunTree {
     }
 
     /// Returns true if `owner` holds the block at this position.
+    #[inline]
     pub(crate) fn holds(&self, position: Position, owner: OwnerSlot) -> bool {
         self.run(position.run).is_some_and(|run| run.holders.contains(position.offset, owner))
     }
 
-    /// Removes `owner` from `n` blocks from `position` on, and blocks without owner from the end of the run. Returns the
-    /// run's new length if it has changed.
-    pub(crate) fn release(&mut self, position: Position, n: usize, owner: OwnerSlot) -> Option<usize> {
-        let run = self.runs.get_mut(position.run)?;
-        let end = position.offset as usize + n;
-        let delta = run.holders.remove(position.offset..end as u32, owner);
-        if delta != 0 {
+    /// Removes `owner` from `n` blocks from `position` on, and blocks without owner from the end of the run.
+    pub(crate) fn release(&mut self, position: Position, n: usize, owner: OwnerSlot) -> Released {
+        let Some(run) = self.runs.get_mut(position.run) else {
+            return Released { new_len: None, has_left: true };
+        };
+        let range = position.offset..position.offset + n as u32;
+        let mut has_left = false;
+        if !run.holders.try_move_boundary(&range, owner) {
+            let delta = run.holders.remove(range.clone(), owner);
             self.sizes.change(run.namespace_id, 0, 0, delta);
+            has_left = !run.holders.has_owner(owner, &range);
         }
-        let last = end == run.blocks.len();
-        if last || run.holders.segments().iter().all(|s| s.owners.is_empty()) {
-            return self.trim(position.run);
-        }
-        None
+        let is_last = range.end as usize == run.blocks.len();
+        let may_shrink = is_last || has_left && run.holders.segments().iter().all(|s| s.owners.is_empty());
+        let new_len = if may_shrink { self.trim(position.run) } else { None };
+        Released { new_len, has_left }
     }
 
     /// Returns true if a run ends in blocks without owner.

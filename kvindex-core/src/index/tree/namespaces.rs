@@ -47,10 +47,10 @@ impl<'a> NamespaceKey<'a> {
 
 /// Namespaces that were just created or lost a use, so that they may be unused. Clones share the list.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ReleaseQueue(Arc<Released>);
+pub(crate) struct ReleaseQueue(Arc<QueueState>);
 
 #[derive(Debug, Default)]
-struct Released {
+struct QueueState {
     list: Mutex<Vec<NamespaceId>>,
     /// Set after each push. Lets a step skip the lock if the list is empty.
     is_pending: AtomicBool,

@@ -205,6 +205,7 @@ impl Registry {
     }
 
     /// Frees all memory if no worker is left. Call it only when no closed owner has a slot any more.
+    #[inline]
     pub(crate) fn reset_if_empty(&mut self) {
         if self.workers.is_empty() && !self.entries.is_empty() {
             // Serial numbers continue, because the journal still refers to the old streams.
@@ -291,6 +292,7 @@ impl Registry {
         self.owners.len()
     }
 
+    #[inline]
     pub(crate) fn find_owner(&self, stream: u32, tier: &Tier, group: Group) -> Option<OwnerSlot> {
         let is_match = |slot: &&OwnerSlot| {
             self.owner(**slot).is_some_and(|owner| owner.group == group && owner.tier == *tier)

@@ -4,7 +4,7 @@
 //! block (for example if an adapter name now refers to another path); the owner holds the block until both are removed.
 //!
 //! Blocks that the owner holds by their shared hash
-//! ([`engine_hashes::shared_count`](crate::index::engine_hashes::shared_count)) are not listed here but in the runs;
+//! ([`engine_hashes::shared`](crate::index::engine_hashes::shared)) are not listed here but in the runs;
 //! only their number and further copies are kept. [`engine_hashes`](crate::index::engine_hashes) combines both.
 
 use foldhash::fast::RandomState;
@@ -97,12 +97,9 @@ impl OwnerBlocks {
         self.shared_count
     }
 
-    /// Returns true if all blocks are held by their shared hashes, in one copy each.
-    pub(crate) fn all_shared_single_copy(&self) -> bool {
-        self.shared_count > 0
-            && self.private.len() == 0
-            && self.extra_copies.is_empty()
-            && self.contents.is_empty()
+    /// Returns true if some blocks are held by their shared hashes, and no block has a second copy or a content hash.
+    pub(crate) fn can_remove_ranges(&self) -> bool {
+        self.shared_count > 0 && self.extra_copies.is_empty() && self.contents.is_empty()
     }
 
     /// Increases the number of blocks held by their shared hashes.
