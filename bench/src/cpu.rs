@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
 use kvindex_core::{BlockHasher, SequenceHash};
@@ -28,7 +28,7 @@ const WORKERS: usize = 16;
 const TOKENS: usize = 32_000;
 /// Blocks of the queries by hashes.
 const BLOCKS: usize = 118;
-/// Events that a node receives each second while its two cores are compared with one.
+/// Events per second while two cores are compared with one.
 const EVENTS: u32 = 200;
 const CONNECTIONS: usize = 4;
 /// Queries that are open at a time on each connection.
@@ -86,19 +86,13 @@ pub(crate) async fn run(args: &CpuArgs) -> anyhow::Result<String> {
     let questions = queries(&tokens);
     pin("0")?;
     let (empty_process, empty) = start_empty()?;
-    let mut servers = vec![Server { name: "request ignored", address: empty.address.clone(), ..empty }];
-    let mut nodes = Vec::new();
-    for (name, program) in [("kvindex", Some(&program)), ("baseline", args.baseline.as_ref())] {
-        let Some(program) = program else { continue };
-        let options = Options { program: program.clone(), network: Network::Loopback, flags: Vec::new() };
-        let mut node = Cluster::standalone(options, name)?;
-        node.run(0)?;
-        node.until_serving(0, TIMEOUT).await?;
-        fill(node.channel(0)?, &tokens).await?;
-        check(node.channel(0)?, &questions).await?;
-        servers.push(Server { name, pid: node.pid(0)?, address: node.address(0) });
-        nodes.push(node);
+    let ignoring = Server { name: "request ignored", address: empty.address.clone(), ..empty };
+    let mut nodes = vec![start_node(&program, "kvindex", &tokens).await?];
+    if let Some(baseline) = &args.baseline {
+        nodes.push(start_node(baseline, "baseline", &tokens).await?);
     }
+    let servers: Vec<&Server> =
+        [&ignoring].into_iter().chain(nodes.iter().map(|(_, server)| server)).collect();
     pin("1")?;
     let mut page = page_head(&servers);
     let time = Duration::from_secs_f64(args.seconds);
@@ -118,62 +112,87 @@ pub(crate) async fn run(args: &CpuArgs) -> anyhow::Result<String> {
     Ok(page + &two_cores(args, &program, &tokens).await?)
 }
 
-/// Compares a query's CPU time on a node that has two cores with that on a node that has one.
+/// Compares a query's CPU time on a node that has two cores with that on a node that has one. Two separate nodes with
+/// one core each are the control: they share no data, but they share their cores with the client in the same way.
 async fn two_cores(args: &CpuArgs, program: &Path, tokens: &[u32]) -> anyhow::Result<String> {
     let time = Duration::from_secs_f64(args.seconds);
     let mut page = format!(
-        "\nCPU time per query while the node receives {EVENTS} events of {BLOCKS} blocks per second, without the CPU \
-         time of the events. The client shares the two cores with the server.\n\n\
-         | query | one core, µs | two cores ÷ one | µs | target |\n\
-         |---|---:|---:|---:|---:|\n"
+        "\nCPU time per query while {EVENTS} events of {BLOCKS} blocks arrive per second, without the CPU \
+         time of the events. With one core, the client has the other one. Otherwise it shares both cores with the \
+         nodes. *Two nodes* have one core each, and each gets half of the connections and events.\n\n\
+         | query | one core, µs | two cores ÷ one | µs | target | two nodes ÷ one | µs | two cores ÷ two nodes |\n\
+         |---|---:|---:|---:|---:|---:|---:|---:|\n"
     );
-    let row = |name: &str, [one, two]: [Vec<f64>; 2], target: &str| {
-        format!("| {name} | {:.1} |{} {target} |\n", median(&one) * 1e6, ratio_and_micros(&two, &one))
-    };
-    let (mut nodes, mut empty_servers) = (Vec::new(), Vec::new());
-    for (name, cores) in [("one-core", "0"), ("two-cores", "0,1")] {
+    let mut nodes = Vec::new();
+    for (name, cores) in [("first-core", "0"), ("second-core", "1"), ("both-cores", "0,1")] {
         pin(cores)?;
-        empty_servers.push(start_empty()?);
-        let options = Options { program: program.into(), network: Network::Loopback, flags: Vec::new() };
-        let mut node = Cluster::standalone(options, name)?;
-        node.run(0)?;
-        node.until_serving(0, TIMEOUT).await?;
-        fill(node.channel(0)?, tokens).await?;
-        nodes.push(node);
+        nodes.push(start_node(program, name, tokens).await?);
     }
-    let mut rounds = [Vec::new(), Vec::new()];
-    for _ in 0..args.rounds {
-        for ((_, server), costs) in empty_servers.iter().zip(&mut rounds) {
-            costs.push(server.cost(framed(&()), time).await?);
-        }
-    }
-    page += &row("empty call", rounds, "–");
     for question in queries(tokens) {
-        let mut rounds = [Vec::new(), Vec::new()];
+        let (mut one, mut two, mut separate) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..args.rounds {
-            for (node, costs) in nodes.iter().zip(&mut rounds) {
-                let server = Server { name: "kvindex", pid: node.pid(0)?, address: node.address(0) };
-                let ingest = tokio::spawn(publish_steadily(node.channel(0)?, tokens.to_vec()));
-                let before = cpu_seconds(server.pid)?;
-                tokio::time::sleep(time).await;
-                let of_events = cpu_seconds(server.pid)? - before;
-                let (cost, answered) = server.run_load(question.body(), time).await?;
-                ensure!(!ingest.is_finished(), "the node rejected the events: {:?}", ingest.await);
-                ingest.abort();
-                costs.push((cost - of_events) / f64::from(answered));
+            let setups = [
+                (&nodes[..1], "1", &mut one),
+                (&nodes[2..], "0,1", &mut two),
+                (&nodes[..2], "0,1", &mut separate),
+            ];
+            for (nodes, client_cores, costs) in setups {
+                pin(client_cores)?;
+                costs.push(cost_during_ingest(nodes, question.body(), tokens, time).await?);
             }
         }
-        page += &row(&question.name, rounds, "≤ 1.1");
+        page += &format!(
+            "| {} | {:.1} |{} ≤ 1.1 |{} {:.2} |\n",
+            question.name,
+            median(&one) * 1e6,
+            ratio_and_micros(&two, &one),
+            ratio_and_micros(&separate, &one),
+            median_ratio(&two, &separate)
+        );
     }
     Ok(page)
 }
 
+/// Starts a node on the cores of this process, with workers that hold the prompt.
+async fn start_node(program: &Path, name: &'static str, tokens: &[u32]) -> anyhow::Result<(Cluster, Server)> {
+    let options = Options { program: program.into(), network: Network::Loopback, flags: Vec::new() };
+    let mut node = Cluster::standalone(options, name)?;
+    node.run(0)?;
+    node.until_serving(0, TIMEOUT).await?;
+    fill(node.channel(0)?, tokens).await?;
+    check(node.channel(0)?, &queries(tokens)).await?;
+    let server = Server { name, pid: node.pid(0)?, address: node.address(0) };
+    Ok((node, server))
+}
+
+/// Returns the CPU seconds of one query while the nodes receive events, without the CPU time of the events.
+async fn cost_during_ingest(
+    nodes: &[(Cluster, Server)],
+    body: Bytes,
+    tokens: &[u32],
+    time: Duration,
+) -> anyhow::Result<f64> {
+    let (mut ingest, mut servers) = (JoinSet::new(), Vec::new());
+    for (node, server) in nodes {
+        ingest.spawn(publish_steadily(node.channel(0)?, tokens.to_vec(), EVENTS / nodes.len() as u32));
+        servers.push(server);
+    }
+    let before = cpu_of(&servers)?;
+    tokio::time::sleep(time).await;
+    let of_events = cpu_of(&servers)? - before;
+    let (cost, answered) = run_load(&servers, body, time).await?;
+    if let Some(ended) = ingest.try_join_next() {
+        bail!("a node rejected the events: {ended:?}");
+    }
+    Ok((cost - of_events) / f64::from(answered))
+}
+
 /// Publishes the same blocks of one more worker again and again.
-async fn publish_steadily(channel: Channel, tokens: Vec<u32>) -> anyhow::Result<()> {
+async fn publish_steadily(channel: Channel, tokens: Vec<u32>, per_second: u32) -> anyhow::Result<()> {
     let mut ingest = IngestServiceClient::new(channel);
     let (worker_id, model) = ("writer".to_owned(), MODEL.to_owned());
     ingest.register(v1::RegisterRequest { worker_id, model, ..Default::default() }).await?;
-    let mut ticks = tokio::time::interval(Duration::from_secs(1) / EVENTS);
+    let mut ticks = tokio::time::interval(Duration::from_secs(1) / per_second);
     loop {
         ticks.tick().await;
         let stored = stored(&tokens[..BLOCKS * BLOCK]);
@@ -194,7 +213,7 @@ fn median(values: &[f64]) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-fn page_head(servers: &[Server]) -> String {
+fn page_head(servers: &[&Server]) -> String {
     let others: String = servers.iter().map(|server| format!(" {} | µs |", server.name)).collect();
     format!(
         "# CPU time per query\n\n\
@@ -210,10 +229,14 @@ fn page_head(servers: &[Server]) -> String {
     )
 }
 
-/// Returns two cells of a table: the median ratio of `costs` to those of the same round in `base`, and the median cost.
+/// Returns the median ratio of `costs` to those of the same round in `base`.
+fn median_ratio(costs: &[f64], base: &[f64]) -> f64 {
+    median(&costs.iter().zip(base).map(|(cost, base)| cost / base).collect::<Vec<_>>())
+}
+
+/// Returns two cells of a table: the [`median_ratio`], and the median cost.
 fn ratio_and_micros(costs: &[f64], base: &[f64]) -> String {
-    let ratios: Vec<f64> = costs.iter().zip(base).map(|(cost, base)| cost / base).collect();
-    format!(" {:.2} | {:.1} |", median(&ratios), median(costs) * 1e6)
+    format!(" {:.2} | {:.1} |", median_ratio(costs, base), median(costs) * 1e6)
 }
 
 impl QueryCase {
@@ -225,33 +248,37 @@ impl QueryCase {
 impl Server {
     /// Returns the CPU seconds of one call, of those made in `time`.
     async fn cost(&self, body: Bytes, time: Duration) -> anyhow::Result<f64> {
-        let (cost, answered) = self.run_load(body, time).await?;
+        let (cost, answered) = run_load(&[self], body, time).await?;
         Ok(cost / f64::from(answered))
     }
+}
 
-    /// Returns the CPU seconds that the server used in about `time`, and how many calls it answered.
-    pub(crate) async fn run_load(&self, body: Bytes, time: Duration) -> anyhow::Result<(f64, u32)> {
-        let authority = self.address.parse()?;
-        let mut askers = Vec::new();
-        for _ in 0..CONNECTIONS {
-            askers.push(QueryClient::connect(&authority, body.clone(), Some(TIMEOUT)).await?);
-        }
-        let (before, began, mut asking) = (cpu_seconds(self.pid)?, Instant::now(), JoinSet::new());
-        for asker in askers.iter().flat_map(|asker| std::iter::repeat_n(asker, IN_FLIGHT)) {
-            let mut asker = asker.clone();
-            asking.spawn(async move {
-                let mut answered = 0u32;
-                while began.elapsed() < time {
-                    let outcome = asker.query(TIMEOUT).await;
-                    ensure!(outcome == Outcome::Answered, "a call failed: {outcome:?}");
-                    answered += 1;
-                }
-                Ok(answered)
-            });
-        }
-        let answered: u32 = asking.join_all().await.into_iter().sum::<anyhow::Result<_>>()?;
-        Ok((cpu_seconds(self.pid)? - before, answered))
+fn cpu_of(servers: &[&Server]) -> anyhow::Result<f64> {
+    servers.iter().map(|server| cpu_seconds(server.pid)).sum()
+}
+
+/// Spreads the connections over the servers. Returns the CPU seconds that they used in about `time`, and how many calls
+/// they answered.
+pub(crate) async fn run_load(servers: &[&Server], body: Bytes, time: Duration) -> anyhow::Result<(f64, u32)> {
+    let mut askers = Vec::new();
+    for server in servers.iter().cycle().take(CONNECTIONS) {
+        askers.push(QueryClient::connect(&server.address.parse()?, body.clone(), Some(TIMEOUT)).await?);
     }
+    let (before, began, mut asking) = (cpu_of(servers)?, Instant::now(), JoinSet::new());
+    for asker in askers.iter().flat_map(|asker| std::iter::repeat_n(asker, IN_FLIGHT)) {
+        let mut asker = asker.clone();
+        asking.spawn(async move {
+            let mut answered = 0u32;
+            while began.elapsed() < time {
+                let outcome = asker.query(TIMEOUT).await;
+                ensure!(outcome == Outcome::Answered, "a call failed: {outcome:?}");
+                answered += 1;
+            }
+            Ok(answered)
+        });
+    }
+    let answered: u32 = asking.join_all().await.into_iter().sum::<anyhow::Result<_>>()?;
+    Ok((cpu_of(servers)? - before, answered))
 }
 
 fn start_empty() -> anyhow::Result<(EmptyServer, Server)> {

@@ -12,7 +12,7 @@ use super::engines::Engines;
 use super::intake::started;
 use super::load::{RecordedCase, prefills};
 use super::{Bench, Scale};
-use crate::cpu::{Server, fill, queries};
+use crate::cpu::{Server, fill, queries, run_load};
 use crate::machine::{cpu_seconds, resident_bytes};
 use crate::prompt::some_tokens;
 
@@ -69,11 +69,12 @@ async fn round(
     let half = held()? - held_before;
     let (bytes, block) = ((resident_bytes(server.pid)? - empty) / half, cpu_of_half / half);
 
-    let (cpu, answered) = server.run_load(query.clone(), time).await?;
+    let servers = [&server];
+    let (cpu, answered) = run_load(&servers, query.clone(), time).await?;
     let per_query = cpu / f64::from(answered);
 
     let (held_before, before) = (held()?, cpu_seconds(server.pid)?);
-    let (played, asked) = tokio::join!(engines.play_until(usize::MAX), server.run_load(query, time));
+    let (played, asked) = tokio::join!(engines.play_until(usize::MAX), run_load(&servers, query, time));
     let (seconds, (_, answered)) = (played?.as_secs_f64(), asked?);
     engines.until_applied(&cluster, [0], records).await?;
     let measured = (cpu_seconds(server.pid)? - before) / seconds;
