@@ -45,7 +45,8 @@ pub(crate) fn medians(figures: &[Figure], samples: &Samples) -> String {
         heading(&["figure", "unit", "kvindex"], &["best peer", "kvindex ÷ best", "target", "reached"]);
     for (figure, outcome) in measured(figures, samples) {
         let mut cells = vec![figure.title.clone(), figure.unit.into(), number(outcome.ours.median)];
-        cells.extend(columns().map(|which| median(samples, &figure.samples, which)));
+        let kept = |which| cell(samples, figure, which);
+        cells.extend(columns().map(|which| kept(which).map_or("–".into(), |kept| number(kept.median))));
         let best = outcome.best.filter(|_| outcome.ratio.is_some());
         cells.push(best.map_or("–".into(), |(which, _)| which.name().into()));
         cells.push(outcome.ratio.map_or("–".into(), |ratio| format!("{}×", number(ratio))));
@@ -69,7 +70,7 @@ pub(crate) fn spreads(figures: &[Figure], samples: &Samples) -> String {
     let mut table = heading(&["figure", "kvindex"], &["other processes"]);
     for (figure, outcome) in measured(figures, samples) {
         let mut cells = vec![figure.title.clone(), spread(&outcome.ours)];
-        let kept = |which| samples.kept(&figure.samples, which);
+        let kept = |which| cell(samples, figure, which);
         cells.extend(columns().map(|which| kept(which).map_or("–".into(), |kept| spread(&kept))));
         let disturbed = columns().filter_map(kept).map(|kept| kept.disturbed);
         let worst = disturbed.fold(outcome.ours.disturbed, f64::max);
@@ -83,8 +84,10 @@ fn spread(kept: &SampleSummary) -> String {
     format!("{} – {}", number(kept.least), number(kept.greatest))
 }
 
-fn median(samples: &Samples, figure: &str, which: Implementation) -> String {
-    samples.kept(figure, which).map_or("–".into(), |kept| number(kept.median))
+/// Returns the samples for a cell. The column `node` is measured with shared hashes only.
+fn cell(samples: &Samples, figure: &Figure, which: Implementation) -> Option<SampleSummary> {
+    let applies = which != Implementation::Node || figure.ours != Implementation::KvindexPrivate;
+    samples.kept(&figure.samples, which).filter(|_| applies)
 }
 
 /// Returns the measured figures with their results.
