@@ -142,13 +142,20 @@ async fn any_node_takes_reports_and_sums_the_hits_of_all() {
         )
         .await;
     }
-    for node in 0..3 {
-        let answer =
-            clients[node].match_prompt(v1::MatchRequest { will_report: true, ..(&prompt()).into() }).await;
-        clients[(node + 1) % 3].served(&answer.workers()[0], Some(1 << node));
+    let mut matches = Vec::new();
+    for client in &clients {
+        let answer = client.match_prompt(v1::MatchRequest { will_report: true, ..(&prompt()).into() }).await;
+        matches.push(answer.workers()[0].clone());
     }
     let reused = |hits: &v1::HitsResponse| (hits.models[0].bins[0].tokens, hits.missing_nodes.len());
-    until("all reports count", &|hits| reused(hits) == (1 + 2 + 4, 0), 0).await;
+    // A node does not forward a report again if its peer is slow. A repeated report counts once.
+    let report_and_check = |hits: &v1::HitsResponse| {
+        for (node, worker) in matches.iter().enumerate() {
+            clients[(node + 1) % 3].served(worker, Some(1 << node));
+        }
+        reused(hits) == (1 + 2 + 4, 0)
+    };
+    until("all reports count", &report_and_check, 0).await;
     cluster.pop().unwrap().shutdown().await.unwrap();
     until("the stopped node is missing", &|hits| reused(hits) == (1 + 2, 1), 0).await;
 }
