@@ -1,6 +1,7 @@
 //! One shard on this node: a Raft group and its operations.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{
     ClientWriteError, ForwardToLeader, InitializeError, LinearizableReadError, RaftError,
@@ -117,7 +118,14 @@ pub(crate) struct Shard {
 
 impl Shard {
     /// Starts the shard from its stored state.
-    pub(crate) async fn start(deps: ShardDeps) -> Result<Self, StartError> {
+    ///
+    /// The future is boxed so that openraft's generic code is compiled once, here, and not in every calling crate.
+    #[inline(never)]
+    pub(crate) fn start(deps: ShardDeps) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::open(deps))
+    }
+
+    async fn open(deps: ShardDeps) -> Result<Self, StartError> {
         let ShardDeps { cluster, node, shard, settings, log, snapshots, machine, transport } = deps;
         let progress = Arc::new(LagTracker::default());
         let addresses = Addresses::default();

@@ -42,7 +42,10 @@ fn journal(kind: BackendKind, folder: &Path) -> PathBuf {
 
 fn end_of_data(file: &Path) -> u64 {
     let bytes = fs::read(file).unwrap();
-    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1)
+    // Skips whole pages first, because fjall's journal ends with 64 MiB of zeros.
+    let pages = bytes.chunks(4096).rposition(|page| page != &[0; 4096][..page.len()]).map_or(0, |at| at + 1);
+    let used = &bytes[..bytes.len().min(pages * 4096)];
+    used.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1)
 }
 
 /// Returns a copy of a directory, to be corrupted.

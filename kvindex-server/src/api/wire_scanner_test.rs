@@ -54,10 +54,11 @@ fn numbers_are_limited_by_their_decoded_size() {
         let prompt = v1::Prompt { token_ids: vec![token; count], ..v1::Prompt::default() };
         framed(&v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() }.encode_to_vec())
     };
+    let (wide, narrow, too_many) = (request(70_000, 4 << 20), request(1, 4 << 20), request(1, 30 << 20));
     for cut in [1000, usize::MAX] {
-        scan_in_pieces("match", &request(70_000, 4 << 20), cut).unwrap();
-        scan_in_pieces("match", &request(1, 4 << 20), cut).unwrap();
-        let refused = scan_in_pieces("match", &request(1, 30 << 20), cut).unwrap_err();
+        scan_in_pieces("match", &wide, cut).unwrap();
+        scan_in_pieces("match", &narrow, cut).unwrap();
+        let refused = scan_in_pieces("match", &too_many, cut).unwrap_err();
         assert!(refused.contains("when decoded"), "{refused}");
     }
 }
