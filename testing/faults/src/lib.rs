@@ -3,5 +3,6 @@
 pub mod cluster;
 mod http;
 pub mod network;
+pub mod program;
 pub mod progress;
 pub mod secrets;

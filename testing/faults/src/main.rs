@@ -33,10 +33,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use clap::Parser;
 use kvindex_faults::cluster::Options;
 use kvindex_faults::network::Network;
+use kvindex_faults::program;
 
 use engines::Case;
 use rows::Fault;
@@ -63,7 +64,7 @@ struct Args {
     /// Run the soak test without TLS and tokens, to measure their cost
     #[arg(long, requires = "soak")]
     plain: bool,
-    /// Path of the kvindex program [default: next to this program]
+    /// Path of the kvindex program [default: built next to this program]
     #[arg(long, value_name = "PATH")]
     program: Option<PathBuf>,
     /// Recording to play: path of a case without file extension
@@ -94,6 +95,9 @@ struct Args {
 
 fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
+    if args.namespaces.is_none() && args.program.is_none() {
+        program::build()?;
+    }
     if args.namespaces.is_none() && !args.loopback {
         match Network::run_inside(NODES) {
             Ok(status) => return Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE }),
@@ -106,9 +110,7 @@ fn main() -> anyhow::Result<ExitCode> {
 }
 
 fn play(args: &Args) -> anyhow::Result<TestSettings> {
-    let beside = std::env::current_exe()?.with_file_name("kvindex");
-    let program = args.program.clone().unwrap_or(beside);
-    ensure!(program.exists(), "{} not found; run `cargo build --bin kvindex`", program.display());
+    let program = args.program.clone().map_or_else(program::find, Ok)?;
     let bundled = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../recording/cases").join("conv-a");
     let case = Case::open(args.recording.as_deref().unwrap_or(&bundled))?;
     let network = args.namespaces.clone().map_or(Network::Loopback, Network::Namespaces);

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::ensure;
 use clap::Parser;
+use kvindex_faults::program;
 
 use hosts::Hosts;
 use wires::{BLACKHOLED, Families, NetNamespaces, v4, v6};
@@ -19,7 +19,7 @@ use wires::{BLACKHOLED, Families, NetNamespaces, v4, v6};
 /// Test nodes, clients and engines on IPv4, IPv6 and dual-stack networks
 #[derive(Debug, Parser)]
 struct Args {
-    /// Path of the kvindex program [default: next to this program]
+    /// Path of the kvindex program [default: built next to this program]
     #[arg(long, value_name = "PATH")]
     program: Option<PathBuf>,
     /// Run only networks whose name contains this text
@@ -105,9 +105,7 @@ struct Timings {
 
 fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
-    let beside = std::env::current_exe()?.with_file_name("kvindex");
-    let program = args.program.unwrap_or(beside);
-    ensure!(program.exists(), "{} not found; run `cargo build --bin kvindex`", program.display());
+    let program = args.program.map_or_else(|| program::build().and_then(|()| program::find()), Ok)?;
     if let Err(why) = NetNamespaces::make(BOTH, &[]) {
         println!("SKIPPED: cannot create network namespaces: {why:#}");
         return Ok(ExitCode::SUCCESS);
