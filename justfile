@@ -33,12 +33,10 @@ try:
 
 # Break things under a cluster of three real processes and print what clients noticed; as root, partitions and full disks too.
 faults *args:
-    cargo build --release --bin kvindex
     cargo run --release -p kvindex-faults -- {{ args }}
 
 # Nodes, clients and engines on networks of every kind (root and `ip`)
 networks *args:
-    cargo build --bin kvindex
     cargo run -p kvindex-faults --bin kvindex-networks -- {{ args }}
 
 # Compares the index with others and three nodes with one, and measures the ingest of recorded engines; needs an idle machine; writes docs/benchmarks/.
@@ -102,7 +100,6 @@ histories count="1000000":
 
 # Three real nodes at full ingest, fleets that come and go, a tenant under a memory cap: is memory flat, are answers right?
 soak-cluster minutes="30" *flags:
-    cargo build --release --bin kvindex
     cargo run --release -p kvindex-faults -- --loopback --soak --minutes {{ minutes }} {{ flags }}
 
 # The randomised tests, again and again with new seeds, until one fails or the minutes are over.

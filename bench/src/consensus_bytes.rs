@@ -186,7 +186,7 @@ pub(crate) fn run(folder: &Path, rounds: usize) -> anyhow::Result<String> {
 
 const INTRODUCTION: &str = "# Log size per stored block
 
-Written by `just bench`. Size of the replicated log per stored block, for each recording. A stored block has two \
+Written by `kvindex-bench consensus-bytes`. Size of the replicated log per stored block, for each recording. A stored block has two \
 hashes (16 bytes), a removed block has one (8 bytes); the rest is overhead. Entries are closed as by a shard's \
 leader: at 16 KiB, or 2 ms of recorded time after their first batch. The last two columns show the worst case of one \
 entry per batch.

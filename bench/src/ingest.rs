@@ -113,7 +113,7 @@ fn page(
     let case = &recording.header.case;
     let mut page = format!(
         "# Ingest speed\n\n\
-         Written by `just bench`. Recording `{case}`: {} messages of {} engines with {stored} stored and {removed} \
+         Written by `kvindex-bench ingest`. Recording `{case}`: {} messages of {} engines with {stored} stored and {removed} \
          removed blocks. {rounds} rounds on one thread, without sockets.\n\n\
          | step | median, ns/block | minimum | maximum |\n\
          |---|---|---|---|\n",

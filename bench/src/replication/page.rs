@@ -41,7 +41,7 @@ pub(super) fn of(bench: &Bench, measured: &ReplicationResults) -> String {
     let rounds = bench.scale.rounds;
     let mut page = format!(
         "# Cost of replication\n\n\
-         Written by `just bench`. `kvindex serve` processes of one build on loopback, on one machine with {} cores; \
+         Written by `kvindex-bench replication`. `kvindex serve` processes of one build on loopback, on one machine with {} cores; \
          data directories on {}. {rounds} rounds in one run; values are medians, with minimum and maximum. Compare the \
          ratios: absolute times depend on the machine.\n",
         machine::cores(),

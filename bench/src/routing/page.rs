@@ -22,7 +22,7 @@ pub(super) fn page(
 ) -> String {
     let mut page = String::from(
         "# Benefit of routing with kvindex\n\n\
-         Written by `kvindex-bench routing` (`just routing`). Published traces are replayed on simulated engines with \
+         Written by `kvindex-bench routing`. Published traces are replayed on simulated engines with \
          each routing policy. The engines are a model; the index and the event decoder are those of a node. Results \
          do not depend on the machine, because the simulation has its own clock.\n",
     );

@@ -1,5 +1,5 @@
 //! Test of `kvindex demo --nodes 3`: the node that leads most shards is killed during ingest and restarted, and all
-//! answers must be equal to the engines' own. `just faults` tests all faults.
+//! answers must be equal to the engines' own. `kvindex-faults` tests all faults.
 
 use serde_json::Value;
 

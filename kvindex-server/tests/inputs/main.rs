@@ -1,5 +1,5 @@
 //! Feeds randomly mutated inputs to the entry points of the fuzz targets, with any toolchain. Every test run uses some
-//! thousand inputs per target; `KVINDEX_INPUTS` sets another number (`just inputs`).
+//! thousand inputs per target; `KVINDEX_INPUTS` sets another number.
 #![allow(clippy::unwrap_used)]
 
 mod change;

@@ -68,7 +68,7 @@ pub(crate) fn instructions(figures: &[Figure], samples: &Samples) -> String {
     let mut page = String::from("# Instruction counts compared with other indexes\n\n");
     let _ = write!(
         page,
-        "Written by `just bench-instructions`. Instructions of the whole process, counted by callgrind. They are the \
+        "Written by `kvindex-bench-peers instructions`. Instructions of the whole process, counted by callgrind. They are the \
          same in every run, except for waiting threads. The loads are those of the [comparison](README.md) in a \
          smaller size: *zipf* has {} entries, the others have at most {} workers and {} chains. Queries are counted \
          after a warm-up.\n\n\
