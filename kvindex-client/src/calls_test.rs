@@ -23,7 +23,7 @@ fn fresh((): &()) -> Option<Duration> {
 
 /// Regression test: cancelled calls were missing from the latency samples, so that hedges were sent earlier and
 /// earlier.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn hedged_calls_do_not_shorten_the_hedge_delay() {
     let client = client(2, Hedge::Adaptive);
     let usual = 20 * MS;
@@ -43,7 +43,7 @@ async fn hedged_calls_do_not_shorten_the_hedge_delay() {
 }
 
 /// Regression test: a hedged call was not counted as an attempt.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn hedged_call_counts_as_an_attempt() {
     let client = client(5, Hedge::After(300 * MS));
     let calls = AtomicUsize::new(0);
@@ -63,7 +63,7 @@ async fn hedged_call_counts_as_an_attempt() {
 }
 
 /// Regression test: a stale answer was dropped when the next endpoint refused the call.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stale_answer_is_returned_if_the_next_endpoint_refuses() {
     let names = ["http://127.0.0.1:1", "http://127.0.0.1:2"];
     let config = ClientConfig::of(names).probe_interval(Duration::from_secs(3600)).hedge(Hedge::Off);

@@ -119,7 +119,7 @@ impl Testbed {
         let index = App::start(Config::defaults(), listener).await.context("cannot start the index")?;
         // Long timeouts: a busy machine must not change the routing.
         let config = ClientConfig::new(format!("http://{}", index.local_addr()));
-        let config = config.routing_timeout(Duration::from_secs(2)).admin_timeout(STEP_TIMEOUT);
+        let config = config.routing_timeout(STEP_TIMEOUT).admin_timeout(STEP_TIMEOUT);
         // A separate client: the router's own counts its routed prompts as cached.
         let client = Client::connect(config.clone())?;
         let mut engines = Vec::new();

@@ -22,7 +22,7 @@ fn founded(folder: &Folder) -> Node {
     let data = folder.file("data");
     let flags = ["--cluster-listen", "127.0.0.1:0", "--cluster-size", "1", "--cluster-shards", "2"];
     let node = Node::start(&[&flags[..], &["--data-dir", &data]].concat());
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     loop {
         let status = node.json(&["cluster", "status"]);
         let shards = status["shards"].as_array().unwrap();
@@ -128,7 +128,7 @@ fn commands_fail_without_a_formed_cluster() {
     let folder = Folder::new("cluster-waits");
     let data = folder.file("data");
     let waits = Node::start(&["--cluster-listen", "127.0.0.1:0", "--data-dir", &data]);
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     while !waits.ok(&["cluster", "status"]).contains("not joined a cluster yet: found 1 of 3 nodes") {
         assert!(std::time::Instant::now() < deadline, "{}", waits.ok(&["cluster", "status"]));
         std::thread::sleep(std::time::Duration::from_millis(50));

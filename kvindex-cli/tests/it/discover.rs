@@ -114,7 +114,7 @@ fn empty_result_shows_existing_labels_and_services() {
             break;
         }
         // Endpoint slices are created with a delay.
-        assert!(round < 50, "{out}");
+        assert!(round < 1_200, "{out}");
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
 }

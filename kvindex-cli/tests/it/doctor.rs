@@ -176,7 +176,7 @@ fn engine_faults_are_reported() {
 
     // An HTTP server sends nothing before it gets a request.
     let waiting = answering(b"", false);
-    let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let closed: std::net::SocketAddr = crate::node::nowhere().trim_start_matches("http://").parse().unwrap();
     let dropping = Dropping::new();
     for (address, reason, next) in [
         (waiting, "does not speak ZeroMQ", "kv-events port"),

@@ -1,7 +1,6 @@
 //! Runs `kvindex serve` as a child process on a free port, and other commands against it.
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
@@ -38,10 +37,11 @@ fn ended(output: &Output) -> (i32, String, String) {
     (output.status.code().unwrap(), text(&output.stdout), text(&output.stderr))
 }
 
-/// Returns a server address at which nothing listens.
+/// Returns a server address at which nothing listens. The port stays bound, so that no other test gets it.
 pub(crate) fn nowhere() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    format!("http://{}", listener.local_addr().unwrap())
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    format!("http://{}", Box::leak(Box::new(socket)).local_addr().unwrap())
 }
 
 /// An empty folder for a test, removed on drop.
@@ -118,7 +118,7 @@ impl Node {
     /// Signals the node and waits until it has ended.
     pub(crate) fn end(mut self, signal: &str) -> ExitStatus {
         self.signal(signal);
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return status;

@@ -74,7 +74,7 @@ fn unexpected_messages_give_a_reason_and_one_log_line() {
             engine.send_multipart(sends(number), 0).unwrap();
         }
     }
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(60);
     for (name, _, state, reason, line) in CASES {
         loop {
             let listed = node.json(&["workers"]);

@@ -6,7 +6,7 @@ use crate::node::{Folder, Node};
 
 /// Waits until the node's metrics contain this line.
 fn wait_for_metric(node: &Node, line: &str) {
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(60);
     let url = format!("{}/metrics", node.server);
     loop {
         let text = ureq::get(&url).call().unwrap().body_mut().read_to_string().unwrap();
@@ -16,6 +16,13 @@ fn wait_for_metric(node: &Node, line: &str) {
         assert!(Instant::now() < deadline, "{line} is not in\n{text}");
         std::thread::sleep(Duration::from_millis(50));
     }
+}
+
+/// Replaces a file in one step, so that the node never reads it half written.
+fn replace(path: &str, text: impl AsRef<[u8]>) {
+    let next = format!("{path}.next");
+    std::fs::write(&next, text).unwrap();
+    std::fs::rename(next, path).unwrap();
 }
 
 fn worker_ids(node: &Node) -> Vec<String> {
@@ -32,23 +39,22 @@ fn workers(ids: &[&str]) -> String {
 fn valid_changes_apply_and_invalid_files_are_rejected() {
     let folder = Folder::new("reload");
     let path = folder.file("kvindex.toml");
-    std::fs::write(&path, workers(&["a", "b"])).unwrap();
+    replace(&path, workers(&["a", "b"]));
     let node = Node::start(&["--config", &path]);
     assert_eq!(worker_ids(&node), ["a", "b"]);
 
     // The node detects the changed content.
-    std::fs::write(&path, format!("server.drain = \"2s\"\nlimits.max_batch = 5\n{}", workers(&["b", "c"])))
-        .unwrap();
+    replace(&path, format!("server.drain = \"2s\"\nlimits.max_batch = 5\n{}", workers(&["b", "c"])));
     wait_for_metric(&node, "kvindex_config_reloads_total{result=\"taken\"} 1");
     wait_for_metric(&node, "kvindex_config_waiting_keys 1");
     wait_for_metric(&node, "kvindex_index_workers 2");
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while worker_ids(&node) != ["b", "c"] {
         assert!(Instant::now() < deadline, "{:?}", worker_ids(&node));
         std::thread::sleep(Duration::from_millis(20));
     }
 
-    std::fs::write(&path, "server.drain = \"soon\"\n").unwrap();
+    replace(&path, "server.drain = \"soon\"\n");
     wait_for_metric(&node, "kvindex_config_reloads_total{result=\"refused\"} 1");
     assert_eq!(worker_ids(&node), ["b", "c"]);
 
@@ -62,11 +68,11 @@ fn valid_changes_apply_and_invalid_files_are_rejected() {
 fn log_filter_changes_at_runtime() {
     let folder = Folder::new("reload-filter");
     let (path, log) = (folder.file("kvindex.toml"), folder.file("log"));
-    std::fs::write(&path, "server.log_filter = \"error\"\n").unwrap();
+    replace(&path, "server.log_filter = \"error\"\n");
     let node = Node::start_logging(&["--config", &path], &log);
     let register = ["register", "--model", "m"];
     node.ok(&[&register[..], &["quiet"]].concat());
-    std::fs::write(&path, "server.log_filter = \"info\"\n").unwrap();
+    replace(&path, "server.log_filter = \"info\"\n");
     wait_for_metric(&node, "kvindex_config_reloads_total{result=\"taken\"} 1");
     node.ok(&[&register[..], &["loud"]].concat());
     assert!(node.end("-TERM").success());

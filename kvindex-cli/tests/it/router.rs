@@ -37,16 +37,17 @@ impl Program {
         Self { child, url }
     }
 
-    async fn post(&self, stage: &Testbed, tokens: u64) -> anyhow::Result<Reply> {
+    fn request(&self, stage: &Testbed, tokens: u64) -> (String, serde_json::Value) {
         let mut chat = stage.chat("Hans", true);
         chat["max_tokens"] = tokens.into();
-        post(&format!("{}/v1/chat/completions", self.url), &[], &chat).await
+        (format!("{}/v1/chat/completions", self.url), chat)
     }
 
     /// Waits until the router knows the engines.
     async fn is_up(&self, stage: &Testbed) {
         let began = Instant::now();
-        while !self.post(stage, 1).await.is_ok_and(|reply| reply.status == 200) {
+        let (url, chat) = self.request(stage, 1);
+        while !post(&url, &[], &chat).await.is_ok_and(|reply| reply.status == 200) {
             assert!(began.elapsed() < SOON, "the router does not serve");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -54,8 +55,11 @@ impl Program {
 
     /// Sends SIGTERM during a response. Returns the response and the exit status.
     async fn terminate_during(mut self, stage: &Testbed, tokens: u64) -> (anyhow::Result<Reply>, ExitStatus) {
-        let end = async {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+        let (url, chat) = self.request(stage, tokens);
+        let reply = tokio::task::block_in_place(|| -> anyhow::Result<Reply> {
+            // Returns when the headers have arrived, so the response is open at the signal.
+            let request = ureq::post(&url).header("content-type", "application/json");
+            let mut response = request.send(chat.to_string()).unwrap();
             assert!(
                 Command::new("kill")
                     .args(["-TERM", &self.child.id().to_string()])
@@ -63,8 +67,9 @@ impl Program {
                     .unwrap()
                     .success()
             );
-        };
-        let (reply, ()) = tokio::join!(self.post(stage, tokens), end);
+            let chunks = vec![(Duration::ZERO, response.body_mut().read_to_string()?)];
+            Ok(Reply { status: response.status().as_u16(), headers: response.headers().clone(), chunks })
+        });
         let began = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {

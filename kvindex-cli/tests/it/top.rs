@@ -24,20 +24,28 @@ fn once_prints_the_workers_and_their_numbers() {
     assert_eq!(row("b"), "b 0 llama live 0 1 1 0.0");
 }
 
+/// Repeats a measurement until `is_complete`. A stall can fill the interval, or exceed the timeout of the metrics page.
+fn measured<T>(mut measure: impl FnMut() -> T, is_complete: impl Fn(&T) -> bool) -> T {
+    (0..4).map(|_| measure()).find(is_complete).unwrap_or_else(measure)
+}
+
 #[test]
 fn rates_cover_the_time_between_two_samples() {
     let node = filled(&[]);
-    let asking = std::thread::scope(|scope| {
-        let top = scope.spawn(|| node.json(&["top", "--once", "--interval", "3"]));
-        // Queries during the whole interval, because the times of the samples are not known.
-        for _ in 0..40 {
-            std::thread::sleep(std::time::Duration::from_millis(100));
-            if !top.is_finished() {
-                node.ok(&["match", "--model", "llama", "--tokens", &crate::round_trip::tokens(1)]);
+    let measure = || {
+        std::thread::scope(|scope| {
+            let top = scope.spawn(|| node.json(&["top", "--once", "--interval", "3"]));
+            // Queries during the whole interval, because the times of the samples are not known.
+            while !top.is_finished() {
+                std::thread::sleep(std::time::Duration::from_millis(100));
+                if !top.is_finished() {
+                    node.ok(&["match", "--model", "llama", "--tokens", &crate::round_trip::tokens(1)]);
+                }
             }
-        }
-        top.join().unwrap()
-    });
+            top.join().unwrap()
+        })
+    };
+    let asking = measured(measure, |board| board["node"]["queries_per_s"].as_f64() > Some(0.0));
     let line = &asking["node"];
     assert!(line["queries_per_s"].as_f64().unwrap() > 0.0, "{asking}");
     assert!(line["p50_ms"].as_f64().unwrap() > 0.0, "{asking}");
@@ -48,18 +56,20 @@ fn rates_cover_the_time_between_two_samples() {
 #[test]
 fn batch_rates_are_counted_per_worker() {
     let node = filled(&[]);
-    let board = std::thread::scope(|scope| {
-        let top = scope.spawn(|| node.json(&["top", "--once", "--interval", "3"]));
-        for seq in 1.. {
-            if top.is_finished() {
-                break;
+    let mut seq = 0;
+    let measure = || {
+        std::thread::scope(|scope| {
+            let top = scope.spawn(|| node.json(&["top", "--once", "--interval", "3"]));
+            while !top.is_finished() {
+                seq += 1;
+                let event = v1::PublishEvent { r#type: "cleared".into(), ..v1::PublishEvent::default() };
+                crate::round_trip::push(&node, "a", seq, event);
+                std::thread::sleep(std::time::Duration::from_millis(50));
             }
-            let event = v1::PublishEvent { r#type: "cleared".into(), ..v1::PublishEvent::default() };
-            crate::round_trip::push(&node, "a", seq, event);
-            std::thread::sleep(std::time::Duration::from_millis(50));
-        }
-        top.join().unwrap()
-    });
+            top.join().unwrap()
+        })
+    };
+    let board = measured(measure, |board| board["workers"][0]["batches_per_s"].as_f64() > Some(0.5));
     let rate = |at: usize| board["workers"][at]["batches_per_s"].as_f64().unwrap();
     assert!(rate(0) > 0.5, "{board}");
     assert_eq!(rate(1), 0.0, "{board}");
@@ -113,7 +123,8 @@ fn refusing(listener: TcpListener) -> std::thread::JoinHandle<String> {
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             asked = head.join("\n");
             let refused = "HTTP/1.1 401 Unauthorized\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-            connection.write_all(refused.as_bytes()).unwrap();
+            // The command may have closed the connection after its timeout.
+            let _ = connection.write_all(refused.as_bytes());
         }
         asked
     })
@@ -127,11 +138,15 @@ fn token_is_sent_only_to_the_nodes_host() {
     let token = folder.file("token");
     std::fs::write(&token, "kvi_secret\n").unwrap();
     for (host, gets_token) in [("127.0.0.1", true), ("127.0.0.2", false)] {
-        let listener = TcpListener::bind((host, 0)).unwrap();
-        let page = format!("http://{}/metrics", listener.local_addr().unwrap());
-        let asked = refusing(listener);
-        let out =
-            node.ok(&["top", "--once", "--interval", "0.2", "--token-file", &token, "--metrics", &page]);
+        let measure = || {
+            let listener = TcpListener::bind((host, 0)).unwrap();
+            let page = format!("http://{}/metrics", listener.local_addr().unwrap());
+            let asked = refusing(listener);
+            let out =
+                node.ok(&["top", "--once", "--interval", "0.2", "--token-file", &token, "--metrics", &page]);
+            (asked, out)
+        };
+        let (asked, out) = measured(measure, |(_, out)| !out.contains("timeout"));
         assert_eq!(asked.join().unwrap().contains("kvi_secret"), gets_token, "{host}");
         assert_eq!(out.contains("sent only to the host of --server"), !gets_token, "{out}");
     }

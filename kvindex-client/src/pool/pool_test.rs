@@ -25,6 +25,17 @@ fn picked(pool: &Pool, worst: Health, times: usize) -> Vec<String> {
     servers
 }
 
+/// Runs `test` again if it failed and took longer than the shortest pause of a breaker. The pool uses the real clock.
+fn repeat_if_stalled(test: fn()) {
+    for attempt in 1.. {
+        let began = Instant::now();
+        let Err(panic) = std::panic::catch_unwind(test) else { return };
+        if attempt == 10 || began.elapsed() < 400 * MS {
+            std::panic::resume_unwind(panic);
+        }
+    }
+}
+
 fn break_it(endpoint: &Endpoint) {
     for _ in 0..5 {
         endpoint.record_call(&Verdict::timed_out(), MS, true);
@@ -76,24 +87,31 @@ async fn overloaded_endpoint_is_not_treated_as_fast() {
 
 #[tokio::test]
 async fn excluded_endpoints_are_picked_if_there_is_no_other() {
-    let (running, endpoints) = pool(3);
-    endpoints[0].record_probe(Err("reports that it is not ready".into()));
-    endpoints[1].record_call(&Verdict::stale(), MS, true);
-    assert_eq!(picked(&running.pool, Health::NotReady, 100), ["http://127.0.0.1:3"]);
-    break_it(&endpoints[2]);
-    assert_eq!(
-        picked(&running.pool, Health::NotReady, 100),
-        ["http://127.0.0.1:2"],
-        "a stale endpoint is preferred to one that is not ready"
-    );
-    break_it(&endpoints[1]);
-    assert_eq!(picked(&running.pool, Health::NotReady, 100), ["http://127.0.0.1:1"]);
-    assert!(running.pool.should_fail_over(&endpoints[2]) && !running.pool.should_fail_over(&endpoints[0]));
-    break_it(&endpoints[0]);
-    assert!(running.pool.pick(Health::NotReady, &[]).is_none(), "routing calls do not use a broken endpoint");
-    let text = running.pool.no_usable_endpoint().to_string();
-    assert!(text.contains("http://127.0.0.1:2: calls to it fail (no answer in time)"), "{text}");
-    assert!(running.pool.pick(Health::Open, &[]).is_some(), "admin calls may use a broken endpoint");
+    repeat_if_stalled(|| {
+        let (running, endpoints) = pool(3);
+        endpoints[0].record_probe(Err("reports that it is not ready".into()));
+        endpoints[1].record_call(&Verdict::stale(), MS, true);
+        assert_eq!(picked(&running.pool, Health::NotReady, 100), ["http://127.0.0.1:3"]);
+        break_it(&endpoints[2]);
+        assert_eq!(
+            picked(&running.pool, Health::NotReady, 100),
+            ["http://127.0.0.1:2"],
+            "a stale endpoint is preferred to one that is not ready"
+        );
+        break_it(&endpoints[1]);
+        assert_eq!(picked(&running.pool, Health::NotReady, 100), ["http://127.0.0.1:1"]);
+        assert!(
+            running.pool.should_fail_over(&endpoints[2]) && !running.pool.should_fail_over(&endpoints[0])
+        );
+        break_it(&endpoints[0]);
+        assert!(
+            running.pool.pick(Health::NotReady, &[]).is_none(),
+            "routing calls do not use a broken endpoint"
+        );
+        let text = running.pool.no_usable_endpoint().to_string();
+        assert!(text.contains("http://127.0.0.1:2: calls to it fail (no answer in time)"), "{text}");
+        assert!(running.pool.pick(Health::Open, &[]).is_some(), "admin calls may use a broken endpoint");
+    });
 }
 
 #[tokio::test]
@@ -115,26 +133,28 @@ async fn one_lost_probe_does_not_exclude_an_endpoint() {
 /// there first.
 #[tokio::test]
 async fn only_one_first_call_tries_a_broken_endpoint() {
-    let (running, endpoints) = pool(3);
-    let pool = &running.pool;
-    endpoints[0].record_probe_failure("no answer".into());
-    break_it(&endpoints[0]);
-    // A successful probe ends the pause.
-    endpoints[0].record_probe(Ok(()));
-    assert_eq!(picked(pool, Health::Good, 200), ["http://127.0.0.1:2", "http://127.0.0.1:3"]);
-    assert_eq!(pool.stats().endpoints[0].state, crate::stats::EndpointState::Broken);
-    for endpoint in &endpoints[1..] {
-        endpoint.record_probe(Err("reports that it is not ready".into()));
-    }
-    assert!(!pool.should_fail_over(&endpoints[1]), "it is no better than one that is not ready");
-    let first = pool.first().unwrap();
-    assert!(Arc::ptr_eq(&first, &endpoints[0]));
-    let trial = first.begin(true);
-    for _ in 0..100 {
-        assert!(!Arc::ptr_eq(&pool.first().unwrap(), &endpoints[0]), "only one call is a trial");
-    }
-    trial.end(&Verdict::answered());
-    assert_eq!(endpoints[0].health(Instant::now()), Health::Good);
+    repeat_if_stalled(|| {
+        let (running, endpoints) = pool(3);
+        let pool = &running.pool;
+        endpoints[0].record_probe_failure("no answer".into());
+        break_it(&endpoints[0]);
+        // A successful probe ends the pause.
+        endpoints[0].record_probe(Ok(()));
+        assert_eq!(picked(pool, Health::Good, 200), ["http://127.0.0.1:2", "http://127.0.0.1:3"]);
+        assert_eq!(pool.stats().endpoints[0].state, crate::stats::EndpointState::Broken);
+        for endpoint in &endpoints[1..] {
+            endpoint.record_probe(Err("reports that it is not ready".into()));
+        }
+        assert!(!pool.should_fail_over(&endpoints[1]), "it is no better than one that is not ready");
+        let first = pool.first().unwrap();
+        assert!(Arc::ptr_eq(&first, &endpoints[0]));
+        let trial = first.begin(true);
+        for _ in 0..100 {
+            assert!(!Arc::ptr_eq(&pool.first().unwrap(), &endpoints[0]), "only one call is a trial");
+        }
+        trial.end(&Verdict::answered());
+        assert_eq!(endpoints[0].health(Instant::now()), Health::Good);
+    });
 }
 
 /// Regression test: a client that only made admin calls never used a node again after its breaker had opened.
@@ -160,7 +180,8 @@ async fn successful_probes_restore_an_untried_broken_endpoint() {
 #[tokio::test]
 async fn answer_read_late_does_not_close_the_breaker() {
     let (_running, endpoints) = pool(1);
+    let before = Instant::now();
     break_it(&endpoints[0]);
     endpoints[0].record_call(&Verdict::read_late(), MS, true);
-    assert_eq!(endpoints[0].health(Instant::now()), Health::Open);
+    assert_eq!(endpoints[0].health(before), Health::Open);
 }

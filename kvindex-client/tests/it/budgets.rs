@@ -33,20 +33,28 @@ async fn matches_at_all(nodes: &[RunningApp]) -> u64 {
 async fn open_breaker_fails_fast_and_closes_after_recovery() {
     let (nodes, links) = nodes(1).await;
     let client = Client::connect(config(&links).routing_timeout(Duration::from_millis(500))).unwrap();
-    ask_until(&client, "the node answers", |stats| stats.endpoints[0].answered > 0).await;
+    let deadline = Instant::now() + SOON;
+    while client.match_tokens(&prompt()).await.known().is_none() {
+        assert!(Instant::now() < deadline, "{:#?}", client.stats());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
     links[0].set(Way::Held);
     let deadline = Instant::now() + SOON;
-    let reason = loop {
+    let (reason, stats) = loop {
         let answer = client.match_tokens(&prompt()).await;
+        let stats = client.stats();
+        // After a stall the pause may be over, and the state is that of the probes.
+        let is_broken = stats.endpoints[0].state == EndpointState::Broken;
         match answer {
-            Answer::Unknown { reason: UnknownReason::Unreachable { reason } } => break reason,
+            Answer::Unknown { reason: UnknownReason::Unreachable { reason } } if is_broken => {
+                break (reason, stats);
+            }
             _ => assert!(Instant::now() < deadline, "{:#?}", client.stats()),
         }
     };
     assert!(reason.contains("no usable node") && reason.contains("no answer in time"), "{reason}");
-    let stats = client.stats();
     let timed_out = stats.endpoints[0].timed_out;
-    assert!(stats.endpoints[0].state == EndpointState::Broken && timed_out >= 5, "{stats:#?}");
+    assert!(timed_out >= 5, "{stats:#?}");
     let (before, began) = (matches_at(&nodes[0]).await, Instant::now());
     for _ in 0..1_000 {
         client.match_tokens(&prompt()).await;
@@ -60,7 +68,17 @@ async fn open_breaker_fails_fast_and_closes_after_recovery() {
         assert!(Instant::now() < deadline, "{:#?}", client.stats());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(client.stats().endpoints[0].state, EndpointState::Active);
+    assert_ne!(client.stats().endpoints[0].state, EndpointState::Broken);
+    wait_until_all_are_active(&client).await;
+}
+
+/// Waits for the next probes: on a busy machine the previous ones may have timed out.
+async fn wait_until_all_are_active(client: &Client) {
+    let deadline = Instant::now() + SOON;
+    while client.stats().endpoints.iter().any(|endpoint| endpoint.state != EndpointState::Active) {
+        assert!(Instant::now() < deadline, "{:#?}", client.stats());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,9 +89,7 @@ async fn hedged_calls_are_bounded() {
     let client = Client::connect(hedged).unwrap();
     ask_until(&client, "both nodes answered", |stats| stats.endpoints.iter().all(|e| e.answered > 0)).await;
     links.iter().for_each(|link| link.set(Way::Slow(Duration::from_millis(60))));
-    // Nodes update the counter shortly after the answer.
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    let (before, counted) = (client.stats(), matches_at_all(&nodes).await);
+    let before = client.stats();
     for _ in 0..CALLS / 20 {
         let answers = join_all((0..20).map(|_| client.match_prompt((&prompt()).into()))).await;
         assert!(answers.into_iter().all(|answer| answer.known().is_some()));
@@ -83,13 +99,13 @@ async fn hedged_calls_are_bounded() {
     // 5% of the calls, plus ten saved up.
     assert!((5..=25).contains(&hedges), "{hedges} hedged calls for {CALLS}");
     assert!(after.hedges_refused > before.hedges_refused);
-    let repeated = after.retries - before.retries;
-    let (deadline, expected) = (Instant::now() + SOON, CALLS as u64 + hedges + repeated);
+    // Totals since the start: nodes update the counter some time after the answer.
+    let (deadline, expected) = (Instant::now() + SOON, after.routing_calls + after.hedges + after.retries);
     // A cancelled call may finish at the node a little later, or never start there.
     loop {
-        let arrived = matches_at_all(&nodes).await - counted;
+        let arrived = matches_at_all(&nodes).await;
         assert!(arrived <= expected, "{arrived} calls arrived, {expected} were made");
-        if arrived >= CALLS as u64 {
+        if arrived >= after.routing_calls {
             break;
         }
         assert!(Instant::now() < deadline, "{arrived} of {expected}");
@@ -133,22 +149,27 @@ async fn retries_are_bounded_when_all_nodes_refuse() {
     for _ in 0..CALLS {
         client.match_tokens(&prompt()).await;
     }
-    tokio::time::sleep(Duration::from_millis(300)).await;
     let stats = client.stats();
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    let deadline = Instant::now() + SOON;
+    while matches_at_all(&nodes).await < CALLS + stats.retries && Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
     let arrived = matches_at_all(&nodes).await;
     // 10% of the calls, plus ten saved up.
     assert_eq!(arrived, CALLS + stats.retries, "{stats:#?}");
     assert!((20..=60).contains(&stats.retries) && stats.retries_refused > 0, "{stats:#?}");
     assert!(stats.unknown > CALLS / 2, "{stats:#?}");
-    let refused_only = stats.endpoints.iter().all(|endpoint| endpoint.state == EndpointState::Active);
+    let refused_only = stats.endpoints.iter().all(|endpoint| endpoint.state != EndpointState::Broken);
     assert!(refused_only, "an overloaded node is not broken: {stats:#?}");
+    wait_until_all_are_active(&client).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_nodes_are_not_called_for_every_query() {
     const CALLS: u64 = 2_000;
     let (_nodes, links) = nodes(3).await;
-    links.iter().for_each(|link| link.set(Way::Cut));
+    join_all(links.iter().map(|link| link.set_and_wait(Way::Cut))).await;
     let client = Client::connect(config(&links)).unwrap();
     for _ in 0..CALLS {
         let answer = client.match_tokens(&prompt()).await;

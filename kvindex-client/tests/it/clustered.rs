@@ -13,12 +13,8 @@ use crate::node::{self, PATIENT, client_of, store};
 use crate::several::{SOON, ask, ask_until, prompt};
 
 /// Returns free ports: the nodes' configurations need all addresses before any node listens.
-async fn peers() -> Vec<SocketAddr> {
-    let mut held = Vec::new();
-    for _ in 0..3 {
-        held.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
-    }
-    held.iter().map(|listener| listener.local_addr().unwrap()).collect()
+fn peers() -> Vec<SocketAddr> {
+    (0..3).map(|_| node::reserved_address()).collect()
 }
 
 /// Starts one node of three.
@@ -47,11 +43,16 @@ fn config(nodes: &[&RunningApp]) -> ClientConfig {
 async fn node_that_is_not_ready_is_excluded() {
     let data = tempfile::tempdir().unwrap();
     // Without the other two, this node never becomes ready.
-    let waits = start(&data, &peers().await, 0).await;
+    let waits = start(&data, &peers(), 0).await;
     let (ready, direct) = node::start().await;
     store(&direct, "a", 2).await;
     let client = Client::connect(config(&[&waits, &ready])).unwrap();
-    let left_out = |at: &Client| at.stats().endpoints[0].state == EndpointState::NotReady;
+    // Probes that time out exclude a node too, with another reason.
+    let left_out = |at: &Client| {
+        let first = at.stats().endpoints.remove(0);
+        first.state == EndpointState::NotReady
+            && first.exclusion_reason.as_deref() == Some("reports that it is not ready")
+    };
     let deadline = Instant::now() + SOON;
     while !left_out(&client) {
         assert!(Instant::now() < deadline, "{:#?}", client.stats());
@@ -62,7 +63,6 @@ async fn node_that_is_not_ready_is_excluded() {
     }
     let stats = client.stats();
     assert_eq!((stats.endpoints[0].answered, stats.endpoints[1].answered), (0, 100), "{stats:#?}");
-    assert_eq!(stats.endpoints[0].exclusion_reason.as_deref(), Some("reports that it is not ready"));
     // A node that is not ready is still used if there is no other.
     let alone = Client::connect(config(&[&waits])).unwrap();
     alone.match_tokens(&prompt()).await;
@@ -73,7 +73,7 @@ async fn node_that_is_not_ready_is_excluded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_node_is_excluded_with_max_age() {
     let data = tempfile::tempdir().unwrap();
-    let peers = peers().await;
+    let peers = peers();
     let mut cluster = Vec::new();
     for number in 0..3 {
         cluster.push(start(&data, &peers, number).await);
@@ -116,7 +116,7 @@ async fn stale_node_is_excluded_with_max_age() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_takes_reports_and_sums_the_hits_of_all() {
-    let (data, peers, mut cluster) = (tempfile::tempdir().unwrap(), peers().await, Vec::new());
+    let (data, peers, mut cluster) = (tempfile::tempdir().unwrap(), peers(), Vec::new());
     for number in 0..3 {
         cluster.push(start(&data, &peers, number).await);
     }

@@ -9,6 +9,8 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::node::reserved_address;
+
 pub(crate) const SHORT: Duration = Duration::from_millis(60);
 
 /// Accepts connections and never answers.
@@ -29,11 +31,6 @@ pub(crate) fn hasty(address: &str) -> Client {
     Client::connect(config.routing_timeout(SHORT).admin_timeout(SHORT)).unwrap()
 }
 
-/// Returns an address where nothing listens.
-async fn nowhere() -> String {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string()
-}
-
 fn prompt() -> PromptTokens {
     PromptTokens::new("llama", &[1, 2, 3])
 }
@@ -41,7 +38,7 @@ fn prompt() -> PromptTokens {
 /// Regression test: timeouts too large to add to the current time made every call panic.
 #[tokio::test]
 async fn maximum_durations_are_accepted() {
-    let longest = ClientConfig::new(format!("http://{}", nowhere().await))
+    let longest = ClientConfig::new(format!("http://{}", reserved_address()))
         .routing_timeout(Duration::MAX)
         .admin_timeout(Duration::MAX)
         .speculative_ttl(Duration::MAX)
@@ -56,7 +53,7 @@ async fn maximum_durations_are_accepted() {
 
 #[tokio::test]
 async fn unreachable_server_gives_unknown() {
-    let client = crate::node::client_of(&nowhere().await);
+    let client = crate::node::client_of(&reserved_address().to_string());
     let Answer::Unknown { reason } = client.match_tokens(&prompt()).await else { panic!("known") };
     assert!(matches!(reason, UnknownReason::Unreachable { .. }), "{reason:?}");
     assert!(reason.to_string().contains("refused"), "{reason}");
@@ -102,7 +99,7 @@ async fn server_without_grpc_gives_unknown() {
     garbage.abort();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn default_deadline_is_20_ms() {
     assert_eq!(kvindex_client::DEFAULT_ROUTING_TIMEOUT, Duration::from_millis(20));
     let (_held, address) = silent_node().await;
@@ -114,7 +111,7 @@ async fn default_deadline_is_20_ms() {
 
 #[tokio::test]
 async fn admin_errors_have_a_cause_and_are_retryable() {
-    let error = crate::node::client_of(&nowhere().await).unregister("a").await.unwrap_err();
+    let error = crate::node::client_of(&reserved_address().to_string()).unregister("a").await.unwrap_err();
     assert!(matches!(error, CallError::Unreachable { .. }) && error.is_retryable(), "{error:?}");
     let (_held, address) = silent_node().await;
     let error = hasty(&address).list_workers(v1::ListWorkersRequest::default()).await.unwrap_err();

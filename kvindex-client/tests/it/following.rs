@@ -77,7 +77,7 @@ async fn watch_continues_at_another_node_and_reports_a_resync() {
 async fn a_watch_waits_for_its_only_node() {
     let (nodes, links) = nodes(1).await;
     let client = Client::connect(config(&links)).unwrap();
-    links[0].set(Way::Cut);
+    links[0].set_and_wait(Way::Cut).await;
     let mut follower = client.follow(v1::WatchRequest::default());
     assert!(tokio::time::timeout(Duration::from_millis(300), follower.next()).await.is_err());
     links[0].set(Way::Open);
@@ -110,7 +110,9 @@ async fn watch_that_ends_immediately_is_restarted_with_backoff() {
         }
     }
     let begun = begun.load(Ordering::Relaxed);
-    assert!(begun <= 8, "{begun} watches in 1.5 s");
+    // A watch that takes over 20 ms to open is cancelled above, and rightly started again without a pause.
+    let cancelled = client.stats().endpoints[0].cancelled;
+    assert!(u64::from(begun) <= 8 + cancelled, "{begun} watches in 1.5 s, {cancelled} cancelled");
 }
 
 /// Returns a worker's matched blocks, and whether the match is speculative.

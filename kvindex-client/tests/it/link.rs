@@ -1,11 +1,14 @@
 //! A TCP proxy in front of a real node that can cut, stall or delay connections.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
+
+use crate::node::reserved_address;
+use crate::several::SOON;
 
 /// State of the proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +31,7 @@ pub(crate) struct Link {
 
 impl Link {
     pub(crate) async fn to(node: SocketAddr) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind(reserved_address()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let (way, changes) = watch::channel(Way::Open);
         tokio::spawn(listen(listener, node, changes));
@@ -37,6 +40,16 @@ impl Link {
 
     pub(crate) fn set(&self, way: Way) {
         self.way.send_replace(way);
+    }
+
+    /// Like [`Link::set`], and waits until the port accepts or refuses connections accordingly.
+    pub(crate) async fn set_and_wait(&self, way: Way) {
+        self.set(way);
+        let deadline = Instant::now() + SOON;
+        while TcpStream::connect(self.address).await.is_err() != (way == Way::Cut) {
+            assert!(Instant::now() < deadline, "the link is not {way:?}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
     }
 
     pub(crate) fn url(&self) -> String {

@@ -1,5 +1,6 @@
 //! A node in this process on a free port, and one worker whose events are published through the API.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use kvindex_client::{Client, ClientConfig, v1};
@@ -9,19 +10,27 @@ use kvindex_server::{App, RunningApp};
 pub(crate) const BLOCK: u32 = 16;
 
 /// Long enough that slow machines do not fail tests that are not about time.
-pub(crate) const PATIENT: Duration = Duration::from_secs(10);
+pub(crate) const PATIENT: Duration = Duration::from_secs(30);
+
+/// Returns an address where nothing listens yet. The port stays bound, so that the OS gives it to no other test.
+pub(crate) fn reserved_address() -> SocketAddr {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    Box::leak(Box::new(socket)).local_addr().unwrap()
+}
 
 pub(crate) async fn start() -> (RunningApp, Client) {
     let mut config = Config::defaults();
     config.drain = Duration::from_millis(500);
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = tokio::net::TcpListener::bind(reserved_address()).await.unwrap();
     let running = App::start(config, listener).await.unwrap();
     let client = client_of(&running.local_addr().to_string());
     (running, client)
 }
 
 pub(crate) fn client_of(address: &str) -> Client {
-    let config = ClientConfig::new(format!("http://{address}"));
+    let config = ClientConfig::new(format!("http://{address}")).speculative_ttl(PATIENT * 10);
     Client::connect(config.routing_timeout(PATIENT).admin_timeout(PATIENT)).unwrap()
 }
 

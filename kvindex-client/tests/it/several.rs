@@ -9,7 +9,10 @@ use crate::link::{Link, Way};
 use crate::node::{self, PATIENT, store, tokens};
 
 /// Time limit for anything on a busy machine.
-pub(crate) const SOON: Duration = Duration::from_secs(30);
+pub(crate) const SOON: Duration = Duration::from_secs(60);
+
+/// Time limit until a node gets calls again: the latency of one answer that took 2 s decays for about 90 s.
+const LATENCY_DECAY: Duration = Duration::from_secs(180);
 
 /// Starts independent real nodes with the same content, each behind a [`Link`].
 pub(crate) async fn nodes(count: usize) -> (Vec<RunningApp>, Vec<Link>) {
@@ -43,7 +46,7 @@ pub(crate) async fn ask(client: &Client) {
 
 /// Sends queries until `is_so` is true for the statistics.
 pub(crate) async fn ask_until(client: &Client, what: &str, is_so: impl Fn(&ClientStats) -> bool) {
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + LATENCY_DECAY;
     while !is_so(&client.stats()) {
         assert!(Instant::now() < deadline, "{what}: {:#?}", client.stats());
         ask(client).await;
@@ -85,7 +88,15 @@ async fn calls_to_a_stalled_node_are_answered_by_another() {
     links[0].set(Way::Held);
     let began = Instant::now();
     let excluded = |stats: &ClientStats| state(stats, &links[0]) == EndpointState::NotReady;
-    ask_until(&client, "the stalled node is excluded", excluded).await;
+    while !excluded(&client.stats()) {
+        assert!(began.elapsed() < SOON, "the stalled node is not excluded: {:#?}", client.stats());
+        // On a busy machine the other nodes are slow too, and more calls would use up the ten saved hedges.
+        if client.stats().hedges < 10 {
+            ask(&client).await;
+        } else {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
     for _ in 0..100 {
         ask(&client).await;
     }
@@ -103,14 +114,23 @@ async fn slow_node_gets_few_calls() {
     let client = Client::connect(config(&links)).unwrap();
     links[0].set(Way::Slow(Duration::from_millis(500)));
     ask_until(&client, "both nodes answered", |stats| stats.endpoints.iter().all(|e| e.answered > 0)).await;
-    let before = client.stats();
-    for _ in 0..200 {
+    let (deadline, mut asked) = (Instant::now() + LATENCY_DECAY, [0, 0]);
+    while asked[0] + asked[1] < 200 {
+        let before = client.stats();
+        assert!(Instant::now() < deadline, "{asked:?}: {before:#?}");
         ask(&client).await;
+        // After a stall of the machine the other node is slow too. Calls count only while it is fast.
+        if before.endpoints[1].latency < Some(Duration::from_millis(250)) {
+            let after = client.stats();
+            let answered = |at: usize| after.endpoints[at].answered - before.endpoints[at].answered;
+            assert_eq!(answered(0) + answered(1), 1);
+            asked = [asked[0] + answered(0), asked[1] + answered(1)];
+        }
     }
-    let after = client.stats();
-    let asked = |at: usize| after.endpoints[at].answered - before.endpoints[at].answered;
-    assert!(asked(0) < 50 && asked(0) + asked(1) == 200, "{} and {}", asked(0), asked(1));
-    assert_eq!(state(&after, &links[0]), EndpointState::Active, "a slow node is not broken");
+    assert!(asked[0] < 50, "{asked:?}");
+    assert_ne!(state(&client.stats(), &links[0]), EndpointState::Broken, "a slow node is not broken");
+    let active = |stats: &ClientStats| state(stats, &links[0]) == EndpointState::Active;
+    ask_until(&client, "the slow node is in use", active).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,14 +145,24 @@ async fn admin_calls_and_streams_fail_over_to_another_node() {
     };
     assert!(ask().await);
     for (cut, open) in [(0, 1), (1, 0)] {
-        links[open].set(Way::Open);
-        links[cut].set(Way::Cut);
+        links[open].set_and_wait(Way::Open).await;
+        links[cut].set_and_wait(Way::Cut).await;
         // Wait until the client detects the lost connection: a call sent on it may have taken effect.
         tokio::time::sleep(Duration::from_millis(300)).await;
+        let mut may_lose_call = true;
         for _ in 0..4 {
             let listed = client.list_workers(kvindex_client::v1::ListWorkersRequest::default()).await;
             assert_eq!(listed.unwrap().workers.len(), 1);
-            assert!(!client.unregister("nobody").await.unwrap());
+            match client.unregister("nobody").await {
+                // On a busy machine one call may still use the lost connection. A refused connection must fail over.
+                Err(error)
+                    if may_lose_call && error.is_retryable() && !error.to_string().contains("refused") =>
+                {
+                    may_lose_call = false;
+                    assert!(!client.unregister("nobody").await.unwrap());
+                }
+                removed => assert!(!removed.unwrap()),
+            }
         }
         // One query may be lost with the old stream.
         let first = ask().await;

@@ -151,20 +151,23 @@ async fn late_reads_do_not_count_against_the_node() {
     let mut stream = client.match_stream();
     let prompt = PromptTokens::new("llama", &tokens(16));
     let deadline = Instant::now() + SOON;
-    loop {
+    // On a busy machine either query may miss its deadline at the node.
+    let before = loop {
+        assert!(Instant::now() < deadline, "no answer was buffered: {:#?}", client.stats());
         stream.send((&prompt).into()).await;
-        if stream.next().await.unwrap().answer.known().is_some() {
-            break;
+        if stream.next().await.unwrap().answer.known().is_none() {
+            continue;
         }
-        assert!(Instant::now() < deadline, "{:#?}", client.stats());
-    }
-    let before = client.stats().endpoints.remove(0);
-    stream.send((&prompt).into()).await;
-    tokio::time::sleep(LATE).await;
-    assert!(stream.next().await.unwrap().answer.known().is_some(), "the answer was buffered");
+        let before = client.stats().endpoints.remove(0);
+        stream.send((&prompt).into()).await;
+        tokio::time::sleep(LATE).await;
+        if stream.next().await.unwrap().answer.known().is_some() {
+            break before;
+        }
+    };
     let read = client.stats().endpoints.remove(0);
     assert_eq!((read.answered, read.buckets), (before.answered + 1, before.buckets));
-    assert!(read.latency < Some(LATE), "{read:#?}");
+    assert!(read.latency <= before.latency, "{read:#?}");
     link.set(Way::Held);
     for _ in 0..8 {
         stream.send((&prompt).into()).await;

@@ -105,7 +105,7 @@ async fn open_stream_survives_a_certificate_change() {
     };
     assert!(matches!(ask().await, Answer::Known(_)));
     folder.put(&next.sign(&["127.0.0.1"]));
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while !error_of(config("https", &node).ca(next.pem.as_str())).await.is_empty() {
         assert!(Instant::now() < deadline, "the new certificate is not used");
         assert!(matches!(ask().await, Answer::Known(_)), "queries still work");

@@ -1,8 +1,8 @@
 //! Crash tests: after a killed process or a power loss, no acknowledged entry may be missing.
 //!
 //! A child process appends to three shards and prints what was acknowledged. It is killed, or stopped by `powerloss.c`,
-//! which discards unflushed writes. Then the log is opened and compared with the child's output. `just crash-rounds`
-//! prints the table. A child that does not flush serves as control: it must lose entries.
+//! which discards unflushed writes. Then the log is opened and compared with the child's output. A child that does not
+//! flush serves as control: it must lose entries.
 
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
@@ -28,6 +28,8 @@ const SHARDS: u16 = 3;
 const BATCH: u64 = 16;
 /// Number of entries kept in a shard's log.
 const KEPT: u64 = 600;
+/// Maximum number of additional rounds if the child was too slow to write before the fault.
+const EXTRA_ROUNDS: u32 = 6;
 
 /// Entry sizes: mostly small, some of the usual size, and a few that sled stores in separate files.
 fn size(index: u64) -> usize {
@@ -134,13 +136,13 @@ fn print_line(line: &str) {
 }
 
 /// Runs a child until the fault stops it, and adds its acknowledged writes to `known`. The time until the fault starts
-/// when the child's log is open, or with `opening` when the process starts.
+/// when the child's log is open, or with `opening` when the process starts. Returns false if the shim saw no writes.
 fn run_child(
     known: &mut BTreeMap<u16, Acknowledged>,
     folder: &Path,
     (engine, durability, fault): (BackendKind, &str, Fault),
     (shim, after, opening): (&Path, Duration, bool),
-) {
+) -> bool {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "crash::child", "--ignored", "--nocapture"]);
     command.env(CHILD, format!("{engine} {durability} {}", folder.display()));
@@ -182,14 +184,6 @@ fn run_child(
     let (text, errors) = (reader.join().unwrap(), errors.join().unwrap().unwrap());
     let expected = if fault == Fault::Kill { None } else { Some(77) };
     assert_eq!(status.code(), expected, "the child stopped by itself: {text}{errors}");
-    if fault != Fault::Kill {
-        // If the shim intercepted no writes, nothing could be lost and the test would prove nothing.
-        let writes = errors
-            .split("POWERLOSS writes=")
-            .nth(1)
-            .and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());
-        assert!(writes.is_some_and(|writes| writes > 0), "the shim saw no writes: {errors}");
-    }
     // The last line may be incomplete.
     for line in text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')) {
         let mut words = line.split(' ');
@@ -205,6 +199,10 @@ fn run_child(
             _ => {}
         }
     }
+    // If the shim intercepted no writes, nothing could be lost and the round proves nothing.
+    let writes =
+        errors.split("POWERLOSS writes=").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());
+    fault == Fault::Kill || writes.is_some_and(|writes| writes > 0)
 }
 
 /// Result of the rounds.
@@ -267,20 +265,28 @@ fn rounds(engine: BackendKind, durability: &str, fault: Fault, rounds: u32, shim
     let folder = TempDir::new().unwrap();
     let runtime = Runtime::new().unwrap();
     let (mut found, mut known) = (Found::default(), BTreeMap::new());
-    for round in 0..rounds {
+    for round in 0..rounds + EXTRA_ROUNDS {
         let before: u64 = known.values().map(|known: &Acknowledged| known.next).sum();
         // Each child numbers its votes from the log's length on.
         known.values_mut().for_each(|known| known.vote = 0);
-        let after = Duration::from_millis(u64::from(100 + round * 173 % 500));
-        run_child(&mut known, folder.path(), (engine, durability, fault), (shim, after, round % 4 == 3));
+        // Each additional round gives the child one more second.
+        let extra_ms = (round + 1).saturating_sub(rounds) * 1000;
+        let after = Duration::from_millis(u64::from(100 + round * 173 % 500 + extra_ms));
+        let wrote =
+            run_child(&mut known, folder.path(), (engine, durability, fault), (shim, after, round % 4 == 3));
         let acknowledged: u64 = known.values().map(|known| known.next).sum();
-        found.rounds += 1;
+        found.rounds += u32::from(wrote);
         found.acknowledged += acknowledged.saturating_sub(before);
         runtime.block_on(check(&mut found, &mut known, folder.path(), engine));
-        if found.refused > 0 {
+        let conclusive = found.acknowledged > 0 && (durability != "none" || found.lost > 0);
+        if found.refused > 0 || (found.rounds >= rounds && conclusive) {
             break;
         }
     }
+    assert!(
+        found.refused > 0 || found.rounds >= rounds,
+        "{engine}, {fault}: the shim saw no writes: {found:?}"
+    );
     found
 }
 
@@ -340,7 +346,7 @@ fn two_rounds_lose_nothing() {
 }
 
 #[test]
-#[ignore = "minutes; `just crash-rounds`"]
+#[ignore = "takes minutes"]
 fn twenty_rounds_lose_nothing() {
     table(20);
 }

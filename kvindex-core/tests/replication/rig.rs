@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::machine::Counting;
 use super::network::{Wire, Wires};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// State of a node that survives a restart.
 #[derive(Debug, Default)]
@@ -43,9 +43,28 @@ pub(crate) fn settings(node: u64) -> RaftSettings {
     RaftSettings { seed: node, keep_entries: 3, ..RaftSettings::default() }
 }
 
+/// Pauses tokio's clock, so that a stalled test causes no election and no timeout.
+fn pause_clock() {
+    const STEP: Duration = Duration::from_millis(1);
+    tokio::time::pause();
+    // A paused clock advances only while all tasks are idle. These steps advance it while a task is busy.
+    let (tick, mut ticks) = tokio::sync::mpsc::channel(1);
+    std::thread::spawn(move || {
+        while tick.blocking_send(()).is_ok() {
+            std::thread::sleep(STEP);
+        }
+    });
+    tokio::spawn(async move {
+        while ticks.recv().await.is_some() {
+            tokio::time::advance(STEP).await;
+        }
+    });
+}
+
 impl Rig {
-    /// Starts the nodes 1 to `nodes` and creates a cluster of them.
+    /// Pauses the clock, starts the nodes 1 to `nodes` and creates a cluster of them. Call it once per test.
     pub(crate) async fn found(nodes: u64, shards: u16) -> Self {
+        pause_clock();
         let mut rig = Self { wires: Arc::default(), disks: BTreeMap::new(), nodes: BTreeMap::new(), shards };
         for node in 1..=nodes {
             rig.start(node).await;
@@ -63,6 +82,8 @@ impl Rig {
     }
 
     pub(crate) async fn start_at(&mut self, node: u64, own: &str) {
+        // Nodes whose timers fire at the same instant could split their votes repeatedly.
+        tokio::time::sleep(Duration::from_millis(7)).await;
         let disk = self.disks.entry(node).or_default();
         let own = own.to_owned();
         let machine = Arc::new(Counting::default());

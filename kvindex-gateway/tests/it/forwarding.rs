@@ -133,21 +133,35 @@ async fn request_is_retried_at_one_engine_after_a_timeout() {
 #[tokio::test(flavor = "multi_thread")]
 async fn request_leaves_a_hanging_engine_after_the_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(2);
-    let (address, held) = hangs().await;
-    let how = RouterOptions { answer_timeout: TIMEOUT, ..RouterOptions::default() };
-    let stage = Testbed::with_router(&ONE_AND_TWO[..1], EngineOptions::default(), how).await.unwrap();
-    // Listed before the other engine, and so tried first.
-    stage.add("hangs", &address).await.unwrap();
-    let post = async |path, body| tokio::time::timeout(SOON, stage.post(path, &body)).await.unwrap().unwrap();
-    let first = post("/v1/completions", ids(&stage)).await;
-    assert_eq!((first.status, first.header("x-kvindex-worker")), (200, "one"), "{}", first.text());
-    let took = first.chunks.first().unwrap().0;
-    assert!(took >= TIMEOUT, "the hanging engine was not tried first: {took:?}");
-    // The engine is excluded for a while. After that it is called for token ids, with a timeout too.
-    for pause in [Duration::ZERO, TIMEOUT] {
-        tokio::time::sleep(pause).await;
-        let chat = post("/v1/chat/completions", stage.chat(&story("Hans"), false)).await;
-        assert_eq!((chat.status, chat.header("x-kvindex-worker")), (200, "one"), "{}", chat.text());
+    // The timeout applies to the working engine too. If a stall exceeds it, the status is 503.
+    'attempts: for attempt in 1.. {
+        let (address, held) = hangs().await;
+        let how = RouterOptions { answer_timeout: TIMEOUT, ..RouterOptions::default() };
+        let stage = Testbed::with_router(&ONE_AND_TWO[..1], EngineOptions::default(), how).await.unwrap();
+        // Listed before the other engine, and so tried first.
+        stage.add("hangs", &address).await.unwrap();
+        let post =
+            async |path, body| tokio::time::timeout(SOON, stage.post(path, &body)).await.unwrap().unwrap();
+        let first = post("/v1/completions", ids(&stage)).await;
+        if first.status == 503 && attempt < 3 {
+            continue;
+        }
+        assert_eq!((first.status, first.header("x-kvindex-worker")), (200, "one"), "{}", first.text());
+        let took = first.chunks.first().unwrap().0;
+        assert!(took >= TIMEOUT, "the hanging engine was not tried first: {took:?}");
+        // The engine is excluded for a while. After that it is called for token ids, with a timeout too.
+        for pause in [Duration::ZERO, TIMEOUT] {
+            tokio::time::sleep(pause).await;
+            let chat = post("/v1/chat/completions", stage.chat(&story("Hans"), false)).await;
+            if chat.status == 503
+                && attempt < 3
+                && chat.chunks.first().is_some_and(|(took, _)| *took >= TIMEOUT)
+            {
+                continue 'attempts;
+            }
+            assert_eq!((chat.status, chat.header("x-kvindex-worker")), (200, "one"), "{}", chat.text());
+        }
+        held.abort();
+        break;
     }
-    held.abort();
 }

@@ -10,9 +10,15 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 
 use super::{GrpcTransport, LinkSettings};
+use crate::net::test_clock::ignore_stalls;
 
 /// A call that takes this long fails with `Timeout`, so `Unreachable` shows that it did not wait.
 const SOON: Duration = Duration::from_secs(60);
+
+/// Returns settings whose timeouts do not expire when the test is stalled.
+fn long_timeouts() -> LinkSettings {
+    LinkSettings { connect_timeout: 2 * SOON, keep_alive_timeout: 2 * SOON, ..LinkSettings::default() }
+}
 
 async fn call_error(transport: &GrpcTransport, address: &str, within: Duration) -> TransportError {
     transport.call(address, Bytes::from_static(b"x"), within).await.unwrap_err()
@@ -39,7 +45,7 @@ async fn mute(keep: bool) -> (String, Arc<AtomicUsize>) {
 #[tokio::test]
 async fn refused_connections_fail_calls_before_their_timeout() {
     let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
-    let transport = GrpcTransport::default();
+    let transport = GrpcTransport::new(long_timeouts());
     let refused = join_all((0..500).map(|_| call_error(&transport, &free, SOON))).await;
     for error in refused {
         assert!(
@@ -51,7 +57,7 @@ async fn refused_connections_fail_calls_before_their_timeout() {
 
 #[tokio::test]
 async fn invalid_addresses_fail_calls_immediately() {
-    let transport = GrpcTransport::default();
+    let transport = GrpcTransport::new(long_timeouts());
     for address in ["", "nonsense", "127.0.0.1", "127.0.0.1:99999", "no such name:1", "[::1:7"] {
         let error = call_error(&transport, address, SOON).await;
         assert!(matches!(error, TransportError::Unreachable { .. }), "{address}: {error}");
@@ -61,7 +67,7 @@ async fn invalid_addresses_fail_calls_immediately() {
 #[tokio::test]
 async fn calls_to_a_silent_listener_share_one_connection() {
     let (address, seen) = mute(true).await;
-    let transport = GrpcTransport::default();
+    let transport = GrpcTransport::new(long_timeouts());
     let within = Duration::from_millis(200);
     for error in join_all((0..100).map(|_| call_error(&transport, &address, within))).await {
         assert!(matches!(error, TransportError::Timeout { .. }), "{error}");
@@ -76,7 +82,7 @@ async fn calls_to_a_silent_listener_share_one_connection() {
 #[tokio::test]
 async fn only_silent_peers_are_blocked() {
     let metrics = crate::net::NetMetrics::default();
-    let transport = GrpcTransport::with(LinkSettings::default(), None, metrics.clone());
+    let transport = GrpcTransport::with(long_timeouts(), None, metrics.clone());
     let (mute, _) = mute(true).await;
     let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
     assert!(transport.admits(&mute), "an address that was never called is admitted");
@@ -104,6 +110,7 @@ async fn only_silent_peers_are_blocked() {
 
 #[tokio::test]
 async fn full_accept_queue_fails_calls_within_their_timeout() {
+    ignore_stalls();
     // The kernel drops connections that do not fit into the backlog, which resembles packet loss.
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     socket.bind(&"127.0.0.1:0".parse::<std::net::SocketAddr>().unwrap().into()).unwrap();
@@ -126,6 +133,7 @@ async fn full_accept_queue_fails_calls_within_their_timeout() {
 
 #[tokio::test]
 async fn silent_connection_is_closed_and_reopened() {
+    ignore_stalls();
     let (address, seen) = mute(true).await;
     let transport = GrpcTransport::new(LinkSettings {
         keep_alive_interval: Duration::from_millis(100),
@@ -143,7 +151,7 @@ async fn silent_connection_is_closed_and_reopened() {
 #[tokio::test]
 async fn reconnects_to_a_closing_listener_are_rate_limited() {
     let (address, seen) = mute(false).await;
-    let transport = GrpcTransport::default();
+    let transport = GrpcTransport::new(long_timeouts());
     let (began, mut calls) = (Instant::now(), 0);
     while seen.load(Ordering::Relaxed) < 6 {
         assert!(began.elapsed() < SOON, "the link does not reconnect");
@@ -159,8 +167,7 @@ async fn only_idle_links_are_dropped() {
     let (address, _) = mute(true).await;
     let (quiet, _) = mute(true).await;
     let idle = Duration::from_millis(200);
-    let transport =
-        GrpcTransport::new(LinkSettings { idle, keep_alive_timeout: SOON, ..LinkSettings::default() });
+    let transport = GrpcTransport::new(LinkSettings { idle, ..long_timeouts() });
     call_error(&transport, &quiet, Duration::from_millis(20)).await;
     // One call that lasts longer than the idle time.
     let links = async {
@@ -189,7 +196,7 @@ async fn a_dropped_transport_closes_its_connections() {
     use tokio::io::AsyncReadExt;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let transport = GrpcTransport::default();
+    let transport = GrpcTransport::new(long_timeouts());
     let connected = async {
         let (stream, _) = listener.accept().await.unwrap();
         stream.peek(&mut [0]).await.unwrap();

@@ -13,7 +13,8 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 use super::link_limits::MAX_BODY;
-use super::{GrpcTransport, PeerHandler, PeerListener, serve_peers};
+use super::{GrpcTransport, LinkSettings, PeerHandler, PeerListener, serve_peers};
+use crate::net::test_clock::ignore_stalls;
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -120,6 +121,15 @@ impl Server {
     }
 }
 
+/// Creates a transport whose link timeouts do not expire when the test is stalled.
+fn new_transport() -> GrpcTransport {
+    GrpcTransport::new(LinkSettings {
+        connect_timeout: 2 * SOON,
+        keep_alive_timeout: 2 * SOON,
+        ..LinkSettings::default()
+    })
+}
+
 async fn call(to: &GrpcTransport, address: &str, body: &'static str) -> Result<Bytes, TransportError> {
     to.call(address, Bytes::from_static(body.as_bytes()), SOON).await
 }
@@ -134,7 +144,7 @@ fn reason(result: Result<Bytes, TransportError>) -> String {
 #[tokio::test]
 async fn call_returns_its_response() {
     let server = Server::start().await;
-    let transport = GrpcTransport::default();
+    let transport = new_transport();
     assert_eq!(call(&transport, &server.address, "append").await.unwrap(), "append");
     assert_eq!(call(&transport, &server.address, "").await.unwrap(), "");
     assert_eq!(transport.links(), 1);
@@ -146,14 +156,14 @@ async fn host_name_is_resolved() {
     let server = Server::start().await;
     let named = server.address.replace("127.0.0.1", "localhost");
     // `localhost` may also resolve to ::1, which has no listener.
-    assert_eq!(call(&GrpcTransport::default(), &named, "x").await.unwrap(), "x");
+    assert_eq!(call(&new_transport(), &named, "x").await.unwrap(), "x");
     server.kill();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_calls_get_their_own_responses() {
     let server = Server::start().await;
-    let transports = [GrpcTransport::default(), GrpcTransport::default()];
+    let transports = [new_transport(), new_transport()];
     let calls = (0..1000).map(|number: usize| {
         let (transport, address) = (&transports[number % 2], &server.address);
         async move {
@@ -169,12 +179,12 @@ async fn concurrent_calls_get_their_own_responses() {
 #[tokio::test]
 async fn large_messages_pass_up_to_the_limit() {
     let server = Server::start().await;
-    let transport = GrpcTransport::default();
+    let transport = new_transport();
     for size in [32 << 20, MAX_BODY] {
         let mut body = vec![b'='; size];
         body[size - 1] = 7;
         let body = Bytes::from(body);
-        let answer = transport.call(&server.address, body.clone(), Duration::from_secs(30)).await;
+        let answer = transport.call(&server.address, body.clone(), 2 * SOON).await;
         assert!(answer.unwrap() == body, "{size} bytes did not come back unchanged");
     }
     let over = Bytes::from(vec![b'='; MAX_BODY + 1]);
@@ -188,7 +198,7 @@ async fn large_messages_pass_up_to_the_limit() {
 #[tokio::test]
 async fn timed_out_call_still_runs_to_its_end() {
     let server = Server::start().await;
-    let transport = GrpcTransport::default();
+    let transport = new_transport();
     let within = Duration::from_millis(100);
     let began = Instant::now();
     while server.script.begun.load(Ordering::SeqCst) == 0 && began.elapsed() < SOON {
@@ -206,7 +216,7 @@ async fn timed_out_call_still_runs_to_its_end() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_node_keeps_its_connection() {
     let server = Server::start().await;
-    let transport = GrpcTransport::default();
+    let transport = new_transport();
     let address = server.address.as_str();
     assert_eq!(call(&transport, address, "x").await.unwrap(), "x");
     let stall = async {
@@ -231,7 +241,7 @@ async fn stalled_node_keeps_its_connection() {
 #[tokio::test]
 async fn panic_fails_only_its_own_call() {
     let server = Server::start().await;
-    let transport = GrpcTransport::default();
+    let transport = new_transport();
     let (failed, other) =
         tokio::join!(call(&transport, &server.address, "panic"), call(&transport, &server.address, "slow"));
     assert!(reason(failed).contains("see the log of that node"));
@@ -243,7 +253,7 @@ async fn panic_fails_only_its_own_call() {
 #[tokio::test]
 async fn restarted_server_is_reachable_again() {
     let mut server = Server::start().await;
-    let transport = GrpcTransport::default();
+    let transport = new_transport();
     for _ in 0..3 {
         assert_eq!(call(&transport, &server.address, "x").await.unwrap(), "x");
         let address = server.address.clone();
@@ -266,22 +276,28 @@ async fn restarted_server_is_reachable_again() {
 
 #[tokio::test]
 async fn shutdown_finishes_open_calls() {
-    let server = Server::start().await;
-    let transport = GrpcTransport::default();
-    let (open, ()) = tokio::join!(call(&transport, &server.address, "slow"), async {
-        server.script.wait_begun(1).await;
-        server.stop.send_replace(true);
+    // The server uses the test's clock, so that a stall does not use up the shutdown timeout.
+    ignore_stalls();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let (stop, stopping) = watch::channel(false);
+    let script = Arc::new(Script::default());
+    let handler = Arc::clone(&script) as Arc<dyn PeerHandler>;
+    let served = serve_peers(listener, PeerListener::default(), handler, stopping);
+    let transport = new_transport();
+    let (open, ()) = tokio::join!(call(&transport, &address, "slow"), async {
+        script.wait_begun(1).await;
+        stop.send_replace(true);
     });
     assert_eq!(open.unwrap(), "slow");
-    tokio::time::timeout(SOON, server.served).await.unwrap().unwrap();
-    assert!(!reason(call(&transport, &server.address, "x").await).is_empty());
-    server.runtime.shutdown_background();
+    tokio::time::timeout(SOON, served).await.unwrap().unwrap();
+    assert!(!reason(call(&transport, &address, "x").await).is_empty());
 }
 
 #[tokio::test]
 async fn shutdown_cancels_calls_that_never_end() {
     let server = Server::start().await;
-    let transport = GrpcTransport::default();
+    let transport = new_transport();
     let (hanging, ()) = tokio::join!(call(&transport, &server.address, "hang"), async {
         server.script.wait_begun(1).await;
         server.stop.send_replace(true);

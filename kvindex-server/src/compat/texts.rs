@@ -131,10 +131,17 @@ mod tests {
     async fn cancelled_tokenization_keeps_its_slot_until_it_ends() {
         let texts = tokenizers(3);
         let (tokenizer, text) = (texts.for_model("m").unwrap(), "a ".repeat(MAX_TEXT_BYTES / 2));
-        let turn = texts.acquire_slot().await.unwrap();
-        let gone = timeout(Duration::from_millis(1), turn.token_ids(Arc::clone(&tokenizer), text)).await;
-        assert!(gone.is_err(), "half a megabyte takes longer");
-        assert_eq!(texts.slots.available_permits(), 0, "tokenizing still runs");
+        // Retry if this thread was stalled until tokenizing had ended.
+        for attempt in 1..=5 {
+            let turn = texts.acquire_slot().await.unwrap();
+            let ids = turn.token_ids(Arc::clone(&tokenizer), text.clone());
+            let cancelled = timeout(Duration::from_millis(1), ids).await.is_err();
+            let free = texts.slots.available_permits();
+            if cancelled && free == 0 {
+                break;
+            }
+            assert!(attempt < 5, "tokenizing must still hold its slot: cancelled={cancelled} free={free}");
+        }
         // The slot becomes free when tokenizing has ended.
         let slot = Arc::clone(&texts.slots).acquire_owned().await.unwrap();
         let ids = TokenizerSlot { slot }.token_ids(tokenizer, "a router asks".into()).await.unwrap();

@@ -77,7 +77,11 @@ impl Rig {
             applied: Arc::new(move |stream| positions.lock().get(stream).copied()),
             ..to_index
         };
-        let config = IngestConfig { idle_poll: Duration::from_millis(300), ..IngestConfig::default() };
+        let config = IngestConfig {
+            idle_poll: Duration::from_millis(300),
+            replay_timeout: Duration::from_secs(20),
+            ..IngestConfig::default()
+        };
         let ingest = start(config, &wiring).unwrap();
         for engine in publisher.endpoints() {
             let source = Subscription {
@@ -99,7 +103,7 @@ impl Rig {
     }
 
     fn wait(&self, what: &str, condition: impl Fn() -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + Duration::from_secs(60);
         while !condition() {
             assert!(Instant::now() < deadline, "{what}: {:?}", self.ingest.statuses());
             std::thread::sleep(Duration::from_millis(5));
@@ -149,6 +153,7 @@ fn hung_thread_is_replaced_and_submits_nothing_more() {
     let (release, hang) = blocker();
     rig.run(hang);
     rig.play_until(40);
+    rig.wait("the streams are reopened", || rig.ingest.counters().reopened.get() >= 2);
     assert_eq!(rig.ingest.counters().reopened.get(), 2);
     // The old thread continues with the messages it had read.
     drop(release);
@@ -172,7 +177,13 @@ fn callers_do_not_wait_for_a_hung_thread() {
     assert!(!rig.status(0).led);
     assert_eq!(rig.ingest.status(&stream(1)), None);
     let (_release, hang) = blocker();
+    let (begun, begins) = sync_channel(0);
+    let hang = move || {
+        let _ = begun.send(());
+        hang();
+    };
     let heartbeat = rig.ingest.send_control(0, ControlMessage::Run(Box::new(hang))).unwrap();
+    begins.recv().unwrap();
     rig.ingest.shutdown();
     assert!(heartbeat.is_replaced(), "callers wait for the thread until then");
 }
@@ -213,6 +224,9 @@ fn sink_panic_affects_only_its_streams() {
     rig.publisher.play_all().unwrap();
     rig.wait_exact();
     let generations: Vec<_> = rig.held.lock().values().map(|held| held.generation.0).collect();
+    rig.wait("reopening is counted", || {
+        rig.ingest.counters().reopened.get() >= generations.iter().sum::<u64>()
+    });
     // After the panic, the stream's state in the index is not considered reliable.
     assert_eq!(generations.iter().sum::<u64>(), rig.ingest.counters().reopened.get(), "{generations:?}");
     assert!(generations.contains(&1));

@@ -16,6 +16,8 @@ mod protocol_detection;
 mod response_body;
 mod server;
 mod socket;
+#[cfg(test)]
+pub(crate) mod test_clock;
 mod tls;
 
 #[cfg(test)]

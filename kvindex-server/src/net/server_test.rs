@@ -9,12 +9,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::*;
 use crate::net::certificates::{Authority, Files as Folder};
 use crate::net::metrics::NetMetrics;
+use crate::net::test_clock::ignore_stalls;
 use crate::net::tls::{ClientAuth, TlsFile, TlsFiles};
 
 /// Size of a response with several pieces, the last of which is short.
 const LARGE: usize = 100_000;
 /// Time limit for anything on a busy machine.
-const SOON: Duration = Duration::from_secs(30);
+const SOON: Duration = Duration::from_secs(60);
 const NEVER: Duration = Duration::from_secs(3_600);
 const NO_TIMEOUTS: Timeouts = Timeouts { handshake: NEVER, idle: NEVER, write: NEVER };
 const SHORT_TIMEOUTS: Timeouts =
@@ -108,12 +109,10 @@ async fn dual_stack_listener_reports_ipv4_addresses_of_ipv4_clients() {
 
 #[tokio::test]
 async fn wrong_protocol_gets_an_error() {
-    let plain =
-        open_with("127.0.0.1:0", 10, false, Timeouts { handshake: Duration::from_secs(3), ..NO_TIMEOUTS });
+    let plain = open("127.0.0.1:0", 10, false);
     let (answer, _) = plain.exchange(&[0x16, 3, 1, 0, 5, 1, 0, 0, 1, 0]).await;
     assert!(answer.contains("400") && answer.contains("does not use TLS: use http://"), "{answer}");
-    let tls =
-        open_with("127.0.0.1:0", 10, true, Timeouts { handshake: Duration::from_secs(3), ..NO_TIMEOUTS });
+    let tls = open("127.0.0.1:0", 10, true);
     let (answer, _) = tls.exchange(GET).await;
     assert!(answer.contains("400") && answer.contains("requires TLS: use https://"), "{answer}");
     let (answer, _) = tls.exchange(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
@@ -140,6 +139,7 @@ async fn clients_without_a_complete_request_are_disconnected() {
 
 #[tokio::test]
 async fn only_idle_connections_are_closed() {
+    ignore_stalls();
     let server = open_with("127.0.0.1:0", 10, false, SHORT_TIMEOUTS);
     let (answer, took) = server.exchange(GET).await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
@@ -217,6 +217,7 @@ async fn fetch(sender: &mut Sender, path: &str) -> Incoming {
 
 #[tokio::test]
 async fn http2_client_that_stops_reading_is_disconnected() {
+    ignore_stalls();
     // The client reads nothing of a small and of a large response, one byte, or all but slightly more than may wait
     // undetected.
     for (path, window) in [("/known", 0), ("/large", 0), ("/large", 1), ("/large", LARGE as u32 - 5_000)] {
@@ -290,6 +291,7 @@ async fn many_cancelled_calls_do_not_close_their_connection() {
 #[tokio::test]
 async fn slow_http2_client_gets_the_complete_response() {
     use hyper::body::Body as _;
+    ignore_stalls();
     let server =
         open_with("127.0.0.1:0", 10, false, Timeouts { write: Duration::from_secs(2), ..NO_TIMEOUTS });
     let (mut sender, _connection) = http2(&server, 16 << 10).await;
@@ -308,6 +310,7 @@ async fn slow_http2_client_gets_the_complete_response() {
 
 #[tokio::test]
 async fn unauthenticated_http2_client_is_disconnected() {
+    ignore_stalls();
     let server = open_with("127.0.0.1:0", 10, false, SHORT_TIMEOUTS);
     let (mut unauthenticated, gone) = http2(&server, 65_535).await;
     let (mut known, mut stays) = http2(&server, 65_535).await;

@@ -4,6 +4,7 @@ use kvindex_proto::v1;
 use std::time::Duration;
 
 use crate::api_server::{Server, prompt, tokens, worker};
+use crate::patience::{PATIENCE, polls};
 
 /// An engine's publisher on a port of the system's choice.
 struct Engine {
@@ -43,14 +44,14 @@ async fn trust(server: &mut Server) -> v1::Trust {
 }
 
 async fn until(server: &mut Server, state: v1::TrustState, mut meanwhile: impl FnMut()) {
-    for _ in 0..200 {
+    for _ in 0..polls(25) {
         if trust(server).await.state() == state {
             return;
         }
         meanwhile();
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    panic!("not {state:?} after 5 s: {:?}", trust(server).await);
+    panic!("not {state:?} after {PATIENCE:?}: {:?}", trust(server).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,7 +136,7 @@ async fn resubscribing_keeps_a_generation_without_batches() {
     server.running.node().apply(&[restarted]);
     let again = v1::RegisterRequest { gap_policy: "keep_as_suspect".into(), replace: true, ..definition };
     assert_eq!(server.ingest.register(again).await.unwrap().into_inner().outcome, "replaced");
-    for _ in 0..200 {
+    for _ in 0..polls(25) {
         engine.send(0, &one_block());
         let answer = server.find(prompt(tokens(16))).await;
         if answer.workers.first().is_some_and(|w| w.matched_blocks == 1) {

@@ -8,6 +8,7 @@ use kvindex_recording::{Publisher, PublisherOptions};
 
 use crate::api_server::{Server, worker};
 use crate::ingest_rig::recording;
+use crate::patience::{PATIENCE, polls};
 
 fn profile(algorithm: &str, hash_seed: Option<&str>) -> Option<v1::HashProfile> {
     let hash_seed = hash_seed.map(str::to_owned);
@@ -20,7 +21,7 @@ async fn streams(server: &mut Server) -> Vec<v1::WorkerStream> {
 }
 
 async fn until(server: &mut Server, checks: &[&str]) -> Vec<v1::WorkerStream> {
-    for _ in 0..400 {
+    for _ in 0..polls(25) {
         let streams = streams(server).await;
         let live = |s: &v1::WorkerStream| s.trust.as_ref().is_some_and(|t| t.state() == v1::TrustState::Live);
         if streams.iter().all(live)
@@ -30,7 +31,7 @@ async fn until(server: &mut Server, checks: &[&str]) -> Vec<v1::WorkerStream> {
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    panic!("not {checks:?} after 10 s: {:?}", streams(server).await);
+    panic!("not {checks:?} after {PATIENCE:?}: {:?}", streams(server).await);
 }
 
 fn reason(stream: &v1::WorkerStream) -> &str {

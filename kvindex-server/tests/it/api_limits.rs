@@ -6,6 +6,7 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::api_server::{Server, batch, config, prompt, stored, tokens, worker};
+use crate::patience::polls;
 
 async fn with(change: impl FnOnce(&mut Config)) -> Server {
     Server::with(config(change)).await
@@ -159,7 +160,7 @@ async fn open_streams_are_limited() {
     for attempt in 0.. {
         match server.query.watch(v1::WatchRequest::default()).await {
             Ok(_) => return,
-            Err(status) => assert!(attempt < 100, "{status}"),
+            Err(status) => assert!(attempt < polls(20), "{status}"),
         }
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::api_server::{Server, batch, blocks, config, prompt, removed, stored, tokens, worker};
+use crate::patience::{PATIENCE, polls};
 
 fn file(folder: &TempDir) -> PathBuf {
     folder.path().join("node.snapshot")
@@ -91,13 +92,13 @@ async fn snapshots_are_written_periodically() {
     let folder = tempfile::tempdir().unwrap();
     let mut server = Server::with(with_file(&file(&folder), Some(Duration::from_millis(50)))).await;
     server.register("a").await;
-    for _ in 0..200 {
+    for _ in 0..polls(20) {
         if file(&folder).exists() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    panic!("no snapshot after 4 s");
+    panic!("no snapshot after {PATIENCE:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,12 +142,15 @@ async fn frequent_configuration_changes_do_not_delay_snapshots() {
     let folder = tempfile::tempdir().unwrap();
     let mut now = with_file(&file(&folder), Some(Duration::from_secs(1)));
     let server = Server::with(now.clone()).await;
-    for round in 0..25 {
-        now.drain = Duration::from_secs(5 + round);
-        let (key, value, origin) = ("server.drain", format!("\"{}s\"", 5 + round), "test".into());
+    let mut round = 0;
+    while !file(&folder).exists() {
+        round += 1;
+        assert!(round < polls(100), "no snapshot after {PATIENCE:?} with an interval of 1 s");
+        let drain = 5 + round % 2;
+        now.drain = Duration::from_secs(drain);
+        let (key, value, origin) = ("server.drain", format!("\"{drain}s\""), "test".into());
         server.running.live_config().apply(&now, &[kvindex_server::config::Setting { key, value, origin }]);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert!(file(&folder).exists(), "no snapshot after 2.5 s with an interval of 1 s");
     server.running.shutdown().await.unwrap();
 }

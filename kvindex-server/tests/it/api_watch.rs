@@ -5,9 +5,10 @@ use std::io::{BufRead, BufReader};
 use tonic::Streaming;
 
 use crate::api_server::{BLOCK, Server, batch, config, removed, stored, worker};
+use crate::patience::PATIENCE;
 
 async fn next(changes: &mut Streaming<v1::WatchEvent>) -> v1::WatchEvent {
-    let next = tokio::time::timeout(std::time::Duration::from_secs(5), changes.message());
+    let next = tokio::time::timeout(PATIENCE, changes.message());
     next.await.unwrap().unwrap().unwrap()
 }
 
@@ -113,18 +114,19 @@ async fn the_feed_is_served_as_server_sent_events() {
         let mut stored = lines.skip_while(|line| line != "event: stored");
         stored.nth(1).unwrap()
     });
-    let stored = tokio::time::timeout(std::time::Duration::from_secs(5), stored).await.unwrap().unwrap();
+    let stored = tokio::time::timeout(PATIENCE, stored).await.unwrap().unwrap();
     let event: v1::WatchEvent = serde_json::from_str(stored.strip_prefix("data: ").unwrap()).unwrap();
     assert_eq!((event.worker_id.as_str(), event.count, event.sequence_hashes.len()), ("a", 2, 2));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watchers_end_when_the_server_stops() {
-    let mut server = Server::start().await;
+    // The drain timeout must not be what ends the watcher.
+    let mut server = Server::with(config(|c| c.drain = PATIENCE * 2)).await;
     let mut changes = server.query.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
     let Server { running, query, ingest } = server;
     drop((query, ingest));
-    let stopped = tokio::time::timeout(std::time::Duration::from_secs(4), running.shutdown());
+    let stopped = tokio::time::timeout(PATIENCE, running.shutdown());
     stopped.await.unwrap().unwrap();
     assert!(matches!(changes.message().await, Ok(None) | Err(_)));
 }

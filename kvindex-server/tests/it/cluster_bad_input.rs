@@ -8,9 +8,9 @@ use kvindex_server::cluster::GrpcTransport;
 use kvindex_server::config::Config;
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
 use crate::cluster_rig::{Rig, SHARDS};
+use crate::patience::PATIENCE;
 
 /// Asserts that a text contains all parts.
 fn assert_has(text: &str, parts: &[&str]) {
@@ -194,7 +194,7 @@ async fn second_node_with_the_same_id_is_rejected() {
 /// Sends a message to a node and returns the text in its reply.
 async fn send(address: &str, message: Vec<u8>) -> String {
     let transport = GrpcTransport::default();
-    let answer = transport.call(address, Bytes::from(message), Duration::from_secs(10)).await;
+    let answer = transport.call(address, Bytes::from(message), PATIENCE).await;
     String::from_utf8_lossy(&answer.unwrap()).into_owned()
 }
 

@@ -5,6 +5,7 @@ use kvindex_proto::v1;
 
 use crate::api_server::{batch, stored, worker};
 use crate::cluster_rig::Rig;
+use crate::patience::PATIENCE;
 
 /// Blocks per batch.
 const BLOCKS: u32 = 1000;
@@ -30,7 +31,7 @@ fn value(metrics: &str, name: &str) -> u64 {
 }
 
 async fn wait_below(rig: &mut Rig, caps: [u64; 3]) {
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
+    let deadline = std::time::Instant::now() + PATIENCE;
     loop {
         let mut bytes = Vec::new();
         for slot in 0..3 {

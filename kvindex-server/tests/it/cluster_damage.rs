@@ -10,6 +10,7 @@ use kvindex_server::{App, RunningApp, StartError};
 use tokio::net::TcpListener;
 
 use crate::api_server::config;
+use crate::patience::PATIENCE;
 
 /// A temporary data directory, deleted on drop.
 struct Data(PathBuf);
@@ -39,7 +40,7 @@ impl Data {
     async fn start(&self) -> (RunningApp, NodeIdentity) {
         let running = self.try_start().await.unwrap();
         let cluster = running.cluster().unwrap();
-        tokio::time::timeout(Duration::from_secs(20), cluster.until_joined()).await.unwrap();
+        tokio::time::timeout(PATIENCE, cluster.until_joined()).await.unwrap();
         let identity = cluster.replica().unwrap().identity();
         until("the node leads", || cluster.status().iter().all(|shard| shard.lag.age.is_some())).await;
         (running, identity)
@@ -58,9 +59,9 @@ impl Data {
 }
 
 async fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(20);
+    let end = Instant::now() + PATIENCE;
     while !done() {
-        assert!(Instant::now() < end, "not within 20 s: {what}");
+        assert!(Instant::now() < end, "not within {PATIENCE:?}: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

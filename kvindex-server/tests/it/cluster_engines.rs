@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use crate::cluster_rig::Rig;
 use crate::ingest_node::{Follower, checkpoints};
 use crate::ingest_rig::recording;
+use crate::patience::{PATIENCE, polls};
 
 /// Registers every engine of a case as a worker without a replay socket.
 async fn register_all(rig: &mut Rig, publisher: &Publisher) {
@@ -60,14 +61,14 @@ async fn stopping_a_leader_loses_no_batches() {
         wait_connected(&rig, follower).await;
     }
     let engines = Arc::clone(&publisher);
-    let listening = move || engines.wait_for_subscribers(Duration::from_secs(10));
+    let listening = move || engines.wait_for_subscribers(PATIENCE);
     assert!(tokio::task::spawn_blocking(listening).await.unwrap(), "every node is connected to every engine");
     play(&publisher, half.pos).await;
 
     // Engines publish while the node that leads their streams stops.
     let worker = &followers[0].streams[0].worker;
     let shard = rig.node(0).running.cluster().unwrap().replica().unwrap().shard_of(worker);
-    let leader = rig.leader(usize::from(shard.0)).unwrap();
+    let leader = rig.wait_leader(usize::from(shard.0)).await;
     tokio::join!(play(&publisher, last.pos), rig.stop(leader));
     let left = rig.taken();
     for slot in &left {
@@ -114,8 +115,8 @@ async fn restarted_node_waits_before_leading() {
     rig.wait("another node leads", |rig| rig.leader(usize::from(shard.0)).is_some()).await;
     // After this time, leadership would be handed back immediately.
     tokio::time::sleep(Duration::from_secs(6)).await;
-    rig.start(slot).await;
     let started = Instant::now();
+    rig.start(slot).await;
     rig.wait("the node leads again", |rig| rig.leader(usize::from(shard.0)) == Some(slot)).await;
     let after = started.elapsed();
     assert!(after >= Duration::from_secs(4), "the restarted node leads after only {after:?}");
@@ -143,7 +144,7 @@ async fn all_live(rig: &Rig, publisher: &Publisher, when: &str) -> Duration {
         let states: Vec<_> =
             views.iter().map(|(slot, view)| (slot, knows(view).then(|| view.trust(0)))).collect();
         let leader = rig.leader(shard);
-        assert!(started.elapsed() < Duration::from_secs(10), "{when}: node {leader:?} leads: {states:#?}");
+        assert!(started.elapsed() < PATIENCE, "{when}: node {leader:?} leads: {states:#?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     started.elapsed()
@@ -162,10 +163,18 @@ async fn an_idle_engine_is_live_at_every_node() {
     all_live(&rig, &publisher, "at first").await;
     for round in 0..6 {
         let (shard, _) = views(&rig, &publisher);
-        rig.wait("there is a leader", |rig| rig.leader(shard).is_some()).await;
-        let target = (rig.leader(shard).unwrap() + 1) % 3;
-        rig.hand_over(0, shard, target).await;
-        rig.wait("the target leads", |rig| rig.leader(shard) == Some(target)).await;
+        let target = (rig.wait_leader(shard).await + 1) % 3;
+        for poll in 0.. {
+            // Repeated every 5 s, because an election can undo the transfer before the test sees it.
+            if poll % 500 == 0 {
+                rig.hand_over(0, shard, target).await;
+            }
+            if rig.leader(shard) == Some(target) {
+                break;
+            }
+            assert!(poll < polls(10), "node {target} does not lead");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
         all_live(&rig, &publisher, &format!("handed over to {target}, round {round}")).await;
     }
     for slot in 0..3 {

@@ -3,12 +3,12 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use kvindex_core::replication::log_store::Durability;
 
 use crate::api_server::stored;
 use crate::cluster_rig::Rig;
+use crate::patience::PATIENCE;
 
 async fn fill(rig: &mut Rig, from: u64) {
     for number in 0..6 {
@@ -49,7 +49,7 @@ async fn restored_backup_is_put_aside_and_cluster_continues() {
     rig.start(2).await;
     assert_eq!(rig.id(2), old_id);
     let cluster = rig.node(2).running.cluster().unwrap().clone();
-    let failure = tokio::time::timeout(Duration::from_secs(20), cluster.until_failed()).await.unwrap();
+    let failure = tokio::time::timeout(PATIENCE, cluster.until_failed()).await.unwrap();
     assert!(failure.contains("which this node acknowledged to node"), "{failure}");
     drop(cluster);
     rig.stop(2).await;

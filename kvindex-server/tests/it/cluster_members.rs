@@ -1,12 +1,11 @@
 //! Changes of membership: joining, promotion, leadership, removal and data loss.
 
-use std::time::Duration;
-
 use kvindex_proto::v1;
 use tonic::Code;
 
 use crate::api_server::stored;
 use crate::cluster_rig::Rig;
+use crate::patience::PATIENCE;
 
 const THREE: [(u64, bool); 3] = [(1, true), (2, true), (3, true)];
 
@@ -98,7 +97,7 @@ async fn removed_node_started_first_rejoins_with_a_new_id() {
         rig.start(slot).await;
     }
     let failed = rig.running(3).cluster().unwrap().until_failed();
-    let why = tokio::time::timeout(Duration::from_secs(30), failed).await.unwrap();
+    let why = tokio::time::timeout(PATIENCE, failed).await.unwrap();
     assert!(why.contains("was removed") && why.contains("start it again"), "{why}");
     rig.stop(3).await;
     rig.start(3).await;
@@ -111,7 +110,7 @@ async fn leadership_is_handed_over_through_any_node() {
     let rig = Rig::start_three().await;
     rig.wait("every shard has a leader", |rig| (0..3).all(|shard| rig.leader(shard).is_some())).await;
     for (shard, through) in [(0, 0), (1, 1), (2, 2)] {
-        let leader = rig.leader(shard).unwrap();
+        let leader = rig.wait_leader(shard).await;
         let target = (leader + 1) % 3;
         rig.hand_over(through, shard, target).await;
         rig.wait("the target leads", |rig| rig.leader(shard) == Some(target)).await;
@@ -162,7 +161,7 @@ async fn removing_a_needed_voter_requires_force() {
     rig.wait("two nodes lead all shards", |rig| (0..3).all(|shard| rig.leader(shard).is_some())).await;
     // Must fail through every node, whichever shards it leads, because one of the two remaining voters would be down.
     for through in rig.taken() {
-        let deadline = std::time::Instant::now() + Duration::from_secs(20);
+        let deadline = std::time::Instant::now() + PATIENCE;
         loop {
             let refused = remove(&rig, through, 2, false).await.unwrap_err();
             assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");

@@ -20,11 +20,11 @@ use tonic::transport::Channel;
 
 use crate::api_server::{Server, config};
 use crate::ingest_node::free_ports;
+use crate::ingest_rig::REPLAY_TIMEOUT;
+use crate::patience::{PATIENCE, polls};
 
 /// Few shards keep the tests fast; as many as nodes, so that each node leads one.
 pub(crate) const SHARDS: u16 = 3;
-/// Timeout for anything on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A temporary folder, deleted on drop.
 #[derive(Debug)]
@@ -136,7 +136,7 @@ impl Rig {
             config.discovery = self.discovery.clone().unwrap_or_default();
             config.tls = self.tls.clone();
             config.ingest.idle_poll = Duration::from_millis(300);
-            config.ingest.replay_timeout = Duration::from_millis(500);
+            config.ingest.replay_timeout = REPLAY_TIMEOUT;
         })
     }
 
@@ -242,6 +242,17 @@ impl Rig {
     pub(crate) fn leader(&self, shard: usize) -> Option<usize> {
         let leads = |slot: &usize| self.shards(*slot).get(shard).is_some_and(|s| s.role == Role::Leader);
         self.taken().into_iter().find(leads)
+    }
+
+    /// Waits until a shard has a leader, and returns its slot.
+    pub(crate) async fn wait_leader(&self, shard: usize) -> usize {
+        for _ in 0..polls(10) {
+            if let Some(slot) = self.leader(shard) {
+                return slot;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        panic!("shard {shard} has no leader");
     }
 
     pub(crate) fn cluster_client(&self, slot: usize) -> ClusterServiceClient<Channel> {

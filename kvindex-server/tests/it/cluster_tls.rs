@@ -11,6 +11,7 @@ use kvindex_server::net::{TlsFile, TlsFiles};
 use crate::api_server::{self, batch, stored, worker};
 use crate::certificates::{Authority, Files as Folder};
 use crate::cluster_rig::Rig;
+use crate::patience::{PATIENCE, polls};
 
 fn tls(folder: &Folder, name: Option<&str>) -> TlsConfig {
     let named = |key, file| TlsFile::new(key, folder.path(file));
@@ -47,7 +48,7 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
     let ask = GrpcTransport::default();
     // If the connection closes before the call is sent, the error has no reason; retry.
     for attempt in 1.. {
-        let error = ask.call(&address, Bytes::from_static(b"x"), Duration::from_secs(5)).await.unwrap_err();
+        let error = ask.call(&address, Bytes::from_static(b"x"), PATIENCE).await.unwrap_err();
         if error.to_string().contains("requires TLS: set tls.peer_cert") {
             break;
         }
@@ -88,9 +89,17 @@ async fn cluster_continues_while_certificates_are_replaced() {
     folder.put(&ca.sign(&["127.0.0.1"]));
     // Longer than the interval in which nodes check their certificate files.
     tokio::time::sleep(Duration::from_millis(2500)).await;
+    let taken = "kvindex_tls_reloads_total{listener=\"peer\",result=\"taken\"} 1";
+    for poll in 0.. {
+        let (_, metrics) = rig.node(0).http("GET", "/metrics", "").await;
+        if metrics.contains(taken) {
+            break;
+        }
+        assert!(poll < polls(50), "{metrics}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
     check_replication(&mut rig, "w-2").await;
     let (_, metrics) = rig.node(0).http("GET", "/metrics", "").await;
-    let taken = "kvindex_tls_reloads_total{listener=\"peer\",result=\"taken\"} 1";
     assert!(metrics.contains(taken), "{metrics}");
     assert!(
         metrics.contains("kvindex_tls_certificate_expiry_seconds{listener=\"peer\"} 4070908800"),

@@ -5,6 +5,8 @@ use serde_json::Value;
 use std::time::{Duration, Instant};
 
 use crate::api_server::{Server, config};
+use crate::ingest_node::free_ports;
+use crate::patience::PATIENCE;
 
 /// Publisher of an engine's rank.
 pub(crate) struct Engine {
@@ -27,13 +29,15 @@ pub(crate) struct Stored<'a> {
 
 impl Engine {
     pub(crate) fn start(rank: u32) -> Self {
-        Self::start_at("tcp://127.0.0.1:*", rank)
+        // No other test can take this port while the engine restarts.
+        Self::start_at(&format!("tcp://127.0.0.1:{}", free_ports(1)), rank)
     }
 
     pub(crate) fn start_at(endpoint: &str, rank: u32) -> Self {
         // XPUB reports subscriptions, so that nothing is published before there is a subscriber.
         let socket = zmq::Context::new().socket(zmq::XPUB).unwrap();
-        socket.set_rcvtimeo(10_000).unwrap();
+        socket.set_rcvtimeo(PATIENCE.as_millis().try_into().unwrap()).unwrap();
+        socket.set_xpub_verbose(true).unwrap();
         socket.set_linger(0).unwrap();
         // No high-water mark, so that nothing is dropped.
         socket.set_sndhwm(0).unwrap();
@@ -153,7 +157,7 @@ pub(crate) async fn until(server: &Server, path: &str, question: &Value, wanted:
         if (status, &answer) == (200, wanted) && is_settled {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(10), "{status} {answer}\nnot {wanted}");
+        assert!(begun.elapsed() < PATIENCE, "{status} {answer}\nnot {wanted}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

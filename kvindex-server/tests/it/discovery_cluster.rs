@@ -22,7 +22,7 @@ async fn next_leader_of_shard_0_continues_discovery() {
     for slot in 0..3 {
         until("all nodes list the workers", || known(&rig, slot) == ["vllm-0", "vllm-1", "vllm-2"]).await;
     }
-    let leader = rig.leader(0).unwrap();
+    let leader = rig.wait_leader(0).await;
     rig.stop(leader).await;
     // The next node learns this change only from its initial list.
     kube.delete("vllm-0", 0);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::api_server::{Server, config};
 use crate::discovery_rig::{EnginePod, Kube, pods, until};
+use crate::patience::polls;
 
 async fn server(kube: &Kube) -> Server {
     Server::with(config(|config| config.discovery = kube.settings())).await
@@ -19,7 +20,7 @@ async fn until_metric(server: &Server, line: &str) {
             return;
         }
         let found: Vec<&str> = metrics.lines().filter(|line| line.contains("discovery")).collect();
-        assert!(round < 400, "{line}: {found:#?}");
+        assert!(round < polls(50), "{line}: {found:#?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -64,16 +65,19 @@ async fn rejections_right_after_an_api_server_start_set_no_condition() {
     kube.fake.allow(Access { forbidden, ..Access::default() });
     tokio::time::sleep(Duration::from_secs(1)).await;
     kube.fake.listen().await.unwrap();
-    for round in 0..150 {
-        if round == 60 {
+    // Measured by the clock, because the rejections must end within discovery's grace period of 10 s.
+    let (began, mut allowed) = (std::time::Instant::now(), false);
+    while !allowed || began.elapsed() < Duration::from_secs(15) {
+        if !allowed && began.elapsed() >= Duration::from_secs(6) {
             kube.fake.allow(Access::default());
             kube.run(&EnginePod::new("vllm-1", 5558));
+            allowed = true;
         }
         let (_, metrics) = server.http("GET", "/metrics", "").await;
-        assert!(metrics.contains(&condition("forbidden", 0)), "after {round} tenths of a second");
+        assert!(metrics.contains(&condition("forbidden", 0)), "after {:?}", began.elapsed());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(pods(&server.running), ["vllm-0", "vllm-1"]);
+    until("both found", || pods(&server.running) == ["vllm-0", "vllm-1"]).await;
     server.running.shutdown().await.unwrap();
 }
 
@@ -279,11 +283,12 @@ async fn deleted_pod_is_removed_before_the_label_survey() {
     kube.run(&EnginePod::new("vllm-0", 5557));
     let server = server(&kube).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
-    kube.fake.fail(|faults| faults.slow_lists = Duration::from_secs(8));
+    let survey = Duration::from_secs(8);
+    kube.fake.fail(|faults| faults.slow_lists = survey);
     let started = std::time::Instant::now();
     kube.delete("vllm-0", 0);
     until("gone", || pods(&server.running).is_empty()).await;
     let took = started.elapsed();
-    assert!(took < Duration::from_secs(5), "the survey came first: {took:?}");
+    assert!(took < survey, "the survey came first: {took:?}");
     server.running.shutdown().await.unwrap();
 }

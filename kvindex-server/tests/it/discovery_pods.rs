@@ -9,6 +9,8 @@ use std::time::Duration;
 use crate::api_engine::one_block;
 use crate::api_server::{Server, config, prompt, tokens};
 use crate::discovery_rig::{EnginePod, Kube, discovered, pods, until};
+use crate::ingest_node::free_ports;
+use crate::patience::polls;
 
 async fn server(kube: &Kube) -> Server {
     Server::with(config(|config| config.discovery = kube.settings())).await
@@ -24,25 +26,24 @@ impl Engine {
     fn start(port: Option<u16>) -> Self {
         let socket = zmq::Context::new().socket(zmq::PUB).unwrap();
         socket.set_linger(0).unwrap();
-        let place = port.map_or_else(|| "*".into(), |port| port.to_string());
+        // Also reserves the next ports, where discovery may search for ranks.
+        let port = port.unwrap_or_else(|| free_ports(4));
         // The port is free once the previous engine's socket is closed, which happens on its thread with a delay.
-        let bound = (0..100).any(|_| {
-            let bound = socket.bind(&format!("tcp://127.0.0.1:{place}")).is_ok();
+        let bound = (0..polls(50)).any(|_| {
+            let bound = socket.bind(&format!("tcp://127.0.0.1:{port}")).is_ok();
             if !bound {
                 std::thread::sleep(Duration::from_millis(50));
             }
             bound
         });
         assert!(bound);
-        let endpoint = socket.get_last_endpoint().unwrap().unwrap();
-        let port = endpoint.rsplit_once(':').unwrap().1.parse().unwrap();
         Self { socket, port }
     }
 
     /// Publishes the same block until the node has applied it.
     async fn announce(&self, running: &RunningApp) {
         let before = running.node().stats().entries;
-        for _ in 0..400 {
+        for _ in 0..polls(25) {
             self.socket.send_multipart([&b""[..], &0_u64.to_be_bytes(), &one_block()], 0).unwrap();
             tokio::time::sleep(Duration::from_millis(25)).await;
             if running.node().stats().entries > before {
@@ -184,7 +185,7 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
         if metrics.contains(condition) {
             break;
         }
-        assert!(round < 200, "{metrics}");
+        assert!(round < polls(50), "{metrics}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(pods(&server.running), [""; 0]);
@@ -241,7 +242,14 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
     now.discovery.enabled = false;
     take(&now, "discovery.source", "\"off\"");
     // Takes effect at the next comparison, within 2 s.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    for round in 0.. {
+        let (_, metrics) = server.http("GET", "/metrics", "").await;
+        if metrics.contains("kvindex_discovery_active 0") {
+            break;
+        }
+        assert!(round < polls(50), "{metrics}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
     kube.delete("other-0", 0);
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(pods(&server.running), ["other-0"], "without discovery, known workers must stay");
@@ -275,7 +283,7 @@ async fn wrong_selector_removes_workers_only_after_a_resync() {
         if lines.iter().all(|line| metrics.contains(line)) {
             break;
         }
-        assert!(round < 300 && pods(&server.running) == ["vllm-0"], "{metrics}");
+        assert!(round < polls(20) && pods(&server.running) == ["vllm-0"], "{metrics}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let before = discovered(&server.running);

@@ -11,9 +11,9 @@ use kvindex_server::node::{RegisteredWorker, WorkerOrigin};
 use serde_json::{Value, json};
 
 use crate::cluster_rig::Folder;
+use crate::ingest_node::free_ports;
+use crate::patience::PATIENCE;
 
-/// Timeout of every wait, sufficient for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const NAMESPACE: &str = "ai-inference";
 
 pub(crate) struct Kube {
@@ -23,8 +23,9 @@ pub(crate) struct Kube {
 
 impl Kube {
     pub(crate) async fn start() -> Self {
-        let kube =
-            Self { fake: Fake::start("127.0.0.1:0".parse().unwrap()).await.unwrap(), folder: Folder::new() };
+        // No other test can take this port while the server is stopped.
+        let address = (Ipv4Addr::LOCALHOST, free_ports(1)).into();
+        let kube = Self { fake: Fake::start(address).await.unwrap(), folder: Folder::new() };
         kube.write_kubeconfig(None);
         kube
     }
@@ -119,7 +120,7 @@ pub(crate) fn pods(running: &RunningApp) -> Vec<String> {
 }
 
 pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + PATIENCE;
     while !condition() {
         assert!(Instant::now() < deadline, "{what}");
         tokio::time::sleep(Duration::from_millis(20)).await;

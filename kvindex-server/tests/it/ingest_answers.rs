@@ -11,7 +11,8 @@ use kvindex_server::node::TrustState;
 use kvindex_server::{RawStream, RawWorker};
 
 use crate::ingest_node::{Follower, checkpoints, free_ports, worker};
-use crate::ingest_rig::recording;
+use crate::ingest_rig::{REPLAY_TIMEOUT, SHORT_REPLAY_TIMEOUT, recording};
+use crate::patience::PATIENCE;
 
 fn with(faults: Faults) -> PublisherOptions {
     PublisherOptions { faults, downtime: Duration::from_millis(100), ..PublisherOptions::default() }
@@ -31,10 +32,11 @@ fn follow_as(
     options: PublisherOptions,
     change: impl Fn(&mut RawWorker),
 ) -> (Publisher, Follower) {
+    let timeout = if options.faults.replay.is_empty() { REPLAY_TIMEOUT } else { SHORT_REPLAY_TIMEOUT };
     let publisher = Publisher::start(recording(case), options).unwrap();
-    let follower = Follower::start(&publisher.recording().header);
+    let follower = Follower::with_replay_timeout(&publisher.recording().header, timeout);
     follower.follow(publisher.endpoints(), change);
-    assert!(publisher.wait_for_subscribers(Duration::from_secs(10)));
+    assert!(publisher.wait_for_subscribers(PATIENCE));
     (0..follower.streams.len()).for_each(|engine| follower.wait_connected(engine));
     (publisher, follower)
 }
@@ -105,7 +107,7 @@ fn restart_with_higher_batch_numbers_is_detected_by_digest() {
     let publisher = Publisher::start(longer_second_run(), options).unwrap();
     let follower = Follower::start(&publisher.recording().header);
     follower.follow(publisher.endpoints(), |_| ());
-    assert!(publisher.wait_for_subscribers(Duration::from_secs(10)));
+    assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_until(6).unwrap();
     let at_5 = |f: &Follower| f.trust(0).applied.is_some_and(|seq| seq.0 == 5);
     follower.wait("the first run", |f| at_5(f) && f.trust(0).state == TrustState::Live);
@@ -137,7 +139,7 @@ fn dp_ranks_on_consecutive_ports_are_exact() {
     let publisher = Publisher::start(recording("dp"), ports).unwrap();
     let mut follower = Follower::start(&publisher.recording().header);
     register_ranks(&mut follower, format!("tcp://127.0.0.1:{publish}"), replay);
-    assert!(publisher.wait_for_subscribers(Duration::from_secs(10)));
+    assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_all().unwrap();
     follower.assert_exact(checkpoints("dp").last().unwrap());
     assert_eq!(publisher.stats().dropped, 2);
@@ -178,7 +180,7 @@ fn port_of_another_rank_is_reported() {
         stream.worker = kvindex_core::WorkerId::new("dp").unwrap();
         stream.dp_rank = kvindex_core::DpRank(rank);
     }
-    assert!(publisher.wait_for_subscribers(Duration::from_secs(10)));
+    assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_all().unwrap();
     let (checkpoint, reason) = (checkpoints("dp").pop().unwrap(), |f: &Follower, rank| f.trust(rank).reason);
     follower.wait_applied(&checkpoint, 2, TrustState::Live);

@@ -13,6 +13,7 @@ use crate::api_server::{Server, worker as api_worker};
 use crate::ingest_answers::register_ranks;
 use crate::ingest_node::{Follower, checkpoints, free_ports, worker};
 use crate::ingest_rig::{LED, Rig, quick, recording, subscription};
+use crate::patience::PATIENCE;
 
 /// `bind+tcp://` and `tcp://` of a free port on loopback.
 fn free() -> (String, String) {
@@ -50,7 +51,7 @@ fn engines_that_connect_to_kvindex_are_exact_across_restarts() {
     for (engine, (ours, _)) in publisher.endpoints().iter().zip(&bound) {
         follower.register(worker(&engine.name, ours, &engine.replay)).unwrap();
     }
-    assert!(publisher.wait_for_subscribers(Duration::from_secs(10)));
+    assert!(publisher.wait_for_subscribers(PATIENCE));
     for checkpoint in checkpoints("restart") {
         publisher.play_until(checkpoint.pos).unwrap();
         follower.assert_exact(&checkpoint);
@@ -68,7 +69,7 @@ fn dp_ranks_that_connect_to_consecutive_ports_are_exact() {
     let publisher = Publisher::start(recording("dp"), ports).unwrap();
     let mut follower = Follower::start(&publisher.recording().header);
     register_ranks(&mut follower, format!("bind+tcp://127.0.0.1:{first}"), replay);
-    assert!(publisher.wait_for_subscribers(Duration::from_secs(10)));
+    assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_all().unwrap();
     follower.assert_exact(checkpoints("dp").last().unwrap());
 }
@@ -93,7 +94,7 @@ fn several_engines_at_one_endpoint_are_reported() {
     let publisher = Publisher::start(recording("dup"), options(std::slice::from_ref(&theirs))).unwrap();
     let follower = Follower::start(&publisher.recording().header);
     follower.register(worker("dup", &ours, &publisher.endpoints()[0].replay)).unwrap();
-    assert!(publisher.wait_for_subscribers(Duration::from_secs(10)));
+    assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_until(20).unwrap();
     let checkpoints = checkpoints("dup");
     follower.assert_exact(checkpoints.iter().find(|checkpoint| checkpoint.pos == 20).unwrap());

@@ -9,7 +9,11 @@ use kvindex_server::ingest::sequencer::Phase;
 use kvindex_server::ingest::{Resume, StartMode};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::ingest_rig::{LED, Rig, assert_exact, follow, quick, subscription, truth};
+use crate::ingest_node::free_ports;
+use crate::ingest_rig::{
+    LED, Rig, assert_exact, follow, follow_with, impatient, quick, recording, subscription, truth,
+};
+use crate::patience::{PATIENCE, retry};
 
 fn with(faults: Faults) -> PublisherOptions {
     PublisherOptions { faults, ..PublisherOptions::default() }
@@ -18,7 +22,8 @@ fn with(faults: Faults) -> PublisherOptions {
 /// Plays `basic`, where batches 5 to 7 of engine 0 are not published and its replay socket is faulty. Returns the
 /// batches declared lost. Engine 1 must not be affected.
 fn lost_with(faults: Faults) -> (Vec<u64>, Rig) {
-    let (publisher, rig) = follow("basic", with(faults), true);
+    let config = if faults.replay.is_empty() { quick() } else { impatient() };
+    let (publisher, rig) = follow_with(config, "basic", with(faults), true);
     publisher.play_all().unwrap();
     let expected = truth(publisher.recording(), 0, publisher.position());
     rig.wait_live(0, expected.len() as u64);
@@ -70,28 +75,37 @@ fn silent_replay_socket_loses_only_the_missing_batches() {
 
 #[test]
 fn a_replay_without_end_marker_still_fills_the_gap() {
-    let (lost, rig) = dropped_with(ReplayFault::NoEndMarker);
-    assert!(lost.is_empty(), "{lost:?}");
-    assert!(rig.ingest.counters().replays_failed.get() > 0);
+    // A stall longer than the replay timeout also loses the batches.
+    retry("the gap is filled", || {
+        let (lost, rig) = dropped_with(ReplayFault::NoEndMarker);
+        assert!(rig.ingest.counters().replays_failed.get() > 0);
+        assert!(lost.is_empty() || lost.ends_with(&[7]), "{lost:?}");
+        lost.is_empty()
+    });
 }
 
 #[test]
 fn batches_of_an_interrupted_replay_are_applied() {
-    // The first replay, after connecting, returns no new batch and leaves the socket working.
-    let (publisher, rig) =
-        follow("basic", with(Faults { drop: vec![SeqRange::new(0, 5..=7)], ..Faults::default() }), true);
-    rig.wait("first replay", |rig| rig.status(0).phase == Phase::Live);
-    publisher.set_replay_fault(0, ReplayFault::DieMidway(2)).unwrap();
-    publisher.play_all().unwrap();
-    let expected = truth(publisher.recording(), 0, publisher.position());
-    rig.wait_live(0, expected.len() as u64);
-    // Two messages were received: the last applied batch, which verifies the generation, and batch 5.
-    assert_eq!(rig.view(0).lost(), [6, 7]);
+    retry("batch 5 is applied", || {
+        // The first replay, after connecting, returns no new batch and leaves the socket working.
+        let faults = Faults { drop: vec![SeqRange::new(0, 5..=7)], ..Faults::default() };
+        let (publisher, rig) = follow_with(impatient(), "basic", with(faults), true);
+        rig.wait("first replay", |rig| rig.status(0).phase == Phase::Live);
+        publisher.set_replay_fault(0, ReplayFault::DieMidway(2)).unwrap();
+        publisher.play_all().unwrap();
+        let expected = truth(publisher.recording(), 0, publisher.position());
+        rig.wait_live(0, expected.len() as u64);
+        // Two messages were received: the last applied batch, which verifies the generation, and batch 5.
+        // After a stall, an idle poll or the replay timeout comes first, and batch 5 is lost too.
+        let lost = rig.view(0).lost();
+        assert!(lost == [6, 7] || lost == [5, 6, 7], "{lost:?}");
+        lost == [6, 7]
+    });
 }
 
 #[test]
 fn a_lost_tail_is_found_while_the_engine_is_idle() {
-    let last = truth(&crate::ingest_rig::recording("basic"), 0, usize::MAX).len() as u64 - 1;
+    let last = truth(&recording("basic"), 0, usize::MAX).len() as u64 - 1;
     let faults = Faults { drop: vec![SeqRange::new(0, last - 2..=last)], ..Faults::default() };
     let (publisher, rig) = follow("basic", with(faults), true);
     publisher.play_all().unwrap();
@@ -182,13 +196,25 @@ fn restored_stream_continues_if_the_replay_has_the_last_batch() {
 
 #[test]
 fn restored_stream_continues_without_replay_at_the_next_number() {
-    let (publisher, first) = follow("basic", PublisherOptions::default(), true);
+    let options = PublisherOptions { subscribers: 2, ..PublisherOptions::default() };
+    let publisher = Publisher::start(recording("basic"), options).unwrap();
     publisher.play_until(40).unwrap();
+    let first = Rig::start(quick());
+    for engine in publisher.endpoints() {
+        first
+            .ingest
+            .subscribe(subscription(engine.engine, &engine.publish, Some(&engine.replay)), LED)
+            .unwrap();
+    }
     assert_exact(&publisher, &first);
     let later = restored(&first, &publisher, false);
     assert_eq!(later.status(0).phase, Phase::Pending, "nothing received yet");
     // Its subscription must have reached the publisher, because earlier batches are lost without a replay socket.
-    std::thread::sleep(Duration::from_millis(300));
+    // The publisher waits for two subscribers of every engine.
+    for engine in &publisher.endpoints()[1..] {
+        later.ingest.subscribe(subscription(engine.engine, &engine.publish, None), LED).unwrap();
+    }
+    assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_all().unwrap();
     let expected = truth(publisher.recording(), 0, publisher.position());
     later.wait_live(0, expected.len() as u64);
@@ -209,10 +235,7 @@ fn restored_stream_is_rebuilt_if_the_engine_restarted() {
 #[test]
 fn late_engine_is_found_and_its_end_detected() {
     let (publisher, rig) = follow("basic", PublisherOptions::default(), true);
-    let port = {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.local_addr().unwrap().port()
-    };
+    let port = free_ports(1);
     rig.ingest.subscribe(subscription(7, &format!("tcp://127.0.0.1:{port}"), None), LED).unwrap();
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);

@@ -1,13 +1,13 @@
 //! An engine in its own process, killed during a replay.
 
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use kvindex_recording::{Faults, Publisher, PublisherOptions, Recording, ReplayFault, SeqRange};
 use kvindex_server::node::TrustState;
 
 use crate::ingest_node::{Follower, checkpoints, free_ports, worker};
 use crate::ingest_rig::recording;
+use crate::patience::PATIENCE;
 
 /// Passes the ports and the run to the child process: `publish replay run`.
 const ARGUMENTS: &str = "KVINDEX_TEST_ENGINE";
@@ -75,7 +75,7 @@ fn engine_process() {
         ..PublisherOptions::default()
     };
     let publisher = Publisher::start(recording_of_run(run), options).unwrap();
-    assert!(publisher.wait_for_subscribers(Duration::from_secs(20)));
+    assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_all().unwrap();
     // Wait until this process or its parent is killed.
     let _ = std::io::stdin().lines().next();

@@ -6,6 +6,7 @@ use kvindex_recording::{Publisher, PublisherOptions};
 
 use crate::ingest_node::free_ports;
 use crate::ingest_rig::{LED, Rig, assert_exact, quick, recording, subscription};
+use crate::patience::PATIENCE;
 
 fn by_name(endpoint: &str) -> String {
     endpoint.replace("127.0.0.1", "localhost")
@@ -21,7 +22,7 @@ fn engines_are_followed_by_host_name_across_restarts() {
         let (publish, replay) = (by_name(&engine.publish), by_name(&engine.replay));
         rig.ingest.subscribe(subscription(engine.engine, &publish, Some(&replay)), LED).unwrap();
     }
-    assert!(publisher.wait_for_subscribers(Duration::from_secs(10)));
+    assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);
 }

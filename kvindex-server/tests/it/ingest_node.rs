@@ -11,6 +11,9 @@ use kvindex_server::config::Config;
 use kvindex_server::node::{Metrics, Node, RegisterError, Trust, TrustState, WorkerOrigin};
 use kvindex_server::{RawStream, RawWorker};
 
+use crate::ingest_rig::REPLAY_TIMEOUT;
+use crate::patience::PATIENCE;
+
 const MODEL: &str = "m";
 
 /// How a prompt is queried.
@@ -40,7 +43,7 @@ pub(crate) struct Follower {
 fn quick() -> Config {
     let mut config = Config::defaults();
     config.ingest.idle_poll = Duration::from_millis(300);
-    config.ingest.replay_timeout = Duration::from_millis(500);
+    config.ingest.replay_timeout = REPLAY_TIMEOUT;
     config
 }
 
@@ -48,7 +51,13 @@ impl Follower {
     /// Starts a node with short timers and without workers. Every engine of the case will be a worker with the engine's
     /// name.
     pub(crate) fn start(header: &Header) -> Self {
-        let config = quick();
+        Self::with_replay_timeout(header, REPLAY_TIMEOUT)
+    }
+
+    /// Like [`Self::start`], with another replay timeout.
+    pub(crate) fn with_replay_timeout(header: &Header, timeout: Duration) -> Self {
+        let mut config = quick();
+        config.ingest.replay_timeout = timeout;
         let node = Arc::new(Node::new(&config, Metrics::new()));
         node.start_ingest(config.ingest).unwrap();
         Self::of(node, header)
@@ -97,7 +106,7 @@ impl Follower {
     }
 
     pub(crate) fn wait(&self, what: &str, condition: impl Fn(&Self) -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + PATIENCE;
         while !condition(self) {
             let trusts: Vec<_> = (0..self.streams.len()).map(|engine| self.trust(engine)).collect();
             assert!(Instant::now() < deadline, "{what}: {trusts:?}");

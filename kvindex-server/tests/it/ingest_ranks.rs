@@ -28,9 +28,8 @@ fn follow(listed: &[u32], publishing: &[u32]) -> (Engine, Follower) {
     let worker = follower.streams[0].worker.clone();
     let streams = listed.iter().map(|rank| StreamId { worker: worker.clone(), dp_rank: DpRank(*rank) });
     follower.streams = streams.collect();
-    // The socket reports only the first subscription.
+    listed.iter().for_each(|_| engine.wait_for_listener());
     (0..listed.len()).for_each(|stream| follower.wait_connected(stream));
-    std::thread::sleep(std::time::Duration::from_millis(200));
     for number in 0..BLOCKS {
         for rank in publishing {
             let at = 4 * number as usize;

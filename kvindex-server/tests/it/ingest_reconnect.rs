@@ -9,7 +9,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::ingest_bad_input::{RawEngine, removed};
+use crate::ingest_node::free_ports;
 use crate::ingest_rig::{LED, Rig, quick, subscription};
+use crate::patience::PATIENCE;
 
 /// How a server handles a connection.
 type Behavior = fn(&mut TcpStream) -> std::io::Result<()>;
@@ -25,7 +27,7 @@ struct Server {
 impl Server {
     /// Starts a server. Connections that `behavior` does not close stay open until the server ends.
     fn start(behavior: Behavior) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = TcpListener::bind(("127.0.0.1", free_ports(1))).unwrap();
         let endpoint = format!("tcp://{}", listener.local_addr().unwrap());
         listener.set_nonblocking(true).unwrap();
         let (served, ended): (Arc<AtomicUsize>, Arc<AtomicBool>) = Default::default();
@@ -150,10 +152,14 @@ fn an_engine_is_followed_after_a_zeromq_socket_of_another_kind() {
         socket.monitor(&ended, i32::from(zmq::SocketEvent::ACCEPTED.to_raw())).unwrap();
         let monitor = context.socket(zmq::PAIR).unwrap();
         monitor.connect(&ended).unwrap();
-        socket.bind("tcp://127.0.0.1:*").unwrap();
+        socket.bind(&format!("tcp://127.0.0.1:{}", free_ports(1))).unwrap();
         let endpoint = socket.get_last_endpoint().unwrap().unwrap();
         rig.ingest.subscribe(subscription(number, &endpoint, None), LED).unwrap();
-        assert_eq!(monitor.poll(zmq::POLLIN, 10_000).unwrap(), 1, "socket {number} has no connection");
+        assert_eq!(
+            monitor.poll(zmq::POLLIN, PATIENCE.as_millis().try_into().unwrap()).unwrap(),
+            1,
+            "socket {number} has no connection"
+        );
         endpoints.push(endpoint);
     }
     // The handshakes may fail within this time or later; the test must pass in both cases.

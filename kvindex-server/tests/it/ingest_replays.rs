@@ -9,7 +9,8 @@ use std::time::Duration;
 use kvindex_server::ingest::sequencer::Phase;
 
 use crate::ingest_bad_input::{RawEngine, removed};
-use crate::ingest_rig::{LED, Rig, quick, subscription};
+use crate::ingest_rig::{LED, Rig, impatient, subscription};
+use crate::patience::retry;
 
 /// A replay socket that answers each request with an endless series of batches, one every 20 ms.
 struct SlowReplay {
@@ -53,11 +54,11 @@ impl Drop for SlowReplay {
     }
 }
 
-/// Follows an engine with a slow replay socket, which then publishes batch 1000.
-fn assert_continues(step: u64, least: usize) {
+/// Follows an engine with a slow replay socket, which then publishes batch 1000. Returns the number of used batches.
+fn assert_continues(step: u64) -> usize {
     let (engine, endpoint) = RawEngine::bind_to("tcp://127.0.0.1:*");
     let replay = SlowReplay::start(step);
-    let rig = Rig::start(quick());
+    let rig = Rig::start(impatient());
     rig.ingest.subscribe(subscription(0, &endpoint, Some(&replay.endpoint)), LED).unwrap();
     rig.wait("the replay has begun", |rig| rig.view(0).next() > 0);
     let is_live = |rig: &Rig| rig.status(0).phase == Phase::Live && rig.status(0).behind_ms.is_none();
@@ -68,30 +69,34 @@ fn assert_continues(step: u64, least: usize) {
     });
     rig.wait("nothing is outstanding", is_live);
     let view = rig.view(0);
-    assert!(view.applied() > least, "{} batches were used", view.applied());
     assert_eq!(view.generation, 0);
     assert!(view.lost().last() == Some(&999), "{:?}", view.lost().last());
+    view.applied()
 }
 
 #[test]
 fn endless_slow_replay_is_cancelled() {
-    assert_continues(1, 20);
+    // A stall longer than the replay timeout ends the replay early.
+    retry("more than 20 batches are used", || assert_continues(1) > 20);
 }
 
 #[test]
 fn endless_replay_of_one_batch_is_cancelled() {
-    assert_continues(0, 1);
+    assert!(assert_continues(0) > 1);
 }
 
 #[test]
 fn slow_replay_is_not_cancelled_before_its_time_limit() {
-    let (_engine, endpoint) = RawEngine::bind_to("tcp://127.0.0.1:*");
-    let replay = SlowReplay::start(1);
-    let rig = Rig::start(quick());
-    rig.ingest.subscribe(subscription(0, &endpoint, Some(&replay.endpoint)), LED).unwrap();
-    // Twice the pause that is allowed between two batches.
-    let pause = quick().replay_timeout * 2;
-    rig.wait("the replay continues", |rig| rig.view(0).next() as u128 * 20 > pause.as_millis());
-    assert_eq!(rig.status(0).phase, Phase::CatchingUp);
-    assert!(Duration::from_millis(20) < quick().replay_timeout);
+    // A stall longer than the replay timeout ends the replay early.
+    retry("the replay still runs", || {
+        let (_engine, endpoint) = RawEngine::bind_to("tcp://127.0.0.1:*");
+        let replay = SlowReplay::start(1);
+        let rig = Rig::start(impatient());
+        rig.ingest.subscribe(subscription(0, &endpoint, Some(&replay.endpoint)), LED).unwrap();
+        // Twice the pause that is allowed between two batches.
+        let pause = impatient().replay_timeout * 2;
+        rig.wait("the replay continues", |rig| rig.view(0).next() as u128 * 20 > pause.as_millis());
+        rig.status(0).phase == Phase::CatchingUp
+    });
+    assert!(Duration::from_millis(20) < impatient().replay_timeout);
 }

@@ -15,19 +15,31 @@ use kvindex_server::ingest::{
 };
 use parking_lot::Mutex;
 
+use crate::patience::PATIENCE;
+
 /// Leads the stream from the start, with an index that has nothing of it.
 pub(crate) const LED: StartMode = StartMode::Led(None);
 
 /// The registration for which every stream here is followed.
 pub(crate) const REGISTRATION: Registration = Registration(7);
 
-/// Returns a configuration with short timers, so that tests with idle or silent sockets are fast.
+/// Replay timeout that is longer than a stall of the engine's thread.
+pub(crate) const REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Replay timeout of tests that wait for it to expire.
+pub(crate) const SHORT_REPLAY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns a configuration with a short idle poll, so that tests with idle sockets are fast.
 pub(crate) fn quick() -> IngestConfig {
     IngestConfig {
         idle_poll: Duration::from_millis(300),
-        replay_timeout: Duration::from_millis(500),
+        replay_timeout: REPLAY_TIMEOUT,
         ..IngestConfig::default()
     }
+}
+
+/// Like [`quick`], with a short replay timeout for faulty replay sockets.
+pub(crate) fn impatient() -> IngestConfig {
+    IngestConfig { replay_timeout: SHORT_REPLAY_TIMEOUT, ..quick() }
 }
 
 pub(crate) fn stream_id(number: u32) -> StreamId {
@@ -136,7 +148,7 @@ impl Rig {
     }
 
     pub(crate) fn wait(&self, what: &str, condition: impl Fn(&Self) -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + PATIENCE;
         while !condition(self) {
             let streams = self.ingest.statuses();
             assert!(Instant::now() < deadline, "{what}: {streams:?} {:?}", self.ingest.counters());
@@ -164,13 +176,23 @@ pub(crate) fn recording(case: &str) -> Recording {
 
 /// Starts recorded engines and follows them, with or without their replay sockets. Returns when all are connected.
 pub(crate) fn follow(case: &str, options: PublisherOptions, with_replay: bool) -> (Publisher, Rig) {
+    follow_with(quick(), case, options, with_replay)
+}
+
+/// Like [`follow`], with another configuration.
+pub(crate) fn follow_with(
+    config: IngestConfig,
+    case: &str,
+    options: PublisherOptions,
+    with_replay: bool,
+) -> (Publisher, Rig) {
     let publisher = Publisher::start(recording(case), options).unwrap();
-    let rig = Rig::start(quick());
+    let rig = Rig::start(config);
     for engine in publisher.endpoints() {
         let replay = with_replay.then_some(engine.replay.as_str());
         rig.ingest.subscribe(subscription(engine.engine, &engine.publish, replay), LED).unwrap();
     }
-    assert!(publisher.wait_for_subscribers(Duration::from_secs(10)));
+    assert!(publisher.wait_for_subscribers(PATIENCE));
     for engine in publisher.endpoints() {
         rig.wait("connected", |rig| rig.is_connected(engine.engine));
     }

@@ -15,6 +15,7 @@ use kvindex_server::ingest::{
 use parking_lot::Mutex;
 
 use crate::ingest_rig::{REGISTRATION, View, quick, recording, stream_id, subscription, truth};
+use crate::patience::{PATIENCE, retry};
 
 /// Arguments of a sink call.
 type Call = (Vec<Command>, SinkCompletion);
@@ -87,7 +88,7 @@ impl Fleet {
         }
         let services = (0..services).map(|_| Self::service(&publisher, &shared, with_replay)).collect();
         let fleet = Self { publisher, shared, services };
-        assert!(fleet.publisher.wait_for_subscribers(Duration::from_secs(10)));
+        assert!(fleet.publisher.wait_for_subscribers(PATIENCE));
         fleet.wait("connected", |fleet| {
             fleet.engines().all(|n| (0..fleet.services.len()).all(|s| fleet.status(s, n).connected))
         });
@@ -132,7 +133,7 @@ impl Fleet {
     }
 
     fn wait(&self, what: &str, condition: impl Fn(&Self) -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + PATIENCE;
         while !condition(self) {
             let states: Vec<_> = self.services.iter().map(|service| service.statuses()).collect();
             assert!(Instant::now() < deadline, "{what}: {states:?}");
@@ -261,17 +262,20 @@ fn standby_takes_over_from_a_stopped_service_without_loss() {
 #[test]
 fn commands_rejected_by_the_sink_are_sent_again() {
     for with_replay in [false, true] {
-        let fleet = Fleet::start("conv-a", slowly(), 1, with_replay);
-        fleet.lead_all(0);
-        let mut fell_back = 0;
-        fleet.play(|round| {
-            fell_back += fleet.lead_again(0);
-            fleet.shared.refusals.store(round % 3, Ordering::Relaxed);
+        // A stalled sink gets fewer calls, so it rejects fewer.
+        retry("more than 10 streams fall back", || {
+            let fleet = Fleet::start("conv-a", slowly(), 1, with_replay);
+            fleet.lead_all(0);
+            let mut fell_back = 0;
+            fleet.play(|round| {
+                fell_back += fleet.lead_again(0);
+                fleet.shared.refusals.store(round % 3, Ordering::Relaxed);
+            });
+            fleet.shared.refusals.store(0, Ordering::Relaxed);
+            fleet.assert_exact(0);
+            fleet.assert_generations_follow_restarts();
+            fell_back > 10
         });
-        fleet.shared.refusals.store(0, Ordering::Relaxed);
-        fleet.assert_exact(0);
-        assert!(fell_back > 10, "{fell_back} streams fell back");
-        fleet.assert_generations_follow_restarts();
     }
 }
 

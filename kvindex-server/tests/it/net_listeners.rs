@@ -2,15 +2,16 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use kvindex_server::{App, Listeners};
 
 use crate::api_server::{Server, config};
+use crate::patience::PATIENCE;
 
 fn get(address: SocketAddr, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
     let mut answer = String::new();
     // A connection that is closed at once gives an empty response.
@@ -54,7 +55,7 @@ async fn metrics_listener_answers_when_public_connections_are_exhausted() {
     // The rig's own client uses one connection.
     let public = server.running.local_addr();
     let kept: Vec<_> = (0..2).map(|_| TcpStream::connect(public).unwrap()).collect();
-    let deadline = Instant::now() + Duration::from_secs(5);
+    let deadline = Instant::now() + PATIENCE;
     let metrics = server.running.metrics_addr().unwrap();
     while !get(metrics, "/metrics").contains("kvindex_connections{listener=\"public\"} 3") {
         assert!(Instant::now() < deadline, "{}", get(metrics, "/metrics"));

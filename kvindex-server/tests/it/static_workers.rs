@@ -11,6 +11,7 @@ use crate::api_server::{Server, config};
 use crate::cluster_rig::Rig;
 use crate::discovery_rig::until;
 use crate::ingest_node::free_ports;
+use crate::patience::polls;
 
 fn worker(id: &str, endpoint: &str) -> WorkerDefinition {
     let (worker_id, model, endpoint) = (id.into(), "llama".into(), endpoint.into());
@@ -37,7 +38,7 @@ fn known(running: &RunningApp) -> Vec<String> {
 /// Waits until this many worker changes are waiting to be retried.
 async fn until_waiting(server: &Server, change: &str, count: usize) {
     let line = format!("kvindex_workers_waiting{{change=\"{change}\"}} {count}");
-    for _ in 0..1000 {
+    for _ in 0..polls(20) {
         let (_, metrics) = server.http("GET", "/metrics", "").await;
         if metrics.lines().any(|found| found == line) {
             return;

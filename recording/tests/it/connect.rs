@@ -17,10 +17,10 @@ fn bound(context: &Context) -> (Socket, String) {
     (socket, endpoint)
 }
 
-/// Receives until no more messages arrive. Returns their seqs.
-fn seqs(socket: &Socket) -> Vec<u64> {
+/// Waits for `count` messages, then receives until no more arrive. Returns their seqs.
+fn seqs(socket: &Socket, count: usize) -> Vec<u64> {
     let mut seqs = Vec::new();
-    while socket.poll(POLLIN, 400).unwrap() > 0 {
+    while socket.poll(POLLIN, if seqs.len() < count { 60_000 } else { 400 }).unwrap() > 0 {
         let frames = socket.recv_multipart(0).unwrap();
         seqs.push(u64::from_be_bytes(frames[1].as_slice().try_into().unwrap()));
     }
@@ -51,12 +51,12 @@ fn connecting_engine_publishes_before_and_after_a_restart() {
     let publisher = Publisher::start(recording("dup"), to(&endpoint)).unwrap();
     assert_eq!(publisher.endpoints()[0].publish, endpoint);
     assert!(publisher.endpoints()[0].replay.starts_with("tcp://127.0.0.1:"), "the replay socket binds");
-    assert!(while_polling(&subscriber, || publisher.wait_for_subscribers(Duration::from_secs(10))));
+    assert!(while_polling(&subscriber, || publisher.wait_for_subscribers(Duration::from_secs(60))));
     publisher.play_until(5).unwrap();
-    assert_eq!(seqs(&subscriber), [0, 1, 2, 3, 4]);
+    assert_eq!(seqs(&subscriber, 5), [0, 1, 2, 3, 4]);
     while_polling(&subscriber, || publisher.restart(0)).unwrap();
     publisher.play_until(6).unwrap();
-    assert_eq!(seqs(&subscriber), [0, 1, 2, 3, 4, 5]);
+    assert_eq!(seqs(&subscriber, 6), [0, 1, 2, 3, 4, 5]);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn messages_are_lost_until_a_subscriber_binds() {
     while late.bind(&endpoint).is_err() {
         std::thread::yield_now(); // the OS frees the port with a delay
     }
-    assert!(while_polling(&late, || publisher.wait_for_subscribers(Duration::from_secs(10))));
+    assert!(while_polling(&late, || publisher.wait_for_subscribers(Duration::from_secs(60))));
     publisher.play_until(5).unwrap();
-    assert_eq!(seqs(&late), [3, 4]);
+    assert_eq!(seqs(&late, 2), [3, 4]);
 }

@@ -21,7 +21,7 @@ fn play(name: &str, options: PublisherOptions) -> (Received, PublisherStats, Vec
     };
     let publisher = Publisher::start(recording(name), options).unwrap();
     let mut subscriber = Subscriber::connect(&publisher, frames);
-    let end = subscriber.while_playing(|| publisher.play_all());
+    let end = subscriber.while_playing(&publisher, || publisher.play_all());
     assert_eq!(end, publisher.recording().records.len());
     assert_eq!(publisher.position(), end);
     let received = subscriber.received;
@@ -129,14 +129,14 @@ fn requested_restart_keeps_ports_and_continues_with_next_play() {
     let publisher = Publisher::start(recording("basic"), with(Faults::default())).unwrap();
     let endpoints = publisher.endpoints().to_vec();
     let mut subscriber = Subscriber::connect(&publisher, 3);
-    subscriber.while_playing(|| publisher.play_until(60));
-    subscriber.while_playing(|| publisher.restart(1).map(|()| 0));
+    subscriber.while_playing(&publisher, || publisher.play_until(60));
+    subscriber.while_playing(&publisher, || publisher.restart(1).map(|()| 0));
     assert_eq!(subscriber.received.restarts, 0, "nothing is published before the next play");
     // Plays no new records, but publishes the restarted engine's generation again.
-    assert_eq!(subscriber.while_playing(|| publisher.play_until(60)), 60);
+    assert_eq!(subscriber.while_playing(&publisher, || publisher.play_until(60)), 60);
     assert_eq!(subscriber.received.restarts, 1);
     assert_eq!(subscriber.received.generations, last_generations(publisher.recording(), 60));
-    subscriber.while_playing(|| publisher.play_all());
+    subscriber.while_playing(&publisher, || publisher.play_all());
     assert_eq!(subscriber.received.generations, last_generations(publisher.recording(), 112));
     assert_eq!(publisher.endpoints(), endpoints);
     assert!(matches!(publisher.restart(9), Err(PublisherError::UnknownEngine { engine: 9, engines: 2 })));
@@ -148,7 +148,7 @@ fn play_until_stops_at_every_checkpoint() {
     let mut subscriber = Subscriber::connect(&publisher, 3);
     for checkpoint in Truth::open(&case("dup")).unwrap().step_by(12) {
         let checkpoint = checkpoint.unwrap();
-        let at = subscriber.while_playing(|| publisher.play_until(checkpoint.pos));
+        let at = subscriber.while_playing(&publisher, || publisher.play_until(checkpoint.pos));
         assert_eq!((at, publisher.position()), (checkpoint.pos, checkpoint.pos));
         let next: Vec<u64> = subscriber.received.generations.iter().map(|l| l.len() as u64).collect();
         assert_eq!(next, checkpoint.next_seq);
@@ -198,7 +198,7 @@ fn stop_interrupts_a_slow_play() {
     });
     assert!(matches!(publisher.play_all(), Err(PublisherError::Stopped)));
     publisher.stop().unwrap();
-    assert!(start.elapsed() < Duration::from_secs(20));
+    assert!(start.elapsed() < Duration::from_secs(60));
 }
 
 #[test]

@@ -9,8 +9,10 @@ use zmq::{Context, POLLIN, Socket, SocketType};
 
 /// After this time without a message, no more are expected on loopback.
 const QUIET: Duration = Duration::from_millis(400);
+/// Replaces [`QUIET`] while published messages are missing. A restart may have discarded them.
+const QUIET_IF_MISSING: Duration = Duration::from_secs(10);
 /// Timeout for one message of a replay.
-const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Messages of one generation of an engine, by seq.
 pub(crate) type Generation = BTreeMap<u64, Vec<u8>>;
@@ -29,6 +31,8 @@ pub(crate) struct Subscriber {
     sockets: Vec<Socket>,
     endpoints: Vec<EngineEndpoints>,
     replay_frames: usize,
+    /// Number of messages received on the SUB sockets.
+    taken: u64,
     pub(crate) received: Received,
 }
 
@@ -49,13 +53,14 @@ impl Subscriber {
                 socket
             })
             .collect();
-        assert!(publisher.wait_for_subscribers(Duration::from_secs(10)));
+        assert!(publisher.wait_for_subscribers(Duration::from_secs(60)));
         let n = endpoints.len();
         Self {
             context,
             sockets,
             endpoints,
             replay_frames,
+            taken: 0,
             received: Received {
                 generations: vec![Generation::new(); n],
                 last: vec![None; n],
@@ -67,6 +72,7 @@ impl Subscriber {
     /// Receives while `play` runs in another thread, and then until no more messages arrive.
     pub(crate) fn while_playing(
         &mut self,
+        publisher: &Publisher,
         play: impl FnOnce() -> Result<usize, PublisherError> + Send,
     ) -> usize {
         thread::scope(|scope| {
@@ -82,7 +88,9 @@ impl Subscriber {
                 }
                 if !ready.is_empty() || !playing.is_finished() {
                     quiet_since = Instant::now();
-                } else if quiet_since.elapsed() > QUIET {
+                } else if quiet_since.elapsed() > QUIET_IF_MISSING
+                    || (quiet_since.elapsed() > QUIET && self.taken >= publisher.stats().published)
+                {
                     break;
                 }
             }
@@ -92,6 +100,7 @@ impl Subscriber {
 
     fn take(&mut self, engine: usize) {
         let frames = self.sockets[engine].recv_multipart(0).unwrap();
+        self.taken += 1;
         let [topic, seq, payload] = <[Vec<u8>; 3]>::try_from(frames).unwrap();
         assert_eq!(topic, self.endpoints[engine].topic.as_bytes());
         let seq = u64::from_be_bytes(seq.try_into().unwrap());

@@ -45,7 +45,7 @@ impl Storage {
 
     /// Opens a store again after its handles were dropped. Retries until the old one has completed its queued requests.
     async fn open_once_free(&self) -> LogStore {
-        for _ in 0..2000 {
+        for _ in 0..12_000 {
             match self.backend() {
                 Ok(backend) => return LogStore::start(backend, self.durability),
                 Err(error) => assert!(error.to_string().contains("another process"), "{error}"),

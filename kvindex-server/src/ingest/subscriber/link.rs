@@ -301,7 +301,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(5);
+    const PATIENCE: Duration = Duration::from_secs(60);
 
     /// Returns a publisher with a context of its own, and its endpoint. Dropping the context closes its connections at
     /// once.

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 use super::rig::{ALL, Guarded, Refusal, WAYS, Way, query, token};
+use crate::patience::polls;
 
 fn question() -> Value {
     json!({"prompt": {"model": "llama", "token_ids": [1, 2, 3]}})
@@ -121,17 +122,20 @@ async fn tokens_of_one_tenant_share_its_rate_limit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_rejects_stream_queries_without_closing_the_stream() {
-    let node = Guarded::start(&token("t", "read", "*", "queries_per_s = 1\nburst = 2")).await;
     let prompt = v1::Prompt { model: "llama".into(), token_ids: vec![1], ..v1::Prompt::default() };
     let request = v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() };
     let ask = |id| v1::MatchStreamRequest { id, request: Some(request.clone()), timeout_ms: 0 };
-    let mut client = query(node.channel().await, "t");
-    let questions = tokio_stream::iter((0..4).map(ask).collect::<Vec<_>>());
-    let mut answers = client.match_stream(questions).await.unwrap().into_inner();
-    let mut limited = Vec::new();
-    while let Some(answer) = answers.message().await.unwrap() {
-        limited.push(answer.error.map(|error| (error.code, error.message.contains("retry after"))));
-    }
+    let limited = without_refill(&token("t", "read", "*", "queries_per_s = 1\nburst = 2"), async |node| {
+        let mut client = query(node.channel().await, "t");
+        let questions = tokio_stream::iter((0..4).map(ask).collect::<Vec<_>>());
+        let mut answers = client.match_stream(questions).await.unwrap().into_inner();
+        let mut limited = Vec::new();
+        while let Some(answer) = answers.message().await.unwrap() {
+            limited.push(answer.error.map(|error| (error.code, error.message.contains("retry after"))));
+        }
+        limited
+    })
+    .await;
     let refused = Some(("resource_exhausted".to_owned(), true));
     assert_eq!(limited, [None, None, refused.clone(), refused]);
 }
@@ -176,7 +180,7 @@ async fn tenant_limits_apply_to_workers_and_streams() {
             if again.is_ok() {
                 break;
             }
-            assert!(attempt < 100, "{again:?}");
+            assert!(attempt < polls(20), "{again:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

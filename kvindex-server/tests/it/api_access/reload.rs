@@ -4,9 +4,7 @@ use serde_json::json;
 use std::time::Duration;
 
 use super::rig::{ALL, Guarded, Way, token};
-
-/// Number of polls; the node checks the file every two seconds.
-const SOON: u64 = 100;
+use crate::patience::polls;
 
 async fn until<T: PartialEq + std::fmt::Debug>(wanted: T, mut look: impl AsyncFnMut() -> T) {
     for attempt in 0.. {
@@ -14,7 +12,7 @@ async fn until<T: PartialEq + std::fmt::Debug>(wanted: T, mut look: impl AsyncFn
         if found == wanted {
             return;
         }
-        assert!(attempt < SOON, "{found:?} is not {wanted:?}");
+        assert!(attempt < polls(100), "{found:?} is not {wanted:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

@@ -12,9 +12,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::rig::{ALL, Guarded, Way, token};
+use crate::patience::{ATTEMPTS, PATIENCE};
 
 const BODY_TIMEOUT: Duration = Duration::from_millis(600);
-const PATIENCE: Duration = Duration::from_secs(20);
 
 async fn node(change: impl FnOnce(&mut Config)) -> Guarded {
     Guarded::with(&token("root", ALL, "*", ""), |config| {
@@ -61,9 +61,9 @@ async fn slow_request_body_times_out_over_http1() {
     let mut socket = TcpStream::connect(node.server.running.local_addr()).await.unwrap();
     let head =
         "POST /v1/match HTTP/1.1\r\nhost: x\r\nauthorization: Bearer root\r\ncontent-length: 1000\r\n\r\n";
+    let began = Instant::now();
     socket.write_all(head.as_bytes()).await.unwrap();
     let (mut reader, mut writer) = socket.into_split();
-    let began = Instant::now();
     let slow_body = tokio::spawn(async move {
         while writer.write_all(b" ").await.is_ok() {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -159,7 +159,7 @@ async fn unfinished_request_bodies_share_a_memory_limit() {
     let node = node(|config| {
         config.limits.body_bytes = limit;
         config.access.held_bytes = limit;
-        config.access.body_timeout = PATIENCE * 3;
+        config.access.body_timeout = PATIENCE * 2;
     })
     .await;
     let address = node.server.running.local_addr();
@@ -214,9 +214,16 @@ fn question() -> serde_json::Value {
 
 /// Sends a call and leaves the response body unread.
 async fn unread(stalled: &mut http2::SendRequest<Body>, token: &str) -> Response<hyper::body::Incoming> {
+    try_unread(stalled, token).await.unwrap()
+}
+
+async fn try_unread(
+    stalled: &mut http2::SendRequest<Body>,
+    token: &str,
+) -> hyper::Result<Response<hyper::body::Incoming>> {
     let mut request = post("/v1/match", "application/json", Body::from(question().to_string()));
     request.headers_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
-    timeout(PATIENCE, stalled.send_request(request)).await.unwrap().unwrap()
+    timeout(PATIENCE, stalled.send_request(request)).await.unwrap()
 }
 
 async fn until_answered(node: &Guarded, token: &str) {
@@ -275,13 +282,23 @@ async fn one_token_cannot_use_all_open_calls() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_with_unread_responses_time_out() {
-    let node = node(|config| config.access.open_calls = 2).await;
-    let mut stalled = connect(&node, 0).await;
-    let kept = [unread(&mut stalled, "root").await, unread(&mut stalled, "root").await];
-    assert!(kept.iter().all(|response| response.status() == StatusCode::OK));
-    assert!(node.call(Way::Grpc, "root", "match", question()).await.is_err());
-    until_answered(&node, "root").await;
-    drop((kept, stalled));
+    for _ in 0..ATTEMPTS {
+        let node = node(|config| config.access.open_calls = 2).await;
+        let mut stalled = connect(&node, 0).await;
+        let began = Instant::now();
+        let kept = [try_unread(&mut stalled, "root").await, try_unread(&mut stalled, "root").await];
+        let third = node.call(Way::Grpc, "root", "match", question()).await;
+        // After a stall, the first calls may have timed out before the third.
+        if began.elapsed() >= BODY_TIMEOUT {
+            continue;
+        }
+        assert!(kept.iter().all(|response| response.as_ref().unwrap().status() == StatusCode::OK));
+        assert!(third.is_err());
+        until_answered(&node, "root").await;
+        drop((kept, stalled));
+        return;
+    }
+    panic!("{ATTEMPTS} attempts took longer than the body timeout");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,6 +8,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use super::rig::{ALL, Guarded, Way, query, token};
+use crate::patience::PATIENCE;
 
 fn tokens() -> String {
     [
@@ -44,7 +45,7 @@ async fn received(
 ) -> Vec<(String, String)> {
     let mut events: Vec<(String, String)> = Vec::new();
     while !events.last().is_some_and(|last| last.0 == kind && last.1.starts_with(worker)) {
-        let event = timeout(Duration::from_secs(60), changes.message()).await.expect(kind).unwrap().unwrap();
+        let event = timeout(PATIENCE, changes.message()).await.expect(kind).unwrap().unwrap();
         events.push((event.kind, event.worker_id));
     }
     events
@@ -142,13 +143,12 @@ async fn removing_a_token_ends_only_its_streams() {
     let mut client = query(node.channel().await, "a");
     let mut answers = client.match_stream(tokio_stream::pending()).await.unwrap().into_inner();
     node.file.write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
-    let soon = Duration::from_secs(60);
-    let ended = timeout(soon, of_a.message()).await.unwrap().unwrap_err();
+    let ended = timeout(PATIENCE, of_a.message()).await.unwrap().unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
-    let ended = timeout(soon, answers.message()).await.unwrap().unwrap_err();
+    let ended = timeout(PATIENCE, answers.message()).await.unwrap().unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
     register(&node, "b", "b/w").await;
-    let event = timeout(soon, of_b.message()).await.unwrap().unwrap().unwrap();
+    let event = timeout(PATIENCE, of_b.message()).await.unwrap().unwrap().unwrap();
     assert_eq!(event.kind, "registered");
 }
 
@@ -160,10 +160,10 @@ async fn a_stream_ends_when_its_token_expires_or_loses_the_right() {
     let node = Guarded::start(&file).await;
     let mut brief = watch(&node, "brief", v1::WatchRequest::default()).await;
     let mut of_root = watch(&node, "root", v1::WatchRequest::default()).await;
-    let ended = timeout(Duration::from_secs(60), brief.message()).await.unwrap().unwrap_err();
+    let ended = timeout(PATIENCE, brief.message()).await.unwrap().unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
     node.file.write(&token("root", "admin", "*", ""));
-    let ended = timeout(Duration::from_secs(60), of_root.message()).await.unwrap().unwrap_err();
+    let ended = timeout(PATIENCE, of_root.message()).await.unwrap().unwrap_err();
     assert_eq!(ended.code(), Code::PermissionDenied, "{ended}");
 }
 
@@ -181,7 +181,7 @@ async fn unread_stream_ends_when_its_token_is_removed() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(open().await.unwrap_err().code(), Code::ResourceExhausted);
     node.file.write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
-    let freed = timeout(Duration::from_secs(60), async {
+    let freed = timeout(PATIENCE, async {
         while open().await.is_err() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -205,6 +205,6 @@ async fn http_watch_reports_only_permitted_tenants() {
     let first = tokio::task::spawn_blocking(move || {
         lines.find_map(|line| line.unwrap().strip_prefix("data: ").map(str::to_owned)).unwrap()
     });
-    let first = timeout(Duration::from_secs(60), first).await.unwrap().unwrap();
+    let first = timeout(PATIENCE, first).await.unwrap().unwrap();
     assert!(first.contains("\"a/w\"") && !first.contains("b/w"), "{first}");
 }

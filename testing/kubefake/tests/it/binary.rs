@@ -5,7 +5,7 @@ use kube::api::{Api, ListParams};
 use kube::config::{Config, KubeConfigOptions, Kubeconfig};
 use kube::{Client, ResourceExt};
 use std::io::{BufRead, BufReader};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -29,6 +29,13 @@ fn manifest(pods: &[(&str, u32)]) -> String {
     pods.iter().map(one).collect()
 }
 
+/// Replaces a file in one step, so that the server never reads it half written.
+fn replace(path: &Path, text: impl AsRef<[u8]>) {
+    let next = path.with_extension("next");
+    std::fs::write(&next, text).unwrap();
+    std::fs::rename(next, path).unwrap();
+}
+
 /// Returns the name and container id of each pod.
 async fn pods(api: &Api<Pod>) -> Vec<(String, String)> {
     let listed = api.list(&ListParams::default()).await.unwrap();
@@ -46,7 +53,7 @@ async fn until(api: &Api<Pod>, names: &[&str]) -> Vec<(String, String)> {
         if found.iter().map(|(name, _)| name.as_str()).eq(names.iter().copied()) {
             return found;
         }
-        assert!(round < 100, "{found:?}, not {names:?}");
+        assert!(round < 600, "{found:?}, not {names:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     unreachable!()
@@ -56,7 +63,7 @@ async fn until(api: &Api<Pod>, names: &[&str]) -> Vec<(String, String)> {
 async fn changes_of_the_manifest_are_served() {
     let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let (file, kubeconfig) = (folder.join("pods.yaml"), folder.join("kubefake.kubeconfig"));
-    std::fs::write(&file, manifest(&[("a", 0), ("b", 0)])).unwrap();
+    replace(&file, manifest(&[("a", 0), ("b", 0)]));
     let mut command = Command::new(env!("CARGO_BIN_EXE_kubefake"));
     command.arg("--manifest").arg(&file).arg("--kubeconfig").arg(&kubeconfig).stdout(Stdio::piped());
     let mut running = Running(command.spawn().unwrap());
@@ -68,10 +75,10 @@ async fn changes_of_the_manifest_are_served() {
     let api: Api<Pod> = Api::default_namespaced(Client::try_from(config).unwrap());
     let before = until(&api, &["a", "b"]).await;
     // An invalid file changes nothing. Then one container restarts, one pod is removed and one is added.
-    std::fs::write(&file, "kind: [").unwrap();
+    replace(&file, "kind: [");
     tokio::time::sleep(Duration::from_millis(600)).await;
     until(&api, &["a", "b"]).await;
-    std::fs::write(&file, manifest(&[("b", 1), ("c", 0)])).unwrap();
+    replace(&file, manifest(&[("b", 1), ("c", 0)]));
     let after = until(&api, &["b", "c"]).await;
     assert_ne!(before[1].1, after[0].1, "a new container id");
 }

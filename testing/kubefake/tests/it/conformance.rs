@@ -120,7 +120,7 @@ async fn watch_ends_with_a_bookmark_after_its_timeout() {
     // Not selected by this watch, but increases the version.
     rig.create_as("other", &json!({"metadata": {"labels": {"run": "other"}}})).await;
     let events = events.map(Result::unwrap).collect::<Vec<_>>();
-    let events = tokio::time::timeout(Duration::from_secs(15), events).await.unwrap();
+    let events = tokio::time::timeout(Duration::from_secs(60), events).await.unwrap();
     let bookmarked = |event: &WatchEvent<Pod>| match event {
         WatchEvent::Bookmark(bookmark) => bookmark.metadata.resource_version.parse::<u64>().unwrap(),
         event => panic!("{event:?}"),
@@ -241,7 +241,7 @@ async fn endpoint_slices_contain_the_pods_of_a_service() {
             assert_eq!(all, 1, "{listed:?}");
             return;
         }
-        assert!(round < 100, "{listed:?}");
+        assert!(round < 600, "{listed:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

@@ -5,18 +5,22 @@ use kube::api::{Api, DeleteParams, ListParams, WatchParams};
 use kube::runtime::watcher;
 use kubefake::{Access, Key, Resource};
 use serde_json::json;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::rig::{Rig, Watched};
 
 /// Starts a watch that has received pod `a`.
 async fn watching() -> (Rig, Watched) {
-    let rig = Rig::fake().await;
+    let mut rig = Rig::fake().await;
     rig.create("a").await;
     let mut watch = rig.watch(watcher::Config::default().labels(&rig.selector()));
     assert_eq!(watch.take(3).await, ["begin", "listed a", "whole"]);
     // The list is complete before the watch is open.
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    let (listed, began) = (rig.the_fake().requests(), Instant::now());
+    while rig.the_fake().requests() == listed {
+        assert!(began.elapsed() < Duration::from_secs(60), "the watch is not opened");
+        assert!(watch.is_quiet(Duration::from_millis(20)).await);
+    }
     let quiet = watch.is_quiet(Duration::from_millis(200)).await;
     assert!(quiet);
     (rig, watch)
@@ -90,7 +94,7 @@ async fn bookmarks_contain_the_current_version() {
     let mut rig = Rig::fake().await;
     rig.create("a").await;
     rig.the_fake().fail(|faults| faults.bookmark_every = Duration::from_millis(50));
-    let params = WatchParams::default().labels("none=none").timeout(5);
+    let params = WatchParams::default().labels("none=none").timeout(60);
     let mut events = Box::pin(rig.pods().watch(&params, "0").await.unwrap());
     let bookmark = futures_util::StreamExt::next(&mut events).await.unwrap().unwrap();
     let kube::api::WatchEvent::Bookmark(bookmark) = bookmark else { panic!("{bookmark:?}") };
@@ -127,13 +131,27 @@ async fn deleted_pod_terminates_for_its_grace_period() {
     let mut rig = Rig::fake().await;
     let key = Key::new(Resource::Pods, "test", "p");
     let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "ports": []}]}});
-    rig.the_fake().run(&key, &pod);
-    let running = rig.pods().get("p").await.unwrap();
-    let status = running.status.unwrap();
-    assert!(status.container_statuses.unwrap()[0].state.as_ref().unwrap().running.is_some());
-    rig.pods().delete("p", &DeleteParams::default().grace_period(1)).await.unwrap();
-    let terminating = rig.pods().get("p").await.unwrap();
+    let grace = Duration::from_secs(1);
+    let terminating = loop {
+        rig.the_fake().run(&key, &pod);
+        let running = rig.pods().get("p").await.unwrap();
+        let status = running.status.unwrap();
+        assert!(status.container_statuses.unwrap()[0].state.as_ref().unwrap().running.is_some());
+        let began = Instant::now();
+        rig.pods().delete("p", &DeleteParams::default().grace_period(1)).await.unwrap();
+        match rig.pods().get("p").await {
+            Ok(terminating) => break terminating,
+            // Repeat if a stall took the whole grace period.
+            Err(error) => assert!(began.elapsed() >= grace, "{error}"),
+        }
+    };
     assert!(terminating.metadata.deletion_timestamp.is_some());
-    tokio::time::sleep(Duration::from_millis(1500)).await;
-    assert!(rig.pods().get("p").await.is_err());
+    // Counts rounds, so that a stall uses up no patience. The default grace period of 30 s would exceed them.
+    for round in 0.. {
+        if rig.pods().get("p").await.is_err() {
+            break;
+        }
+        assert!(round < 50, "the pod is not removed");
+        tokio::time::sleep(grace / 10).await;
+    }
 }
