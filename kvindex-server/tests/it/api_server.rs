@@ -18,6 +18,7 @@ pub(crate) struct Server {
 
 /// Returns the default configuration with one change.
 pub(crate) fn config(change: impl FnOnce(&mut Config)) -> Config {
+    crate::raise_open_file_limit();
     let mut config = Config::defaults();
     config.drain = std::time::Duration::from_secs(5);
     change(&mut config);

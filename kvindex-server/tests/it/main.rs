@@ -61,3 +61,10 @@ mod net_listeners;
 mod patience;
 mod recorded_engines;
 mod static_workers;
+
+/// Raises the soft limit of open files to the hard one, as the binary does. The tests need more than the usual 1,024.
+fn raise_open_file_limit() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+}
