@@ -32,6 +32,7 @@
 mod baseline;
 mod container;
 mod header;
+mod port;
 mod publisher;
 mod tokens;
 mod truth;
@@ -39,6 +40,7 @@ mod truth;
 pub use baseline::{Baseline, BaselineCounts};
 pub use container::{Record, Recording, RecordingError};
 pub use header::{EngineHeader, EngineKind, GroupHeader, Header, Version};
+pub use port::ReservedPort;
 pub use publisher::{
     EngineEndpoints, Faults, Pace, Publisher, PublisherError, PublisherOptions, PublisherStats, ReplayFault,
     ReplayFrames, SeqRange,

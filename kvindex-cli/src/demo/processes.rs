@@ -1,7 +1,7 @@
 //! The demo's cluster: child processes of this program on loopback, one of which is killed and restarted.
 
 use std::fs::File;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::cluster_service_client::ClusterServiceClient;
+use kvindex_recording::ReservedPort;
 use tempfile::TempDir;
 
 use super::source::temporary_folder;
@@ -20,8 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// One node.
 #[derive(Debug)]
 struct Process {
-    listen: SocketAddr,
-    cluster_listen: SocketAddr,
+    listen: ReservedPort,
+    cluster_listen: ReservedPort,
     child: Option<Child>,
 }
 
@@ -36,11 +37,9 @@ impl Processes {
     /// Starts `count` nodes, which form a cluster.
     pub(super) fn start(count: u16) -> anyhow::Result<Self> {
         let folder = temporary_folder()?;
-        let mut ports = free_ports(2 * usize::from(count))?.into_iter();
-        let nodes = std::iter::from_fn(|| {
-            Some(Process { listen: ports.next()?, cluster_listen: ports.next()?, child: None })
-        });
-        let nodes = nodes.collect();
+        let port = || ReservedPort::new().context("cannot reserve a port for a node");
+        let node = |_| Ok(Process { listen: port()?, cluster_listen: port()?, child: None });
+        let nodes = (0..count).map(node).collect::<anyhow::Result<_>>()?;
         let mut processes = Self { folder, nodes };
         for number in 0..processes.nodes.len() {
             processes.start_node(number)?;
@@ -50,7 +49,8 @@ impl Processes {
 
     /// Starts a node, or restarts it with its existing data.
     pub(super) fn start_node(&mut self, number: usize) -> anyhow::Result<()> {
-        let peers: Vec<String> = self.nodes.iter().map(|node| node.cluster_listen.to_string()).collect();
+        let peers: Vec<String> =
+            self.nodes.iter().map(|node| node.cluster_listen.address().to_string()).collect();
         let (size, peers) = (self.nodes.len().to_string(), peers.join(","));
         let log = File::options()
             .create(true)
@@ -64,9 +64,9 @@ impl Processes {
             .args([
                 "serve",
                 "--listen",
-                &node.listen.to_string(),
+                &node.listen.address().to_string(),
                 "--cluster-listen",
-                &node.cluster_listen.to_string(),
+                &node.cluster_listen.address().to_string(),
             ])
             .args(["--cluster-size", &size, "--cluster-peers", &peers, "--data-dir"])
             .arg(data)
@@ -90,7 +90,7 @@ impl Processes {
 
     /// Returns the address for clients of a node.
     pub(super) fn address(&self, number: usize) -> Option<SocketAddr> {
-        self.nodes.get(number).map(|node| node.listen)
+        self.nodes.get(number).map(|node| node.listen.address())
     }
 
     /// Returns the numbers of the running nodes.
@@ -102,9 +102,12 @@ impl Processes {
     pub(super) async fn wait_ready(&mut self, number: usize) -> anyhow::Result<()> {
         let started = Instant::now();
         while !self.is_ready(number).await {
-            let node = self.nodes.get_mut(number).context("no such node")?;
-            let ended = node.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
-            if ended.is_some() || started.elapsed() > READY_TIMEOUT {
+            // A node that has exited also keeps the others from becoming ready, and its log has the cause.
+            let exited = self.nodes.iter_mut().position(|node| {
+                node.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(Some(_))))
+            });
+            if exited.is_some() || started.elapsed() > READY_TIMEOUT {
+                let number = exited.unwrap_or(number);
                 let log = std::fs::read_to_string(self.log_path(number)).unwrap_or_default();
                 let last: Vec<&str> = log.lines().skip(log.lines().count().saturating_sub(5)).collect();
                 bail!("node {} is not ready; end of its log:\n{}", number + 1, last.join("\n"));
@@ -168,12 +171,4 @@ impl Drop for Processes {
             let _ = self.kill(number);
         }
     }
-}
-
-/// Returns free ports. If another program takes one before its node does, the node reports it.
-fn free_ports(count: usize) -> anyhow::Result<Vec<SocketAddr>> {
-    // All listeners stay open until the end, so that no port is returned twice.
-    let listeners = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>();
-    let listeners = listeners.context("no free port")?;
-    listeners.iter().map(|listener| listener.local_addr().context("no free port")).collect()
 }

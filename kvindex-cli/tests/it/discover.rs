@@ -48,7 +48,7 @@ impl Kube {
     pub(crate) fn start(name: &str) -> Self {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let fake = runtime.block_on(Fake::start("127.0.0.1:0".parse().unwrap())).unwrap();
+        let fake = runtime.block_on(Fake::start(crate::node::reserved_address())).unwrap();
         fake.apply(&Manifest::parse(PODS, "ai-inference").unwrap(), &Manifest::default());
         let kubeconfig = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.kubeconfig"));
         fake.write_kubeconfig(&kubeconfig, "ai-inference", None).unwrap();

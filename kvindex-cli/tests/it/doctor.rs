@@ -122,9 +122,10 @@ fn configuration_and_machine_faults_are_reported() {
     let flags = ["--offline", "--cluster-listen", "127.0.0.1:0", "--data-dir", &below];
     assert_contains(&wrong(examined(&flags, as_is), "disk"), &["data_dir", &below, "cannot be written"]);
 
+    // The program raises the soft limit to the hard one.
     let few = |command: Command| {
         let mut limited = Command::new("sh");
-        limited.args(["-c", "ulimit -n 64 && exec \"$@\"", "sh"]).arg(command.get_program());
+        limited.args(["-c", "ulimit -n 64 && ulimit -Sn 32 && exec \"$@\"", "sh"]).arg(command.get_program());
         limited.args(command.get_args());
         limited
     };
@@ -176,7 +177,7 @@ fn engine_faults_are_reported() {
 
     // An HTTP server sends nothing before it gets a request.
     let waiting = answering(b"", false);
-    let closed: std::net::SocketAddr = crate::node::nowhere().trim_start_matches("http://").parse().unwrap();
+    let closed = crate::node::reserved_address();
     let dropping = Dropping::new();
     for (address, reason, next) in [
         (waiting, "does not speak ZeroMQ", "kv-events port"),

@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use kvindex_recording::ReservedPort;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -37,11 +38,14 @@ fn ended(output: &Output) -> (i32, String, String) {
     (output.status.code().unwrap(), text(&output.stdout), text(&output.stderr))
 }
 
-/// Returns a server address at which nothing listens. The port stays bound, so that no other test gets it.
+/// Returns an address at which nothing listens yet, and which no other test gets.
+pub(crate) fn reserved_address() -> std::net::SocketAddr {
+    Box::leak(Box::new(ReservedPort::new().unwrap())).address()
+}
+
+/// Returns a server address at which nothing listens.
 pub(crate) fn nowhere() -> String {
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    format!("http://{}", Box::leak(Box::new(socket)).local_addr().unwrap())
+    format!("http://{}", reserved_address())
 }
 
 /// An empty folder for a test, removed on drop.

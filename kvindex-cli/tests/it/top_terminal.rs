@@ -177,14 +177,17 @@ fn terminal_is_restored_after_signals() {
 
 #[test]
 fn top_reconnects_after_a_node_restart() {
-    let node = filled(&[]);
-    let server = node.server.clone();
+    let server = crate::node::nowhere();
+    let address = server.trim_start_matches("http://");
+    let node = Node::start_at(address);
+    for worker in ["a", "b"] {
+        node.ok(&["register", worker, "--model", "llama"]);
+    }
     let mut terminal = Terminal::start("top-gone", &server);
     terminal.until_seen("2 workers");
     node.end("-KILL");
     let text = terminal.until_seen("no response from the node");
     assert!(text.contains("retrying") && text.contains("2 workers"), "{text}");
-    let address = server.trim_start_matches("http://");
     let again = Node::start_at(address);
     terminal
         .until("the node that came back", |text| text.contains("0 workers") && !text.contains("no response"));

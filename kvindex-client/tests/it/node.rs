@@ -16,8 +16,8 @@ pub(crate) const PATIENT: Duration = Duration::from_secs(30);
 pub(crate) fn reserved_address() -> SocketAddr {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    Box::leak(Box::new(socket)).local_addr().unwrap()
+    socket.bind("0.0.0.0:0".parse().unwrap()).unwrap();
+    ([127, 0, 0, 1], Box::leak(Box::new(socket)).local_addr().unwrap().port()).into()
 }
 
 pub(crate) async fn start() -> (RunningApp, Client) {

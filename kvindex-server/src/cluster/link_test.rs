@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvindex_core::replication::{Transport, TransportError};
+use kvindex_recording::ReservedPort;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -44,7 +45,8 @@ async fn mute(keep: bool) -> (String, Arc<AtomicUsize>) {
 
 #[tokio::test]
 async fn refused_connections_fail_calls_before_their_timeout() {
-    let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
+    let port = ReservedPort::new().unwrap();
+    let free = port.address().to_string();
     let transport = GrpcTransport::new(long_timeouts());
     let refused = join_all((0..500).map(|_| call_error(&transport, &free, SOON))).await;
     for error in refused {
@@ -84,7 +86,8 @@ async fn only_silent_peers_are_blocked() {
     let metrics = crate::net::NetMetrics::default();
     let transport = GrpcTransport::with(long_timeouts(), None, metrics.clone());
     let (mute, _) = mute(true).await;
-    let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
+    let port = ReservedPort::new().unwrap();
+    let free = port.address().to_string();
     assert!(transport.admits(&mute), "an address that was never called is admitted");
     let began = Instant::now();
     while began.elapsed() < Duration::from_millis(2400) || transport.admits(&mute) {

@@ -252,7 +252,8 @@ async fn panic_fails_only_its_own_call() {
 
 #[tokio::test]
 async fn restarted_server_is_reachable_again() {
-    let mut server = Server::start().await;
+    let port = kvindex_recording::ReservedPort::new().unwrap();
+    let mut server = Server::at(port.address()).await;
     let transport = new_transport();
     for _ in 0..3 {
         assert_eq!(call(&transport, &server.address, "x").await.unwrap(), "x");

@@ -330,7 +330,7 @@ fn standby_reports_how_far_the_index_is_behind() {
         (status.phase, status.behind_ms) == (Phase::Live, None)
     });
     let next = truth(fleet.publisher.recording(), 0, 40).len() as u64;
-    assert_eq!((fleet.status(1, 0).next.0, fleet.status(0, 0).next.0), (next, next));
+    fleet.wait("both report the position", |fleet| (0..2).all(|n| fleet.status(n, 0).next.0 == next));
     // The index's position is unavailable for a while: nothing is dropped, and nothing is applied twice.
     fleet.shared.hides_position.store(true, Ordering::Relaxed);
     fleet.publisher.play_all().unwrap();

@@ -8,6 +8,7 @@ use zmq::{Context, DONTWAIT, Socket, SocketType};
 
 use super::options::{PublisherOptions, ReplayFault};
 use super::{EngineEndpoints, PublisherError};
+use crate::ReservedPort;
 use crate::container::Record;
 use crate::header::EngineHeader;
 
@@ -27,6 +28,8 @@ pub(super) struct Engine {
     connects: bool,
     publish: Option<Socket>,
     pub(super) router: Option<Socket>,
+    /// Keeps the ports free during a restart.
+    _ports: Vec<ReservedPort>,
 }
 
 /// Adds the engine and the failed operation to a socket error.
@@ -41,7 +44,16 @@ impl Engine {
         header: &EngineHeader,
         options: &PublisherOptions,
     ) -> Result<Self, PublisherError> {
-        let address = |port: Option<u16>| {
+        let mut ports = Vec::new();
+        let mut address = |port: Option<u16>| {
+            if port.is_none()
+                && options.host == "127.0.0.1"
+                && let Ok(reserved) = ReservedPort::new()
+            {
+                let address = reserved.address();
+                ports.push(reserved);
+                return format!("tcp://{address}");
+            }
             // Cannot overflow: `PublisherOptions::check` limits port + index.
             let port = port.map_or("*".into(), |p| (u32::from(p) + header.index).to_string());
             if options.host.contains(':') && !options.host.starts_with('[') {
@@ -69,6 +81,7 @@ impl Engine {
             connects: publish_to.is_some(),
             publish: None,
             router: None,
+            _ports: ports,
         };
         engine.open_publish(context, options)?;
         engine.open_router(context, options)?;

@@ -62,15 +62,13 @@ fn connecting_engine_publishes_before_and_after_a_restart() {
 #[test]
 fn messages_are_lost_until_a_subscriber_binds() {
     let context = Context::new();
-    let (subscriber, endpoint) = bound(&context);
-    drop(subscriber);
+    let port = kvindex_recording::ReservedPort::new().unwrap();
+    let endpoint = format!("tcp://{}", port.address());
     let publisher = Publisher::start(recording("dup"), to(&endpoint)).unwrap();
     publisher.play_until(3).unwrap();
     let late = context.socket(SocketType::SUB).unwrap();
     late.set_subscribe(b"").unwrap();
-    while late.bind(&endpoint).is_err() {
-        std::thread::yield_now(); // the OS frees the port with a delay
-    }
+    late.bind(&endpoint).unwrap();
     assert!(while_polling(&late, || publisher.wait_for_subscribers(Duration::from_secs(60))));
     publisher.play_until(5).unwrap();
     assert_eq!(seqs(&late, 2), [3, 4]);
