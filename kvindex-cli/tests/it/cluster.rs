@@ -26,7 +26,9 @@ fn founded(folder: &Folder) -> Node {
     loop {
         let status = node.json(&["cluster", "status"]);
         let shards = status["shards"].as_array().unwrap();
-        let led = shards.iter().filter(|shard| shard["role"] == "leader").count();
+        // `last` is updated by another task than `nodes` and `applied`.
+        let settled = shards.iter().filter(|shard| shard["last"] == shard["applied"]);
+        let led = settled.filter(|shard| shard["role"] == "leader").count();
         if led == 2 && status["nodes"].as_array().map(Vec::len) == Some(1) {
             return node;
         }
@@ -84,7 +86,11 @@ fn dry_run_prints_the_plan_and_changes_nothing() {
     // Now without --dry-run.
     let done = node.ok(&["cluster", "promote", "1", "--yes"]);
     assert!(done.contains("accepted") && done.contains("kvindex cluster status"), "{done}");
-    assert_ne!(node.json(&["cluster", "status"])["shards"][0]["last"], before);
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
+    while node.json(&["cluster", "status"])["shards"][0]["last"] == before {
+        assert!(std::time::Instant::now() < deadline, "the log still ends at {before}");
+        std::thread::sleep(std::time::Duration::from_millis(50));
+    }
 }
 
 #[test]

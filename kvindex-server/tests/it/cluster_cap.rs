@@ -5,7 +5,7 @@ use kvindex_proto::v1;
 
 use crate::api_server::{batch, stored, worker};
 use crate::cluster_rig::Rig;
-use crate::patience::PATIENCE;
+use crate::patience::{PATIENCE, polls};
 
 /// Blocks per batch.
 const BLOCKS: u32 = 1000;
@@ -45,6 +45,24 @@ async fn wait_below(rig: &mut Rig, caps: [u64; 3]) {
     }
 }
 
+/// Returns metrics in which each of `stored` blocks is held or evicted. An eviction can continue in another shard after
+/// the node is below its cap, and a scrape during it reads the entries before the counters.
+async fn settled_metrics(rig: &mut Rig, slot: usize, stored: u64) -> String {
+    let mut poll = 0;
+    loop {
+        let text = metrics(rig, slot).await;
+        let evicted = value(&text, "kvindex_index_effects_total{effect=\"evicted\"}");
+        let of_large = value(&text, "kvindex_index_tenant_evicted_total{tenant=\"large\"}");
+        let agree = evicted + value(&text, "kvindex_index_entries ") == stored && of_large == evicted;
+        // After the last poll, the caller's assertions report the difference.
+        if agree || poll == polls(20) {
+            return text;
+        }
+        poll += 1;
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
     // The lowest cap does not belong to the bootstrapping node, which leads shard 0.
@@ -71,7 +89,7 @@ async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
     rig.wait_equal().await;
     wait_below(&mut rig, caps).await;
     for (slot, cap) in caps.into_iter().enumerate() {
-        let metrics = metrics(&mut rig, slot).await;
+        let metrics = settled_metrics(&mut rig, slot, 62_000).await;
         let (bytes, entries) =
             (value(&metrics, "kvindex_index_bytes "), value(&metrics, "kvindex_index_entries "));
         assert!(

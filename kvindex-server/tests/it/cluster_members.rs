@@ -5,7 +5,7 @@ use tonic::Code;
 
 use crate::api_server::stored;
 use crate::cluster_rig::Rig;
-use crate::patience::PATIENCE;
+use crate::patience::{PATIENCE, polls};
 
 const THREE: [(u64, bool); 3] = [(1, true), (2, true), (3, true)];
 
@@ -181,13 +181,37 @@ async fn removing_a_needed_voter_requires_force() {
     assert!(last.message().contains("last voter"), "{last}");
 }
 
+/// Returns the metrics of three nodes once they agree on the leaders and none is behind. Leadership can move between two
+/// scrapes, and each node learns of it at another time.
+async fn settled_metrics(rig: &mut Rig) -> Vec<String> {
+    let shards = rig.shards(0).len();
+    let mut texts = Vec::new();
+    for _ in 0..polls(20) {
+        texts.clear();
+        for slot in 0..3 {
+            texts.push(rig.node(slot).http("GET", "/metrics", "").await.1);
+        }
+        let count = |name: &str, value: &str| {
+            let lines = texts.iter().flat_map(|text| text.lines());
+            lines.filter(|line| line.starts_with(name) && line.ends_with(value)).count()
+        };
+        if count("kvindex_shard_led{", " 1") == shards
+            && count("kvindex_shard_has_leader{", " 1") == 3 * shards
+            && count("kvindex_shard_behind_entries{", " 0") == 3 * shards
+        {
+            break;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+    texts
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_show_the_shards_their_leaders_and_the_log() {
     let mut rig = filled(0).await;
     rig.wait_equal().await;
     let mut led = 0;
-    for slot in 0..3 {
-        let (_, text) = rig.node(slot).http("GET", "/metrics", "").await;
+    for (slot, text) in settled_metrics(&mut rig).await.into_iter().enumerate() {
         let value = |name: &str| {
             let found = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
             found.unwrap_or_else(|| panic!("{name} not in\n{text}"))

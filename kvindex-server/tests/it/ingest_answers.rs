@@ -48,9 +48,10 @@ fn replay_makes_answers_exact_in_both_framings() {
         let (publisher, follower) = follow("dup", options);
         publisher.play_all().unwrap();
         follower.assert_exact(checkpoints("dup").last().unwrap());
+        // The publisher counts a replay after it has sent it.
+        follower.wait("the replay is counted", |_| publisher.stats().replayed >= 16);
         let stats = publisher.stats();
         assert_eq!((stats.dropped, stats.bad_replay_requests), (16, 0));
-        assert!(stats.replayed >= 16, "{stats:?}");
     }
 }
 
@@ -65,7 +66,7 @@ fn incomplete_replay_gives_low_answers_with_a_warning() {
     follower.wait_applied(last, 0, TrustState::Rebuilding);
     follower.assert_never_too_high(last, 0);
     assert_eq!(follower.trust(0).generation, Generation(0), "the same generation, with a gap");
-    assert!(publisher.stats().replayed > 0);
+    follower.wait("the replay is counted", |_| publisher.stats().replayed > 0);
     // The earlier blocks may be kept instead, and are marked as suspect then.
     let (publisher, follower) = follow_as("dup", options, |w| w.gap_policy = "keep_as_suspect".into());
     publisher.play_all().unwrap();
@@ -187,7 +188,8 @@ fn port_of_another_rank_is_reported() {
     for rank in 0..2 {
         follower.wait("reported", |f| reason(f, rank).contains("name another data-parallel rank"));
     }
-    assert_eq!(reason(&follower, 2), "", "the correct stream has no warning");
+    // It counts as behind while commands of the other streams are in flight.
+    follower.wait("the correct stream has no warning", |f| reason(f, 2).is_empty());
 }
 
 #[test]

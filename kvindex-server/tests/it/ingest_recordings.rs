@@ -25,6 +25,9 @@ fn engines_that_restart_inside_a_recording_are_followed() {
         for with_replay in [true, false] {
             let (publisher, rig) = follow(case, PublisherOptions::default(), with_replay);
             publisher.play_all().unwrap();
+            rig.wait("restarts", |rig| {
+                rig.ingest.counters().new_generations.get() >= publisher.stats().restarts
+            });
             assert_exact(&publisher, &rig);
             assert_eq!(rig.ingest.counters().new_generations.get(), publisher.stats().restarts, "{case}");
         }

@@ -222,6 +222,10 @@ pub(crate) fn sealed(payload: &[u8]) -> Changes {
 pub(crate) fn assert_exact(publisher: &Publisher, rig: &Rig) {
     for engine in publisher.endpoints() {
         let truth = truth(publisher.recording(), engine.engine, publisher.position());
+        // The status alone is not enough: an earlier run may be live at the same number.
+        rig.wait(&format!("the last run of engine {}", engine.engine), |rig| {
+            rig.view(engine.engine).batches == truth
+        });
         rig.wait_live(engine.engine, truth.len() as u64);
         assert_eq!(rig.view(engine.engine).batches, truth, "engine {}", engine.engine);
     }

@@ -289,6 +289,9 @@ fn waiting_commands_do_not_delay_streams_of_other_lanes() {
         let end = truth(fleet.publisher.recording(), number, fleet.publisher.position()).len() as u64;
         fleet.wait("the stream continues", |fleet| fleet.status(0, number).next.0 == end);
     }
+    fleet.wait("a call waits", |fleet| {
+        fleet.shared.waiting.lock().as_ref().is_some_and(|calls| !calls.is_empty())
+    });
     assert_eq!(
         (fleet.shared.view(0).next(), fleet.status(0, 0).next.0),
         (0, 0),
@@ -323,7 +326,8 @@ fn standby_reports_how_far_the_index_is_behind() {
     fleet.publisher.play_until(40).unwrap();
     let behind = |fleet: &Fleet| fleet.status(1, 0).behind_ms.is_some_and(|ms| ms > 300);
     fleet.wait("no leader, so the index is behind", behind);
-    assert_eq!((fleet.status(1, 0).led, fleet.status(1, 0).phase), (false, Phase::CatchingUp));
+    fleet.wait("the phase follows", |fleet| fleet.status(1, 0).phase == Phase::CatchingUp);
+    assert!(!fleet.status(1, 0).led);
     fleet.lead_all(0);
     fleet.wait("the other service leads, so the index is up to date", |fleet| {
         let status = fleet.status(1, 0);
