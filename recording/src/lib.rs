@@ -1,7 +1,7 @@
 //! Recorded KV events of real engines, the engines' own answers to queries, and a publisher that replays a recording
 //! over ZeroMQ like the engines did.
 //!
-//! Used by demos, tests and benchmarks. Does not depend on the index.
+//! Used by demos, tests and benchmarks, which also use [`ReservedPort`] for their servers. Does not depend on the index.
 //!
 //! ```
 //! use std::path::Path;

@@ -8,7 +8,7 @@ use socket2::{Domain, Socket, Type};
 /// A TCP port that the system assigns to no other socket until this value is dropped.
 ///
 /// A server with `SO_REUSEADDR` can listen on [`address`](Self::address), stop, and listen again. Without a server,
-/// connections are refused.
+/// Linux refuses connections.
 #[derive(Debug)]
 pub struct ReservedPort {
     port: u16,
@@ -36,7 +36,7 @@ impl ReservedPort {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;

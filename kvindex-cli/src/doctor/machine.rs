@@ -57,7 +57,11 @@ fn files(config: &Config, findings: &mut Findings) {
     let what =
         format!("the limit is {limit}; {streams} engine streams and the allowed calls need about {needed}");
     findings.push(if limit < needed {
-        Finding::failed("open files", what, "raise the limit with `ulimit -n` or LimitNOFILE= of systemd")
+        Finding::failed(
+            "open files",
+            what,
+            "raise the hard limit: `ulimit -n` as root, or LimitNOFILE= of systemd",
+        )
     } else {
         Finding::ok("open files", what)
     });

@@ -28,7 +28,7 @@ pub(super) struct Engine {
     connects: bool,
     publish: Option<Socket>,
     pub(super) router: Option<Socket>,
-    /// Keeps the ports free during a restart.
+    /// Keeps the ports reserved during a restart.
     _ports: Vec<ReservedPort>,
 }
 

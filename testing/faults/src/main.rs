@@ -64,7 +64,7 @@ struct Args {
     /// Run the soak test without TLS and tokens, to measure their cost
     #[arg(long, requires = "soak")]
     plain: bool,
-    /// Path of the kvindex program [default: built next to this program]
+    /// Path of the kvindex program [default: next to this program; `cargo run` builds it]
     #[arg(long, value_name = "PATH")]
     program: Option<PathBuf>,
     /// Recording to play: path of a case without file extension

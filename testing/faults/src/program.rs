@@ -1,6 +1,6 @@
-//! Finds the `kvindex` program that the fault tests start.
+//! Builds and finds the `kvindex` program that the fault tests start.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -23,10 +23,12 @@ pub fn find() -> anyhow::Result<PathBuf> {
 pub fn build() -> anyhow::Result<()> {
     let Some(cargo) = std::env::var_os("CARGO") else { return Ok(()) };
     let own = std::env::current_exe()?;
-    let folder = own.parent().and_then(Path::file_name).context("cannot determine the build profile")?;
+    let folder = own.parent().context("cannot determine the build directory")?;
+    let (target, profile) =
+        folder.parent().zip(folder.file_name()).context("cannot determine the build profile")?;
     let mut command = Command::new(cargo);
-    command.args(["build", "--package", "kvindex-cli", "--profile"]);
-    command.arg(if folder == "debug" { "dev".as_ref() } else { folder });
+    command.args(["build", "--package", "kvindex-cli", "--target-dir"]).arg(target);
+    command.arg("--profile").arg(if profile == "debug" { "dev".as_ref() } else { profile });
     // These variables describe this package. Build scripts that watch them would run again.
     let describes_package =
         |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");

@@ -19,7 +19,7 @@ use wires::{BLACKHOLED, Families, NetNamespaces, v4, v6};
 /// Test nodes, clients and engines on IPv4, IPv6 and dual-stack networks
 #[derive(Debug, Parser)]
 struct Args {
-    /// Path of the kvindex program [default: built next to this program]
+    /// Path of the kvindex program [default: next to this program; `cargo run` builds it]
     #[arg(long, value_name = "PATH")]
     program: Option<PathBuf>,
     /// Run only networks whose name contains this text
