@@ -8,6 +8,8 @@ use kvindex_server::{App, RunningApp};
 use serde_json::Value;
 use tonic::transport::Channel;
 
+use crate::patience::PATIENCE;
+
 pub(crate) const BLOCK: u32 = 16;
 
 pub(crate) struct Server {
@@ -71,20 +73,53 @@ impl Server {
     }
 
     pub(crate) async fn register_as(&mut self, request: v1::RegisterRequest) {
-        let answer = self.ingest.register(request).await.unwrap().into_inner();
-        assert_eq!(answer.outcome, "created");
+        let (answer, retried) = until_available(|| {
+            let (mut ingest, request) = (self.ingest.clone(), request.clone());
+            async move { ingest.register(request).await }
+        })
+        .await;
+        assert!(answer.outcome == "created" || (retried && answer.outcome == "unchanged"), "{answer:?}");
     }
 
     /// Pushes batch `seq` of generation 1.
     pub(crate) async fn push(&mut self, worker_id: &str, seq: u64, events: Vec<v1::PublishEvent>) {
-        let request = batch(worker_id, 1, seq, events);
-        let answer = self.ingest.publish(request).await.unwrap().into_inner();
-        assert_eq!((answer.applied_seq, answer.duplicate), (seq, false));
+        self.publish(batch(worker_id, 1, seq, events)).await;
+    }
+
+    /// Pushes a new batch.
+    pub(crate) async fn publish(&mut self, request: v1::PublishRequest) {
+        let (answer, retried) = until_available(|| {
+            let (mut ingest, request) = (self.ingest.clone(), request.clone());
+            async move { ingest.publish(request).await }
+        })
+        .await;
+        assert!(answer.applied_seq == request.seq && (retried || !answer.duplicate), "{answer:?}");
     }
 
     pub(crate) async fn find(&mut self, prompt: v1::Prompt) -> v1::MatchResponse {
         let request = v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() };
         self.query.r#match(request).await.unwrap().into_inner()
+    }
+}
+
+/// Repeats a change while it is unavailable, which a stall causes in a cluster by an election. Also returns whether it
+/// was repeated, because a failed call may have been applied.
+async fn until_available<T, F>(call: impl Fn() -> F) -> (T, bool)
+where
+    F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+{
+    let (deadline, mut retried) = (std::time::Instant::now() + PATIENCE, false);
+    loop {
+        match call().await {
+            Ok(answer) => return (answer.into_inner(), retried),
+            Err(status)
+                if status.code() == tonic::Code::Unavailable && std::time::Instant::now() < deadline =>
+            {
+                retried = true;
+                tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+            }
+            Err(status) => panic!("{status:?}"),
+        }
     }
 }
 

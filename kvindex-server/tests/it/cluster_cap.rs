@@ -17,7 +17,7 @@ async fn fill(rig: &mut Rig, worker: u32, seq: u64) {
     blocks.token_ids = (0..BLOCKS * blocks.block_size).map(|i| first * blocks.block_size + i).collect();
     blocks.block_hashes = (0..BLOCKS).map(|i| u64::from(first + i) + 1).collect();
     let published = batch(&format!("w{worker}"), 1, seq, vec![blocks]);
-    rig.node(worker as usize % 3).ingest.publish(published).await.unwrap();
+    rig.node(worker as usize % 3).publish(published).await;
 }
 
 async fn metrics(rig: &mut Rig, slot: usize) -> String {
@@ -75,7 +75,7 @@ async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
     rig.wait_ready().await;
     for (number, tenant) in [(0, "large"), (1, "large"), (2, "small"), (3, "small")] {
         let spec = v1::RegisterRequest { tenant: tenant.into(), ..worker(&format!("w{number}")) };
-        rig.node(0).ingest.register(spec).await.unwrap();
+        rig.node(0).register_as(spec).await;
     }
     for number in [2, 3] {
         fill(&mut rig, number, 0).await;

@@ -87,8 +87,13 @@ async fn power_loss_requires_rejoining_only_if_other_nodes_continued() {
     (0..3).for_each(|slot| lose_power(rig.slots[slot].data.path()));
     rig.start_all(asynchronous).await;
     rig.wait_ready().await;
+    // A node that stalls until the other two have elected a leader must join as a new one.
+    assert!((0..3).filter(|slot| rig.id(*slot) == ids[*slot]).count() >= 2);
+    let ids: Vec<u64> = (0..3).map(|slot| rig.id(slot)).collect();
+    let mut voters: Vec<_> = ids.iter().map(|id| (*id, true)).collect();
+    voters.sort_unstable();
+    rig.wait_members(&voters).await;
     assert_eq!(rig.wait_equal().await, before);
-    assert_eq!((0..3).map(|slot| rig.id(slot)).collect::<Vec<_>>(), ids);
 
     rig.stop(1).await;
     lose_power(rig.slots[1].data.path());

@@ -26,8 +26,8 @@ fn tls(folder: &Folder, name: Option<&str>) -> TlsConfig {
 /// Checks that a batch accepted by one node reaches all.
 async fn check_replication(rig: &mut Rig, id: &str) {
     let node = rig.node(1);
-    node.ingest.register(worker(id)).await.unwrap();
-    node.ingest.publish(batch(id, 1, 0, vec![stored(3)])).await.unwrap();
+    node.register_as(worker(id)).await;
+    node.publish(batch(id, 1, 0, vec![stored(3)])).await;
     rig.wait_equal().await;
 }
 

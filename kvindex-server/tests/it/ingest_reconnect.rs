@@ -160,6 +160,8 @@ fn an_engine_is_followed_after_a_zeromq_socket_of_another_kind() {
             1,
             "socket {number} has no connection"
         );
+        // Ends the monitoring. An event without a receiver would block the context's I/O thread.
+        socket.monitor(&format!("inproc://unused-{number}"), 0).unwrap();
         endpoints.push(endpoint);
     }
     // The handshakes may fail within this time or later; the test must pass in both cases.
