@@ -153,13 +153,13 @@ async fn admin_calls_and_streams_fail_over_to_another_node() {
         for _ in 0..4 {
             let listed = client.list_workers(kvindex_client::v1::ListWorkersRequest::default()).await;
             assert_eq!(listed.unwrap().workers.len(), 1);
-            match client.unregister("nobody").await {
+            match client.unregister("absent").await {
                 // On a busy machine one call may still use the lost connection. A refused connection must fail over.
                 Err(error)
                     if may_lose_call && error.is_retryable() && !error.to_string().contains("refused") =>
                 {
                     may_lose_call = false;
-                    assert!(!client.unregister("nobody").await.unwrap());
+                    assert!(!client.unregister("absent").await.unwrap());
                 }
                 removed => assert!(!removed.unwrap()),
             }

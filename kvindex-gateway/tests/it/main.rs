@@ -118,30 +118,22 @@ async fn repeated_prompt_returns_to_its_data_parallel_rank() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_prompts_share_an_engine_before_its_first_event() {
-    // A stall can change the order of the requests, or delay one until after the first event.
-    for attempt in 1.. {
-        // The prompt takes about two seconds, so all three requests are routed before any event.
-        let options = EngineOptions { prefill: Duration::from_millis(5), ..EngineOptions::default() };
-        let stage = Testbed::start(&ONE_AND_TWO, options).await.unwrap();
-        let chat = stage.chat(&story("Hans"), false);
-        let after = async |milliseconds| {
-            tokio::time::sleep(Duration::from_millis(milliseconds)).await;
-            stage.post("/v1/chat/completions", &chat).await.unwrap()
-        };
-        let (first, second, third) = tokio::join!(after(0), after(250), after(500));
-        let routed = |reply: &Reply| {
-            (reply.header("x-kvindex-worker").to_owned(), reply.header("x-kvindex-matched-tokens") != "0")
-        };
-        // Waiting behind the first request costs as much as computing the prompt at the other engine.
-        let (one, other) = (routed(&first), routed(&second));
-        let is_spread = !one.1 && !other.1 && one.0 != other.0;
-        if attempt < 4 && !(is_spread && routed(&third) == (one.0.clone(), true)) {
-            continue;
-        }
-        assert!(is_spread, "{one:?} {other:?}");
-        assert_eq!(routed(&third), (one.0, true), "the router counts prompts that it routed");
-        break;
-    }
+    // The prompt takes about two seconds, so all three requests are routed before any event.
+    let options = EngineOptions { prefill: Duration::from_millis(5), ..EngineOptions::default() };
+    let stage = Testbed::start(&ONE_AND_TWO, options).await.unwrap();
+    let chat = stage.chat(&story("Hans"), false);
+    let after = async |milliseconds| {
+        tokio::time::sleep(Duration::from_millis(milliseconds)).await;
+        stage.post("/v1/chat/completions", &chat).await.unwrap()
+    };
+    let (first, second, third) = tokio::join!(after(0), after(250), after(500));
+    let routed = |reply: &Reply| {
+        (reply.header("x-kvindex-worker").to_owned(), reply.header("x-kvindex-matched-tokens") != "0")
+    };
+    // Waiting behind the first request costs as much as computing the prompt at the other engine.
+    let (one, other) = (routed(&first), routed(&second));
+    assert!(!one.1 && !other.1 && one.0 != other.0, "{one:?} {other:?}");
+    assert_eq!(routed(&third), (one.0, true), "the router counts prompts that it routed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
