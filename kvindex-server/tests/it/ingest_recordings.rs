@@ -3,7 +3,7 @@
 
 use kvindex_recording::{Faults, PublisherOptions, ReplayFrames, SeqRange};
 
-use crate::ingest_rig::{LED, assert_exact, follow};
+use crate::ingest_rig::{LED, assert_exact, follow, play_without_unread_messages};
 
 #[test]
 fn recordings_without_faults_are_applied_exactly() {
@@ -24,7 +24,8 @@ fn engines_that_restart_inside_a_recording_are_followed() {
     for case in ["restart", "restart-v0.20.2"] {
         for with_replay in [true, false] {
             let (publisher, rig) = follow(case, PublisherOptions::default(), with_replay);
-            publisher.play_all().unwrap();
+            let end = publisher.recording().records.len();
+            play_without_unread_messages(&publisher, end, |number| rig.status(number).received);
             rig.wait("restarts", |rig| {
                 rig.ingest.counters().new_generations.get() >= publisher.stats().restarts
             });
@@ -98,6 +99,9 @@ fn eight_engines_with_losses_duplicates_and_a_restart_are_exact() {
     let (publisher, rig) = follow("conv-a", PublisherOptions { faults, ..Default::default() }, true);
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);
-    assert_eq!(rig.ingest.counters().gaps.get(), 0);
+    // A restart with unread messages may leave a gap, but only in a generation that has ended.
+    let restarted = |number: &u32| rig.view(*number).generation > 0;
+    assert!((0..8).filter(restarted).count() <= 2);
+    assert!((0..8).filter(|number| !restarted(number)).all(|number| rig.status(number).gaps == 0));
     assert!(publisher.stats().dropped > 100 && publisher.stats().duplicated > 100);
 }

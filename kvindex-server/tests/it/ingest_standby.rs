@@ -14,7 +14,10 @@ use kvindex_server::ingest::{
 };
 use parking_lot::Mutex;
 
-use crate::ingest_rig::{REGISTRATION, View, quick, recording, stream_id, subscription, truth};
+use crate::ingest_rig::{
+    REGISTRATION, View, play_without_unread_messages, quick, recording, stream_id, subscription, truth,
+    wait_received,
+};
 use crate::patience::{PATIENCE, retry};
 
 /// Arguments of a sink call.
@@ -161,7 +164,7 @@ impl Fleet {
         const PARTS: usize = 60;
         let records = self.publisher.recording().records.len();
         for part in 0..PARTS {
-            self.wait_received();
+            wait_received(&self.publisher, |number| self.received(number));
             std::thread::scope(|scope| {
                 scope.spawn(|| self.play_until(records * (part + 1) / PARTS));
                 std::thread::sleep(Duration::from_millis(5));
@@ -170,25 +173,13 @@ impl Fleet {
         }
     }
 
-    /// Plays up to a position. An engine restarts only after the services have read its messages: without a replay
-    /// socket, a message that is read after the disconnect may start a generation of its own (docs/consistency.md).
     fn play_until(&self, end: usize) {
-        let records = &self.publisher.recording().records;
-        for start in (self.publisher.position()..end).filter(|at| records[*at].seq == 0) {
-            self.publisher.play_until(start).unwrap();
-            self.wait_received();
-        }
-        self.publisher.play_until(end).unwrap();
+        play_without_unread_messages(&self.publisher, end, |number| self.received(number));
     }
 
-    fn wait_received(&self) {
-        let played = &self.publisher.recording().records[..self.publisher.position()];
-        for number in self.engines() {
-            let sent = played.iter().filter(|record| record.engine == number).count() as u64;
-            self.wait("messages received", |fleet| {
-                (0..fleet.services.len()).all(|s| fleet.status(s, number).received >= sent)
-            });
-        }
+    /// Returns the number of an engine's messages that every service has received.
+    fn received(&self, number: u32) -> u64 {
+        (0..self.services.len()).map(|service| self.status(service, number).received).min().unwrap()
     }
 
     /// Leads streams that moved to standby again, and waits until the index has all batches of the engines' last runs.
@@ -284,7 +275,7 @@ fn waiting_commands_do_not_delay_streams_of_other_lanes() {
     let fleet = Fleet::start("conv-a", PublisherOptions::default(), 1, false);
     *fleet.shared.waiting.lock() = Some(Vec::new());
     fleet.lead_all(0);
-    fleet.publisher.play_all().unwrap();
+    fleet.play_until(fleet.publisher.recording().records.len());
     for number in fleet.engines().filter(|number| *number != 0) {
         let end = truth(fleet.publisher.recording(), number, fleet.publisher.position()).len() as u64;
         fleet.wait("the stream continues", |fleet| fleet.status(0, number).next.0 == end);

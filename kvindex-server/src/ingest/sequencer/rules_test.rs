@@ -245,6 +245,14 @@ fn next_number_after_a_quick_reconnect_continues_the_generation() {
     }
 }
 
+/// The last batch of an engine that restarts is read after its disconnect.
+#[test]
+fn batch_read_after_a_disconnect_is_not_mixed_with_the_next_run() {
+    let mut story = Story::at(false, 5);
+    story.check(Input::Disconnected, "").silence("").check(live(1, 6), "gen1 gap0-5 a1.6");
+    story.check(Input::Connected, "").check(live(2, 0), "gen2 a2.0").phase(Phase::Live, false);
+}
+
 #[test]
 fn replaced_engine_starts_a_new_generation() {
     Story::at(false, 5).check(Input::Replaced, "gen1").check(live(2, 6), "gap0-5 a2.6");
