@@ -3,6 +3,7 @@
 
 mod forwarding;
 
+use kvindex_client::{Answer, PromptTokens};
 use kvindex_gateway::engine::{Engine, EngineOptions};
 use kvindex_gateway::testbed::{EngineSpec, Reply, Testbed, post, registration};
 use serde_json::{Value, json};
@@ -122,11 +123,20 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
     let options = EngineOptions { prefill: Duration::from_millis(5), ..EngineOptions::default() };
     let stage = Testbed::start(&ONE_AND_TWO, options).await.unwrap();
     let chat = stage.chat(&story("Hans"), false);
-    let after = async |milliseconds| {
-        tokio::time::sleep(Duration::from_millis(milliseconds)).await;
+    let tokens = stage.tokens(&chat).await.unwrap();
+    let prompt = PromptTokens::new(chat["model"].as_str().unwrap(), &tokens);
+    // Sends the request once the router has sent the prompt to this many engines.
+    let after = async |engines| {
+        while !matches!(stage.client.match_tokens(&prompt).await, Answer::Known(answer)
+            if answer.workers.iter().filter(|row| row.matched_tokens > 0).count() >= engines)
+        {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
         stage.post("/v1/chat/completions", &chat).await.unwrap()
     };
-    let (first, second, third) = tokio::join!(after(0), after(250), after(500));
+    let all = async { tokio::join!(after(0), after(1), after(2)) };
+    let (first, second, third) =
+        tokio::time::timeout(Duration::from_secs(60), all).await.expect("both engines get the prompt");
     let routed = |reply: &Reply| {
         (reply.header("x-kvindex-worker").to_owned(), reply.header("x-kvindex-matched-tokens") != "0")
     };
