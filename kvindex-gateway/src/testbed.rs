@@ -29,6 +29,8 @@ pub struct Testbed {
     index: Option<RunningApp>,
     /// A client of the index.
     pub client: Client,
+    /// The router's client, which also counts routed prompts as cached.
+    pub router_client: Client,
     /// The engines with their worker ids, in the given order.
     pub engines: Vec<(&'static str, Engine)>,
     /// The router.
@@ -120,7 +122,6 @@ impl Testbed {
         // Long timeouts: a busy machine must not change the routing.
         let config = ClientConfig::new(format!("http://{}", index.local_addr()));
         let config = config.routing_timeout(STEP_TIMEOUT).admin_timeout(STEP_TIMEOUT);
-        // A separate client: the router's own counts its routed prompts as cached.
         let client = Client::connect(config.clone())?;
         let mut engines = Vec::new();
         for (id, role, group) in specs {
@@ -133,12 +134,14 @@ impl Testbed {
             client.register(worker).await.with_context(|| format!("registering {id}"))?;
             engines.push((*id, engine));
         }
-        let router = Router::new(Client::connect(config)?, router_options);
+        let router_client = Client::connect(config)?;
+        let router = Router::new(router_client.clone(), router_options);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}", listener.local_addr()?);
         let routes = router.routes();
         tokio::spawn(async move { axum::serve(listener, routes).await });
-        let testbed = Self { index: Some(index), client, engines, router, url, model: options.model };
+        let testbed =
+            Self { index: Some(index), client, router_client, engines, router, url, model: options.model };
         testbed.wait_connected(specs.len()).await?;
         Ok(testbed)
     }

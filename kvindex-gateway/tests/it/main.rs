@@ -3,7 +3,7 @@
 
 mod forwarding;
 
-use kvindex_client::{Answer, PromptTokens};
+use kvindex_client::{Answer, Client, PromptTokens};
 use kvindex_gateway::engine::{Engine, EngineOptions};
 use kvindex_gateway::testbed::{EngineSpec, Reply, Testbed, post, registration};
 use serde_json::{Value, json};
@@ -125,13 +125,16 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
     let chat = stage.chat(&story("Hans"), false);
     let tokens = stage.tokens(&chat).await.unwrap();
     let prompt = PromptTokens::new(chat["model"].as_str().unwrap(), &tokens);
+    let holders = async |client: &Client| match client.match_tokens(&prompt).await {
+        Answer::Known(answer) => answer.workers.iter().filter(|row| row.matched_tokens > 0).count(),
+        unknown => panic!("{unknown:?}"),
+    };
     // Sends the request once the router has sent the prompt to this many engines.
     let after = async |engines| {
-        while !matches!(stage.client.match_tokens(&prompt).await, Answer::Known(answer)
-            if answer.workers.iter().filter(|row| row.matched_tokens > 0).count() >= engines)
-        {
+        while holders(&stage.router_client).await < engines {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+        assert_eq!(holders(&stage.client).await, 0, "no engine has announced the prompt yet");
         stage.post("/v1/chat/completions", &chat).await.unwrap()
     };
     let all = async { tokio::join!(after(0), after(1), after(2)) };
