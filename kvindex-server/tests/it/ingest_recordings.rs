@@ -25,7 +25,7 @@ fn engines_that_restart_inside_a_recording_are_followed() {
         for with_replay in [true, false] {
             let (publisher, rig) = follow(case, PublisherOptions::default(), with_replay);
             let end = publisher.recording().records.len();
-            play_without_unread_messages(&publisher, end, |number| rig.status(number).received);
+            play_without_unread_messages(&publisher, end, std::slice::from_ref(&rig.ingest));
             rig.wait("restarts", |rig| {
                 rig.ingest.counters().new_generations.get() >= publisher.stats().restarts
             });
@@ -99,9 +99,7 @@ fn eight_engines_with_losses_duplicates_and_a_restart_are_exact() {
     let (publisher, rig) = follow("conv-a", PublisherOptions { faults, ..Default::default() }, true);
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);
-    // A restart with unread messages may leave a gap, but only in a generation that has ended.
-    let restarted = |number: &u32| rig.view(*number).generation > 0;
-    assert!((0..8).filter(restarted).count() <= 2);
-    assert!((0..8).filter(|number| !restarted(number)).all(|number| rig.status(number).gaps == 0));
+    // Engine 1 restarts in the recording.
+    assert_eq!([0, 2, 3, 5, 6, 7].map(|engine| rig.view(engine).generation), [0; 6]);
     assert!(publisher.stats().dropped > 100 && publisher.stats().duplicated > 100);
 }

@@ -200,27 +200,24 @@ pub(crate) fn follow_with(
     (publisher, rig)
 }
 
-/// Plays up to position `end`. Before an engine starts or restarts, waits until `received` returns for each engine the
-/// number of messages it has sent.
+/// Plays up to position `end`. An engine restarts only after the services have received all messages.
 ///
 /// A test that counts gaps or generations needs this: a message that is read after the disconnect may start a
 /// generation of its own (docs/consistency.md).
-pub(crate) fn play_without_unread_messages(publisher: &Publisher, end: usize, received: impl Fn(u32) -> u64) {
+pub(crate) fn play_without_unread_messages(publisher: &Publisher, end: usize, services: &[Handle]) {
     for start in (publisher.position()..end).filter(|at| publisher.recording().records[*at].seq == 0) {
         publisher.play_until(start).unwrap();
-        wait_received(publisher, &received);
+        wait_received(publisher, services);
     }
     publisher.play_until(end).unwrap();
 }
 
-/// Waits until `received` returns for each engine at least the number of messages it has sent.
-pub(crate) fn wait_received(publisher: &Publisher, received: impl Fn(u32) -> u64) {
-    let played = &publisher.recording().records[..publisher.position()];
+/// Waits until the services have received all published messages.
+pub(crate) fn wait_received(publisher: &Publisher, services: &[Handle]) {
     let deadline = Instant::now() + PATIENCE;
-    for number in publisher.endpoints().iter().map(|engine| engine.engine) {
-        let sent = played.iter().filter(|record| record.engine == number).count() as u64;
-        while received(number) < sent {
-            assert!(Instant::now() < deadline, "engine {number}: {} of {sent} messages", received(number));
+    for service in services {
+        while service.counters().received.get() < publisher.stats().published {
+            assert!(Instant::now() < deadline, "{:?} {:?}", publisher.stats(), service.counters());
             std::thread::sleep(Duration::from_millis(5));
         }
     }

@@ -164,7 +164,7 @@ impl Fleet {
         const PARTS: usize = 60;
         let records = self.publisher.recording().records.len();
         for part in 0..PARTS {
-            wait_received(&self.publisher, |number| self.received(number));
+            wait_received(&self.publisher, &self.services);
             std::thread::scope(|scope| {
                 scope.spawn(|| self.play_until(records * (part + 1) / PARTS));
                 std::thread::sleep(Duration::from_millis(5));
@@ -174,12 +174,7 @@ impl Fleet {
     }
 
     fn play_until(&self, end: usize) {
-        play_without_unread_messages(&self.publisher, end, |number| self.received(number));
-    }
-
-    /// Returns the number of an engine's messages that every service has received.
-    fn received(&self, number: u32) -> u64 {
-        (0..self.services.len()).map(|service| self.status(service, number).received).min().unwrap()
+        play_without_unread_messages(&self.publisher, end, &self.services);
     }
 
     /// Leads streams that moved to standby again, and waits until the index has all batches of the engines' last runs.

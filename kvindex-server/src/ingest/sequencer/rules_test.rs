@@ -245,12 +245,24 @@ fn next_number_after_a_quick_reconnect_continues_the_generation() {
     }
 }
 
-/// The last batch of an engine that restarts is read after its disconnect.
 #[test]
-fn batch_read_after_a_disconnect_is_not_mixed_with_the_next_run() {
-    let mut story = Story::at(false, 5);
-    story.check(Input::Disconnected, "").silence("").check(live(1, 6), "gen1 gap0-5 a1.6");
-    story.check(Input::Connected, "").check(live(2, 0), "gen2 a2.0").phase(Phase::Live, false);
+fn batch_read_after_a_disconnect_does_not_verify_the_next_connection() {
+    // The late batch continues the generation, follows a gap, is a duplicate, or is mistaken for a restart.
+    for (silent_ms, seq, expected) in
+        [(0, 6, "a1.6"), (0, 8, "gap6-7 a1.8"), (0, 5, "dup"), (5_000, 6, "gen1 gap0-5 a1.6")]
+    {
+        let mut story = Story::at(false, 5);
+        story.now_ms += silent_ms;
+        story.check(Input::Disconnected, "").check(live(1, seq), expected);
+        story.check(Input::Connected, "").phase(Phase::Pending, false);
+        // A restarted engine has time to reach the next number.
+        let (generation, next) = (story.sequencer.generation().0 + 1, story.sequencer.next_seq().0);
+        story.silence("").check(live(2, next), &format!("gen{generation} gap0-{} a2.{next}", next - 1));
+    }
+    let mut story = Story::at(true, 5);
+    story.check(Input::Disconnected, "").check(live(1, 6), "a1.6").check(Input::Connected, "ask6");
+    story.phase(Phase::Pending, false).check(replayed(1, 6), "").check(Input::ReplayEnd, "");
+    story.phase(Phase::Live, false);
 }
 
 #[test]
