@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ingest_node::free_ports;
 use crate::ingest_rig::{
-    LED, Rig, assert_exact, follow, follow_with, impatient, quick, recording, subscription, truth,
+    LED, Rig, View, assert_exact, follow, follow_with, impatient, quick, recording, subscription, truth,
 };
 use crate::patience::{PATIENCE, retry};
 
@@ -156,9 +156,8 @@ fn a_restored_stream_is_rebuilt_from_the_replay() {
     assert_eq!(later.view(0).batches, expected);
 }
 
-/// Starts a service with the index state that `first` has of engine 0, and the digest of its last batch.
-fn restored(first: &Rig, publisher: &Publisher, with_replay: bool) -> Rig {
-    let view = first.view(0);
+/// Starts a service with `view` as the index state of engine 0, and the digest of that engine's last batch.
+fn restored(view: View, publisher: &Publisher, with_replay: bool) -> Rig {
     let last =
         publisher.recording().records.iter().take(publisher.position()).rfind(|r| r.engine == 0).unwrap();
     let resume = Resume {
@@ -180,7 +179,7 @@ fn restored_stream_continues_if_the_replay_has_the_last_batch() {
     let (publisher, first) = follow("basic", PublisherOptions::default(), true);
     publisher.play_until(40).unwrap();
     assert_exact(&publisher, &first);
-    let later = restored(&first, &publisher, true);
+    let later = restored(first.view(0), &publisher, true);
     let known = truth(publisher.recording(), 0, 40).len() as u64;
     later.wait_live(0, known);
     publisher.play_all().unwrap();
@@ -207,7 +206,7 @@ fn restored_stream_continues_without_replay_at_the_next_number() {
             .unwrap();
     }
     assert_exact(&publisher, &first);
-    let later = restored(&first, &publisher, false);
+    let later = restored(first.view(0), &publisher, false);
     assert_eq!(later.status(0).phase, Phase::Pending, "nothing received yet");
     // Its subscription must have reached the publisher, because earlier batches are lost without a replay socket.
     // The publisher waits for two subscribers of every engine.
@@ -226,8 +225,9 @@ fn restored_stream_is_rebuilt_if_the_engine_restarted() {
     let (publisher, first) = follow("basic", PublisherOptions::default(), true);
     publisher.play_until(40).unwrap();
     assert_exact(&publisher, &first);
+    let before_restart = first.view(0);
     publisher.restart(0).unwrap();
-    let later = restored(&first, &publisher, true);
+    let later = restored(before_restart, &publisher, true);
     later.wait("rebuilt", |rig| rig.status(0).generation == Generation(1));
     assert_eq!(later.view(0).batches.len(), 0);
 }
