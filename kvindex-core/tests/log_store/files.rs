@@ -1,7 +1,8 @@
 //! Truncated and corrupted files: the log must return correct entries or refuse to open.
 
+use bytes::Bytes;
 use kvindex_core::replication::ShardId;
-use kvindex_core::replication::log_store::{BackendKind, Durability, LogBackend};
+use kvindex_core::replication::log_store::{BackendKind, Durability, LogBackend, LogChange, Mark};
 use std::fs::{self, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -195,5 +196,49 @@ async fn corruption_never_returns_wrong_entries() {
             }
         }
         assert!(found > 5, "{kind}: nothing was damaged");
+    }
+}
+
+/// The second commit replaces a vote and removes an entry, so damage that only reorders commits is visible too.
+#[tokio::test]
+async fn wrong_byte_in_fjalls_journal_is_refused_or_harmless() {
+    let kind = BackendKind::Fjall;
+    let vote = |term: u8| LogChange::Mark { shard: SHARD, mark: Mark::Vote, record: Bytes::from(vec![term]) };
+    let commits = [
+        vec![vote(1), append(SHARD, 0, 1), append(SHARD, 1, 1)],
+        vec![vote(2), LogChange::Remove { shard: SHARD, first: 1, last: 1 }],
+        // Hides the second commit from the commit counter, which only sees the last one.
+        vec![LogChange::Mark { shard: SHARD, mark: Mark::Committed, record: Bytes::from_static(b"0") }],
+    ];
+    let whole = TempDir::new().unwrap();
+    let backend = open(kind, whole.path(), Durability::Fsync).unwrap();
+    for changes in commits {
+        backend.commit(changes, true).await.unwrap();
+    }
+    let expected = backend.shard(SHARD).await.unwrap();
+    backend.close().await.unwrap();
+    drop(backend);
+    let file = journal(kind, whole.path());
+    OpenOptions::new().write(true).open(&file).unwrap().set_len(end_of_data(&file)).unwrap();
+    let intact = fs::read(&file).unwrap();
+    assert_eq!(entries_of_usable(kind, copy(whole.path()).path(), 1).await, 1, "the undamaged copy");
+
+    for (offset, wrong) in (0..intact.len()).flat_map(|offset| [(offset, 0), (offset, 0xff)]) {
+        if intact[offset] == wrong {
+            continue;
+        }
+        let folder = copy(whole.path());
+        let mut bytes = intact.clone();
+        bytes[offset] = wrong;
+        fs::write(journal(kind, folder.path()), bytes).unwrap();
+        let case = format!("byte {offset} set to {wrong}");
+        match open(kind, folder.path(), Durability::Fsync) {
+            Ok(backend) => {
+                assert_eq!(backend.shard(SHARD).await.unwrap(), expected, "{case}");
+                drop(backend);
+                assert_eq!(entries_of_usable(kind, folder.path(), 1).await, 1, "{case}");
+            }
+            Err(error) => assert!(error.is_damage(), "{case}: {error}"),
+        }
     }
 }

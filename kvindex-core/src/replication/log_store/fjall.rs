@@ -59,10 +59,8 @@ impl FjallBackend {
         let refused = |why: String| LogError::Directory { path: folder.to_owned(), why };
         let broken = |why: String| LogError::Broken { path: folder.to_owned(), why };
         fjall_journal::check(&dir.engine_folder()).map_err(|error| match error {
-            JournalError::Io(error) => refused(format!("the journal cannot be read: {error}")),
-            JournalError::Damaged { file, offset } => {
-                broken(format!("{} is damaged at byte {offset}, and intact entries follow", file.display()))
-            }
+            JournalError::Io(_) => refused(error.to_string()),
+            JournalError::Damaged { .. } | JournalError::OutOfOrder { .. } => broken(error.to_string()),
         })?;
         let engine_failed = |error: fjall::Error| {
             let why = format!("fjall cannot open this log: {error}");

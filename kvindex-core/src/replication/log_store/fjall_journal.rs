@@ -5,6 +5,9 @@
 //! torn by a power failure. Both are wrong for a log: a torn write at the very end was never acknowledged and is cut
 //! off; damage before an intact batch affects acknowledged entries and is an error.
 //!
+//! fjall orders writes by the sequence number of their batch, which the checksum does not cover. A wrong number can
+//! bring back a replaced vote or a removed entry. So the numbers must increase from batch to batch.
+//!
 //! Format 3 of fjall's journal:
 //!
 //! ```text
@@ -24,22 +27,19 @@ const ITEM: u8 = 2;
 const END: u8 = 3;
 const CLEAR: u8 = 4;
 const TRAILER: &[u8; 4] = b"FJL\x03";
+/// No log reaches this sequence number. fjall panics at 2^63.
+const SEQNO_LIMIT: u64 = 1 << 62;
 
 /// Why a journal cannot be used.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum JournalError {
     /// Damage before the end of the journal: acknowledged entries are lost.
-    Damaged {
-        file: PathBuf,
-        offset: u64,
-    },
-    Io(io::Error),
-}
-
-impl From<io::Error> for JournalError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
+    #[error("{} is damaged at byte {offset}, and intact entries follow", file.display())]
+    Damaged { file: PathBuf, offset: u64 },
+    #[error("{} is damaged: wrong sequence number in the batch at byte {offset} or the one before", file.display())]
+    OutOfOrder { file: PathBuf, offset: u64 },
+    #[error("the journal cannot be read: {0}")]
+    Io(#[from] io::Error),
 }
 
 /// Checks the journals in fjall's directory, and cuts off a torn write at the end of the last one.
@@ -54,8 +54,17 @@ pub(super) fn check(folder: &Path) -> Result<(), JournalError> {
     }
     journals.sort();
     let last = journals.last().map(|(number, _)| *number);
+    let mut min_seqno = 0;
     for (number, file) in journals {
-        let intact = intact_bytes(&file)?;
+        let mut reader = BufReader::with_capacity(1 << 18, File::open(&file)?);
+        let mut intact = 0;
+        while let Some(JournalBatch { seqno, bytes }) = batch(&mut reader)? {
+            if !(min_seqno..SEQNO_LIMIT).contains(&seqno) {
+                return Err(JournalError::OutOfOrder { file, offset: intact });
+            }
+            min_seqno = seqno + 1;
+            intact += bytes;
+        }
         let rest = read_rest(&file, intact)?;
         let torn = rest.iter().any(|byte| *byte != 0);
         if torn && (Some(number) != last || contains_batch(&rest)) {
@@ -69,16 +78,6 @@ pub(super) fn check(folder: &Path) -> Result<(), JournalError> {
         }
     }
     Ok(())
-}
-
-/// Returns the total size in bytes of the intact batches at the beginning of a journal.
-fn intact_bytes(path: &Path) -> io::Result<u64> {
-    let mut reader = BufReader::with_capacity(1 << 18, File::open(path)?);
-    let mut intact = 0;
-    while let Some(bytes) = batch(&mut reader)? {
-        intact += bytes;
-    }
-    Ok(intact)
 }
 
 fn read_rest(path: &Path, from: u64) -> io::Result<Vec<u8>> {
@@ -96,8 +95,14 @@ fn contains_batch(bytes: &[u8]) -> bool {
         .any(|mut rest| matches!(batch(&mut rest), Ok(Some(_))))
 }
 
-/// Returns the size of the next batch in bytes, or `None` if it is not intact.
-fn batch(reader: &mut impl Read) -> io::Result<Option<u64>> {
+struct JournalBatch {
+    seqno: u64,
+    /// Size in the file.
+    bytes: u64,
+}
+
+/// Reads the next batch. Returns `None` if it is not intact.
+fn batch(reader: &mut impl Read) -> io::Result<Option<JournalBatch>> {
     let next = JournalBatchReader { reader, hasher: Xxh3::new(), bytes: 0 };
     match next.read() {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(None),
@@ -112,13 +117,13 @@ struct JournalBatchReader<'a, R> {
 }
 
 impl<R: Read> JournalBatchReader<'_, R> {
-    fn read(mut self) -> io::Result<Option<u64>> {
+    fn read(mut self) -> io::Result<Option<JournalBatch>> {
         let [tag] = self.take()?;
         if tag != START {
             return Ok(None);
         }
         let items = u32::from_le_bytes(self.take()?);
-        let _seqno: [u8; 8] = self.take()?;
+        let seqno = u64::from_le_bytes(self.take()?);
         self.hasher = Xxh3::new();
         for _ in 0..items {
             match self.take()? {
@@ -131,7 +136,7 @@ impl<R: Read> JournalBatchReader<'_, R> {
         let tag = self.take()?;
         let found = u64::from_le_bytes(self.take()?);
         let intact = tag == [END] && found == sum && self.take()? == *TRAILER;
-        Ok(intact.then_some(self.bytes))
+        Ok(intact.then_some(JournalBatch { seqno, bytes: self.bytes }))
     }
 
     fn take<const N: usize>(&mut self) -> io::Result<[u8; N]> {
