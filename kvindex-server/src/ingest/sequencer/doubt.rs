@@ -50,14 +50,16 @@ pub struct VerifiedPosition {
 }
 
 impl<B> Sequencer<B> {
-    /// Marks the generation as verified, because the subscription has received `verified` on its current connection. All
-    /// further batches on that connection belong to the generation of `resume`.
+    /// Marks the generation as verified, because the subscription has received `verified`. All further batches on the
+    /// same connection belong to the generation of `resume`.
     #[must_use]
     pub fn with_verified_position(mut self, verified: VerifiedPosition, resume: &Resume) -> Self {
         let last = resume.applied.map_or(verified.seq, |seq| seq.0);
         (self.doubt, self.needs_new_generation) = (None, false);
         self.generation = resume.generation;
         (self.has_received, self.connected) = (true, true);
+        // That connection may be lost already, with no `Disconnected` left to read.
+        self.next_connect_is_reconnect = true;
         self.next = last.saturating_add(1);
         self.applied = super::Digests::default();
         if verified.seq < last {

@@ -73,8 +73,8 @@ pub struct Sequencer<B> {
     silent_since_disconnect: bool,
     /// Time of the last message before that.
     alive_ms: u64,
-    /// A connection was lost and there is no new one yet. Batches that are still read came on the lost one.
-    awaits_reconnect: bool,
+    /// The next [`Input::Connected`] reports a new connection. Batches before it arrived on an earlier one.
+    next_connect_is_reconnect: bool,
     /// Time of the current input.
     now_ms: u64,
     /// Received batches may come from an earlier connection.
@@ -145,7 +145,7 @@ impl<B> Sequencer<B> {
             verification_failed: false,
             silent_since_disconnect: false,
             alive_ms: 0,
-            awaits_reconnect: false,
+            next_connect_is_reconnect: false,
             now_ms: 0,
             origin_unclear: false,
             newest: None,
@@ -179,7 +179,7 @@ impl<B> Sequencer<B> {
             }
             Input::Disconnected => {
                 (self.connected, self.silent_since_disconnect) = (false, self.applied.last().is_some());
-                self.awaits_reconnect = true;
+                self.next_connect_is_reconnect = true;
             }
             Input::Replaced => {
                 self.touch(now_ms);
@@ -394,8 +394,8 @@ impl<B> Sequencer<B> {
     fn connect(&mut self, out: &mut Vec<Action<B>>) {
         self.connected = true;
         self.connection_changed();
-        if std::mem::take(&mut self.awaits_reconnect) {
-            // Batches read since the disconnect prove nothing about the engine on this connection.
+        if std::mem::take(&mut self.next_connect_is_reconnect) {
+            // Batches of the earlier connection prove nothing about the engine on this connection.
             self.silent_since_disconnect = self.applied.last().is_some();
         }
         if !self.config.has_replay {

@@ -197,6 +197,30 @@ fn leftover_batches_do_not_verify_the_new_connection() {
     story.lead(at(1, (2, 7)), "gen2 gap0-7 2:a1.8");
 }
 
+/// The disconnect may have left the backlog before this node becomes the leader.
+#[test]
+fn new_leader_does_not_trust_a_connection_after_the_verified_position() {
+    let trimmed_with_a_late_batch = |story: &mut Story| {
+        story.0.link_changed(false, 0);
+        story.receive(&[(1, 5)]).trim(at(0, (1, 5)), true);
+    };
+    let read_by_an_earlier_sequencer = |story: &mut Story| {
+        story.receive(&[(1, 5)]).lead(at(0, (1, 5)), "").0.link_changed(false, 0);
+        story.read("").0.commands_accepted();
+        story.0.stand_by();
+    };
+    for disconnect in [trimmed_with_a_late_batch, read_by_an_earlier_sequencer] {
+        let mut story = Story::new(false);
+        disconnect(&mut story);
+        story.0.drained();
+        story.0.link_changed(true, 0);
+        assert_eq!(story.lead(at(0, (1, 5)), "").0.progress().phase, Phase::Pending);
+        // A restarted engine had time to reach the next number.
+        story.0.receive(arrival((2, 6)), 5_000);
+        story.read("gen1 gap0-5 1:a2.6");
+    }
+}
+
 #[test]
 fn batches_not_taken_by_the_sink_are_kept() {
     let mut story = Story::new(false);
