@@ -1,5 +1,4 @@
-//! Decodes and hashes any bytes as an event batch. Must not panic; the result must not be larger than the input. Run
-//! with `cargo +nightly fuzz run decode`.
+//! Decodes and hashes any bytes as an event batch. Must not panic; the result must not be larger than the input.
 #![no_main]
 
 use kvindex_server::fuzz;

@@ -1,5 +1,4 @@
-//! Decodes any bytes as the gRPC message of each call, down to the query, worker or events. Must not panic. Run with
-//! `cargo +nightly fuzz run grpc`.
+//! Decodes any bytes as the gRPC message of each call, down to the query, worker or events. Must not panic.
 #![no_main]
 
 use kvindex_server::fuzz;

@@ -1,5 +1,5 @@
 //! Restores any bytes as an index snapshot with a valid checksum. Must not panic; the restored index must be
-//! consistent. Run with `cargo +nightly fuzz run snapshot`.
+//! consistent.
 #![no_main]
 
 use kvindex_server::fuzz;
