@@ -207,7 +207,7 @@ async fn wrong_byte_in_fjalls_journal_is_refused_or_harmless() {
     let commits = [
         vec![vote(1), append(SHARD, 0, 1), append(SHARD, 1, 1)],
         vec![vote(2), LogChange::Remove { shard: SHARD, first: 1, last: 1 }],
-        // Hides the second commit from the commit counter, which only sees the last one.
+        // The commit counter checks only the last commit, so the second must not be the last.
         vec![LogChange::Mark { shard: SHARD, mark: Mark::Committed, record: Bytes::from_static(b"0") }],
     ];
     let whole = TempDir::new().unwrap();

@@ -58,7 +58,7 @@ impl<B> Sequencer<B> {
         (self.doubt, self.needs_new_generation) = (None, false);
         self.generation = resume.generation;
         (self.has_received, self.connected) = (true, true);
-        // That connection may be lost already, with no `Disconnected` left to read.
+        // The connection may be lost already, and the backlog may have dropped its `Disconnected`.
         self.next_connect_is_reconnect = true;
         self.next = last.saturating_add(1);
         self.applied = super::Digests::default();
