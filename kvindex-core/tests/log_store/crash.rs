@@ -325,9 +325,7 @@ fn table(count: u32) {
         for (durability, fault) in cases {
             let found = rounds(engine, durability, fault, count, &shim);
             print_row(engine, durability, fault, &found);
-            // A torn write can leave sled unreadable (decision 0012). Accept that error.
-            let wrongly_refused = found.refused > 0 && (engine, fault) != (BackendKind::Sled, Fault::Torn);
-            if found.lost + found.lost_votes > 0 || wrongly_refused || found.acknowledged == 0 {
+            if found.lost + found.lost_votes + u64::from(found.refused) > 0 || found.acknowledged == 0 {
                 failed.push((engine, durability, fault));
             }
         }
