@@ -38,7 +38,7 @@ certificate clients-ca router "DNS:router"
 mkdir -p "$work/tls/clients" "$work/access"
 cp "$work/clients-ca.crt" "$work/tls/clients/ca.crt"
 "$kvindex" token new --help >/dev/null
-"$kvindex" token new --name admin --rights read,publish,admin --tenants '*' --output json >"$work/token.json"
+"$kvindex" token new --name admin --rights read,publish,admin,metrics --tenants '*' --output json >"$work/token.json"
 python3 - "$work" <<'PY'
 import json, sys
 work = sys.argv[1]

@@ -334,7 +334,7 @@ pub(crate) async fn fill(channel: Channel, tokens: &[u32]) -> anyhow::Result<()>
     let mut ingest = IngestServiceClient::new(channel);
     for number in 0..WORKERS {
         let worker_id = format!("worker-{number}");
-        let address = format!("http://10.0.0.{number}:8000");
+        let address = format!("10.0.0.{number}:8000");
         let worker = v1::RegisterRequest {
             worker_id: worker_id.clone(),
             model: MODEL.into(),

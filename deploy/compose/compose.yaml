@@ -27,6 +27,8 @@ x-settings: &settings
   KVINDEX_CLUSTER_PEERS: "node-1:9591,node-2:9591,node-3:9591"
   KVINDEX_DATA_DIR: /var/lib/kvindex/node
   KVINDEX_LOG_FORMAT: json
+  # Calls from the host and from other containers do not come from loopback.
+  KVINDEX_ACCESS_REMOTE_CHANGES: "true"
 
 services:
   node-1:

@@ -27,7 +27,7 @@ struct NewArgs {
     /// Name of the token, shown in metrics and error messages
     #[arg(long, value_name = "NAME")]
     name: String,
-    /// Rights of the token: read, publish, admin
+    /// Rights of the token: read, publish, admin, metrics
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "read")]
     rights: Vec<String>,
     /// Tenants that the token gives access to; * for all

@@ -113,8 +113,8 @@ pub use index::{
 pub use limits::IndexLimits;
 pub use query::{
     Candidates, Doubt, Doubts, Explanation, Filter, HeldPrefix, Matches, NoMatch, PreparedQuery, Prompt,
-    PromptItem, Query, QueryError, Reason, Score, ScoreQuery, Scorer, Scratch, StreamSlot, TierMatch, Tokens,
-    WorkerExplanation, WorkerMatch, explain, find_matches, score,
+    PromptItem, Query, QueryCost, QueryError, Reason, Score, ScoreQuery, Scorer, Scratch, StreamSlot,
+    TierMatch, Tokens, WorkerExplanation, WorkerMatch, explain, find_matches, score,
 };
 pub use worker::{
     CopyPolicy, DEFAULT_TENANT, HashScheme, ItemForm, Namespace, PodRef, WorkerSpec, parse_version,

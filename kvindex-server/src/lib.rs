@@ -16,6 +16,7 @@ pub mod ingest;
 pub mod net;
 pub mod node;
 pub mod pool;
+mod tasks;
 mod ui;
 mod workers;
 
@@ -27,6 +28,7 @@ pub use app::{
 };
 pub use compat::tokenizer;
 pub use file_watcher::FileWatcher;
+pub use tasks::TaskFailure;
 pub use ui::PAGE_STYLE;
 pub use workers::{
     FieldError, RawGroup, RawHashProfile, RawStream, RawWorker, StreamSource, WorkerDefinition,

@@ -90,8 +90,8 @@ tls:
     duration: 2160h
     renewBefore: 720h
 
-# Bearer tokens: a Secret with the access file of docs/security.md. Without it, every client that can reach the port has
-# all rights.
+# Bearer tokens: a Secret with the access file of docs/access.md. Without it, every client that can reach the port may
+# query, and changes are accepted only inside a node's pod (kubectl exec, kubectl port-forward).
 access:
   secretName: ""
   key: access.toml
@@ -140,7 +140,7 @@ monitoring:
     enabled: false
     interval: 15s
     labels: {}
-    # Secret key with a token for /metrics, needed if access.secretName is set: {name: ..., key: ...}
+    # Secret key with a token that has the right `metrics`, needed if access.secretName is set: {name: ..., key: ...}
     bearerTokenSecret: {}
   prometheusRule:
     enabled: false

@@ -40,8 +40,12 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
         .enable_all()
         .build()
         .context("cannot start the async runtime")?;
-    runtime.block_on(serve(args, loaded))?;
-    Ok(ExitCode::SUCCESS)
+    let served = runtime.block_on(serve(args, loaded));
+    if served.is_err() {
+        // After a failure, a thread may never return.
+        runtime.shutdown_background();
+    }
+    served.map(|()| ExitCode::SUCCESS)
 }
 
 async fn serve(args: &ServeArgs, loaded: LoadedConfig) -> anyhow::Result<()> {

@@ -119,7 +119,7 @@ fn metrics_error(error: &ureq::Error, token_withheld: bool) -> String {
             "no metrics: the token is sent only to the host of --server, and only if that is http".into()
         }
         ureq::Error::StatusCode(401 | 403) => {
-            "no metrics: the token needs the `admin` right for all tenants".into()
+            "no metrics: the token needs the `metrics` right for all tenants".into()
         }
         ureq::Error::StatusCode(404) => "no metrics: not found at this address; set --metrics".into(),
         other => format!("no metrics: {other}"),

@@ -26,7 +26,7 @@ pub use explain::{Explanation, Reason, WorkerExplanation, explain};
 pub use longest_prefix::HeldPrefix;
 pub use matches::{Matches, Scratch, TierMatch, WorkerMatch, find_matches};
 pub use no_match::NoMatch;
-pub use prepared::PreparedQuery;
+pub use prepared::{PreparedQuery, QueryCost};
 pub use prompt::{Filter, Prompt, PromptItem, Query, QueryError, Tokens};
 pub use score::{Candidates, Score, ScoreQuery, StreamSlot, score};
 pub use scorer::Scorer;

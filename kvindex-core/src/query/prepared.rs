@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use super::elsewhere::{OtherNamespace, other_namespaces};
 use super::explain::Explanation;
 use super::matches::{Matches, Scratch, find_hashed};
-use super::prompt::{Prompt, Query, QueryError};
+use super::prompt::{Prompt, PromptItem, Query, QueryError};
 use crate::hash::SequenceHash;
 use crate::index::{IndexReader, NamespaceId, NamespaceKey};
 use crate::worker::HashScheme;
@@ -20,6 +20,23 @@ pub(super) struct BlockHashing {
     pub(super) scheme: HashScheme,
     /// Whether salt and items are left out.
     pub(super) without_extras: bool,
+}
+
+/// Minimum cost of hashing a block or an item's key, in bytes. Shorter inputs take as long.
+const MIN_HASHED_BYTES: usize = 64;
+
+/// Bytes from which hashing takes longer than acquiring the index lock a second time.
+const LONG_HASHED_BYTES: usize = 32 << 10;
+
+/// Estimated cost of a query, known before its prompt is hashed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct QueryCost {
+    /// Bytes to hash. The prompt is hashed once for each block size and hash scheme of its model's workers.
+    pub hashed_bytes: usize,
+    /// Number of block hashes that the query computes and keeps in memory.
+    pub blocks: usize,
+    /// Number of streams to match, at most.
+    pub streams: usize,
 }
 
 /// A query whose prompt is hashed separately from the lookup.
@@ -73,6 +90,39 @@ impl<'q> PreparedQuery<'q> {
         let mut prepared = Self::new(reader, query)?;
         prepared.select_others(reader);
         Ok(prepared)
+    }
+
+    /// Returns the cost of hashing and matching. O(items + workers of the model).
+    #[must_use]
+    pub fn cost(&self, reader: &IndexReader<'_>) -> QueryCost {
+        let workers = reader.registry().workers_of(self.query.tenant, self.query.model);
+        let streams =
+            workers.map_or(0, |(_, workers)| workers.map(|(_, worker)| worker.streams.len().max(1)).sum());
+        QueryCost { streams, ..self.hashing_cost() }
+    }
+
+    /// Returns true if hashing the prompt takes so long that the caller should not hold a lock meanwhile.
+    #[must_use]
+    pub fn is_long(&self) -> bool {
+        self.hashing_cost().hashed_bytes >= LONG_HASHED_BYTES
+    }
+
+    fn hashing_cost(&self) -> QueryCost {
+        let mut cost = QueryCost::default();
+        let Prompt::Tokens { tokens, items, .. } = self.query.prompt else { return cost };
+        // An item's key is hashed with each block that it overlaps.
+        let key_bytes = |item: &PromptItem<'_>| MIN_HASHED_BYTES + item.identifier.len();
+        let covered = |item: &PromptItem<'_>| item.length.min(tokens.len() as u64) as usize;
+        let keys_once: usize = items.iter().map(key_bytes).sum();
+        let keys_per_token: usize = items.iter().map(|item| covered(item) * key_bytes(item)).sum();
+        for prompt in &self.prompts {
+            let size = prompt.hashing.block_size.max(1) as usize;
+            let blocks = tokens.len() / size;
+            cost.blocks += blocks;
+            cost.hashed_bytes +=
+                blocks * (4 * size).max(MIN_HASHED_BYTES) + keys_once + keys_per_token / size;
+        }
+        cost
     }
 
     /// Hashes the prompt. O(tokens) per block size and hash scheme.

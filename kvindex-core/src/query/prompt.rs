@@ -204,21 +204,7 @@ pub enum QueryError {
     MisalignedTokens(usize),
 }
 
-/// Number of tokens from which hashing takes longer than acquiring the index lock a second time.
-const LONG_TOKENS: usize = 8192;
-
 impl<'a> Query<'a> {
-    /// Returns true if hashing the prompt takes so long that the caller should not hold a lock meanwhile.
-    #[must_use]
-    pub fn is_long(&self) -> bool {
-        match self.prompt {
-            Prompt::Tokens { tokens, items, .. } => {
-                tokens.len() >= LONG_TOKENS || items.len() > MAX_LINEAR_SCAN
-            }
-            Prompt::SequenceHashes(_) | Prompt::EngineHashes(_) => false,
-        }
-    }
-
     /// Returns the number of tokens in the prompt; with hashes, blocks times block size.
     #[must_use]
     pub fn prompt_tokens(&self) -> usize {

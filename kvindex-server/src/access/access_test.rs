@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::config::Config;
 use futures_util::FutureExt;
 
 const DIGEST: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
@@ -88,11 +87,11 @@ fn unchanged_limits_keep_their_usage_after_a_reload() {
     let tenants = "[[tenants]]\nname = \"a\"\nmax_streams = 1\n";
     let text = format!("{limited}{tenants}");
     let before = AccessTable::parse(&text, None).unwrap();
-    let caller = Caller::with_token(before.find(&digest).unwrap());
+    let caller = Caller::unrestricted().with_token(before.find(&digest).unwrap());
     caller.charge(2).unwrap();
     let open = caller.open_stream().unwrap();
     let after = AccessTable::parse(&text, Some(&before)).unwrap();
-    let again = Caller::with_token(after.find(&digest).unwrap());
+    let again = Caller::unrestricted().with_token(after.find(&digest).unwrap());
     assert!(again.charge(1).is_err());
     assert_eq!(again.open_stream().unwrap_err(), ("a".to_owned(), 1));
     drop(open);
@@ -100,7 +99,7 @@ fn unchanged_limits_keep_their_usage_after_a_reload() {
     let other_rate = text.replace("burst = 2", "burst = 3");
     let changed = AccessTable::parse(&other_rate, Some(&after)).unwrap();
     assert!(
-        Caller::with_token(changed.find(&digest).unwrap()).charge(3).is_ok(),
+        Caller::unrestricted().with_token(changed.find(&digest).unwrap()).charge(3).is_ok(),
         "a changed rate starts with a full bucket"
     );
 }
@@ -108,7 +107,7 @@ fn unchanged_limits_keep_their_usage_after_a_reload() {
 #[test]
 fn worker_ids_must_start_with_their_tenant() {
     let table = AccessTable::parse(&token("tenants = [\"a\", \"a.b\"]"), None).unwrap();
-    let caller = Caller::with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
+    let caller = Caller::unrestricted().with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
     assert!(caller.check_worker_id("a/w", "a").is_ok() && caller.check_worker_id("a.b/w/0", "a.b").is_ok());
     for (worker, tenant) in
         [("w", "a"), ("a", "a"), ("a/", "a"), ("a.b/w", "a"), ("ab/w", "a"), ("A/w", "a"), ("/w", "a")]
@@ -123,8 +122,9 @@ fn worker_ids_must_start_with_their_tenant() {
 fn open_streams_stay_counted_when_tenant_limits_change() {
     let limited = format!("[[tenants]]\nname = \"a\"\nmax_streams = 1\n{}", token("tenants = [\"a\"]"));
     let unlimited = token("tenants = [\"a\"]");
-    let caller =
-        |table: &AccessTable| Caller::with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
+    let caller = |table: &AccessTable| {
+        Caller::unrestricted().with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap())
+    };
     let first = AccessTable::parse(&unlimited, None).unwrap();
     let open = caller(&first).open_stream().unwrap();
     let second = AccessTable::parse(&limited, Some(&first)).unwrap();
@@ -140,8 +140,8 @@ fn open_streams_stay_counted_when_tenant_limits_change() {
 #[tokio::test]
 async fn expired_token_is_reported_on_the_first_poll() {
     let table = AccessTable::parse(&token("expires = \"2020-01-31T00:00:00Z\""), None).unwrap();
-    let caller = Caller::with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
-    let access = Access::open(&Config::defaults().access, AccessMetrics::default()).unwrap();
+    let caller = Caller::unrestricted().with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
+    let access = Access::open(&Config::defaults(), AccessMetrics::default()).unwrap();
     let mut seen = access.changes();
     assert_eq!(access.changed(&caller, &mut seen).now_or_never(), Some(()));
 }

@@ -11,16 +11,22 @@
 //! queries say little about the next burst. The expected wait is ignored until queries have been waiting for as long as
 //! the new query could wait. A query that finds a free slot always runs.
 //!
+//! Each account has its own queue. While slots are free, any account may use them. Otherwise each account with queries
+//! is entitled to an equal part of them, at least one. It gets that part at once, in addition to the running queries of
+//! the others: they cannot be interrupted, and may take seconds.
+//!
 //! Receiving requests needs no slot. Requests that are not received yet wait in sockets, where they cannot be counted.
 //! A query that got its slot therefore first lets all ready tasks run, at most once per [`YIELD_INTERVAL`].
 
+use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
+use super::capacity::Account;
 use crate::net::detach;
 
 /// How long a query without a timeout waits for a slot.
@@ -30,7 +36,7 @@ const DEFAULT_WAIT: Duration = Duration::from_millis(20);
 /// start each query just before its caller gives up.
 const ANSWER_SHARE: u32 = 4;
 
-/// Bytes of a prompt that count as one more unit of work.
+/// Bytes to hash that count as one more unit of work.
 const UNIT_BYTES: usize = 16 << 10;
 
 /// Units of work up to which a query may run in the task of its connection.
@@ -86,8 +92,13 @@ impl WaitLimit {
             Some((deadline, timeout)) => {
                 Self { latest_start: deadline - timeout / ANSWER_SHARE, deadline: Some(deadline) }
             }
-            None => Self { latest_start: Instant::now() + DEFAULT_WAIT, deadline: None },
+            None => Self::from_now(DEFAULT_WAIT),
         }
+    }
+
+    /// Returns the limit of a query that may wait for `wait`, and has no deadline.
+    pub(crate) fn from_now(wait: Duration) -> Self {
+        Self { latest_start: Instant::now() + wait, deadline: None }
     }
 
     fn check_deadline(&self, now: Instant) -> Result<(), NotAdmitted> {
@@ -98,51 +109,60 @@ impl WaitLimit {
     }
 }
 
-/// Returns the units of work of `queries` queries whose prompts have `bytes` in total.
+/// Returns the units of work of `queries` queries that take as long as hashing `bytes`.
 pub(crate) fn units(queries: usize, bytes: usize) -> u64 {
     u64::try_from(queries.max(1) + bytes / UNIT_BYTES).unwrap_or(u64::MAX)
 }
 
 /// Limits the number of queries running at the same time.
 #[derive(Debug)]
-pub(crate) struct AdmissionQueue(Mutex<QueueState>);
+pub(crate) struct AdmissionQueue(Mutex<AccountQueues>);
 
 impl AdmissionQueue {
-    /// Creates a queue that runs up to `slots` queries at the same time.
+    /// Creates a queue that runs up to `slots` queries of one account at the same time.
     pub(crate) fn new(slots: usize) -> Self {
-        Self(Mutex::new(QueueState::new(slots)))
+        Self(Mutex::new(AccountQueues::new(slots)))
     }
 
     /// Checks whether a query that arrives now would be refused. Used before its body is read.
     ///
     /// # Errors
     /// Returns an error if the query would start too late, or if its timeout has passed.
-    pub(crate) fn check(&self, limit: WaitLimit) -> Result<(), NotAdmitted> {
+    pub(crate) fn check(&self, account: &Account, limit: WaitLimit) -> Result<(), NotAdmitted> {
         let now = Instant::now();
         limit.check_deadline(now)?;
-        if self.0.lock().is_late(now, limit.latest_start) { Err(NotAdmitted::Overloaded) } else { Ok(()) }
+        if self.0.lock().is_late(account, now, limit.latest_start) {
+            Err(NotAdmitted::Overloaded)
+        } else {
+            Ok(())
+        }
     }
 
     /// Waits for a slot for `units` of work.
     ///
     /// # Errors
     /// Returns an error if the query would start too late, or if its timeout has passed.
-    pub(crate) async fn enter(&self, units: u64, limit: WaitLimit) -> Result<QuerySlot<'_>, NotAdmitted> {
+    pub(crate) async fn enter(
+        &self,
+        account: &Account,
+        units: u64,
+        limit: WaitLimit,
+    ) -> Result<QuerySlot<'_>, NotAdmitted> {
         let now = Instant::now();
         limit.check_deadline(now)?;
-        let entry = self.0.lock().enter(now, limit.latest_start, units);
+        let entry = self.0.lock().change(account, |queue| queue.enter(now, limit.latest_start, units));
         let since = match entry {
             EnterOutcome::Runs => now,
             EnterOutcome::Late => return Err(NotAdmitted::Overloaded),
             EnterOutcome::Waits(key, slot) => {
-                let mut waiting = QueuedQuery { queue: &self.0, key, slot };
+                let mut waiting = QueuedQuery { queues: &self.0, account, key, slot };
                 match timeout_at(limit.latest_start, &mut waiting.slot).await {
                     Ok(Ok(since)) => since,
                     Ok(Err(_)) | Err(_) => return Err(NotAdmitted::Overloaded),
                 }
             }
         };
-        let slot = QuerySlot { queue: &self.0, units, since };
+        let slot = QuerySlot { queues: &self.0, account: account.clone(), units, since };
         if self.0.lock().must_yield(since) {
             detach().await;
             yield_now().await;
@@ -157,7 +177,8 @@ impl AdmissionQueue {
 /// A slot in which a query runs. Released when dropped.
 #[derive(Debug)]
 pub(crate) struct QuerySlot<'a> {
-    queue: &'a Mutex<QueueState>,
+    queues: &'a Mutex<AccountQueues>,
+    account: Account,
     units: u64,
     since: Instant,
 }
@@ -165,24 +186,74 @@ pub(crate) struct QuerySlot<'a> {
 impl Drop for QuerySlot<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
-        self.queue.lock().finish(now, now - self.since, self.units);
+        self.queues.lock().change(&self.account, |queue| queue.finish(now, now - self.since, self.units));
     }
 }
 
 /// A waiting query. Leaves the queue when dropped, because its caller may disconnect at any time.
 struct QueuedQuery<'a> {
-    queue: &'a Mutex<QueueState>,
+    queues: &'a Mutex<AccountQueues>,
+    account: &'a Account,
     key: QueueKey,
     slot: oneshot::Receiver<Instant>,
 }
 
 impl Drop for QueuedQuery<'_> {
     fn drop(&mut self) {
-        let mut queue = self.queue.lock();
-        // It may have received a slot after it stopped waiting.
-        if !queue.leave(self.key) && self.slot.try_recv().is_ok() {
-            queue.release_slot(Instant::now());
+        self.queues.lock().change(self.account, |queue| {
+            match self.slot.try_recv() {
+                Err(TryRecvError::Empty) => queue.leave(self.key),
+                // It received a slot after it stopped waiting.
+                Ok(_) => queue.release_slot(Instant::now()),
+                Err(TryRecvError::Closed) => {}
+            }
+        });
+    }
+}
+
+/// The queues of all accounts, which share the slots.
+#[derive(Debug)]
+struct AccountQueues {
+    slots: usize,
+    /// Running queries of all accounts.
+    running: usize,
+    /// Only accounts with a running query have a queue.
+    queues: HashMap<Account, QueueState>,
+    /// When a query last let other tasks run.
+    last_yield: Option<Instant>,
+}
+
+impl AccountQueues {
+    fn new(slots: usize) -> Self {
+        Self { slots: slots.max(1), running: 0, queues: HashMap::default(), last_yield: None }
+    }
+
+    /// Changes an account's queue, after setting the number of slots that it may use now.
+    fn change<T>(&mut self, account: &Account, change: impl FnOnce(&mut QueueState) -> T) -> T {
+        let other_accounts = self.queues.len() - usize::from(self.queues.contains_key(account));
+        let queue = self.queues.entry(account.clone()).or_insert_with(|| QueueState::new(1));
+        let of_others = self.running - queue.running;
+        let equal_part = self.slots.div_ceil(other_accounts + 1);
+        queue.slots = equal_part.max(self.slots.saturating_sub(of_others));
+        let result = change(queue);
+        self.running = of_others + queue.running;
+        if queue.running == 0 {
+            self.queues.remove(account);
         }
+        result
+    }
+
+    fn is_late(&self, account: &Account, now: Instant, latest_start: Instant) -> bool {
+        self.queues.get(account).is_some_and(|queue| queue.is_late(now, latest_start))
+    }
+
+    /// Returns whether a query that starts now must first let other tasks run. Assumes that it then does.
+    fn must_yield(&mut self, now: Instant) -> bool {
+        let is_due = self.last_yield.is_none_or(|last| now.saturating_duration_since(last) >= YIELD_INTERVAL);
+        if is_due {
+            self.last_yield = Some(now);
+        }
+        is_due
     }
 }
 
@@ -199,7 +270,7 @@ enum EnterOutcome {
     Late,
 }
 
-/// State of the queue. It reads no clock; the caller passes the current time.
+/// State of one account's queue. It reads no clock; the caller passes the current time.
 #[derive(Debug)]
 struct QueueState {
     slots: usize,
@@ -213,8 +284,6 @@ struct QueueState {
     unit_s: f64,
     /// When queries began to wait. Reset when a query ends and none is waiting.
     waiting_since: Option<Instant>,
-    /// When a query last let other tasks run.
-    last_yield: Option<Instant>,
 }
 
 impl QueueState {
@@ -227,17 +296,7 @@ impl QueueState {
             next_ticket: 0,
             unit_s: INITIAL_UNIT_S,
             waiting_since: None,
-            last_yield: None,
         }
-    }
-
-    /// Returns whether a query that starts now must first let other tasks run. Assumes that it then does.
-    fn must_yield(&mut self, now: Instant) -> bool {
-        let is_due = self.last_yield.is_none_or(|last| now.saturating_duration_since(last) >= YIELD_INTERVAL);
-        if is_due {
-            self.last_yield = Some(now);
-        }
-        is_due
     }
 
     /// Returns whether a query that arrives now would start too late. O(waiting queries with a later latest start).
@@ -254,6 +313,8 @@ impl QueueState {
     }
 
     fn enter(&mut self, now: Instant, latest_start: Instant, units: u64) -> EnterOutcome {
+        // Another account may have released slots.
+        self.start_waiting(now);
         if self.running < self.slots {
             self.running += 1;
             return EnterOutcome::Runs;
@@ -270,11 +331,9 @@ impl QueueState {
         EnterOutcome::Waits(key, slot)
     }
 
-    /// Removes a waiting query. Returns whether it was still waiting.
-    fn leave(&mut self, key: QueueKey) -> bool {
-        let left = self.waiting.remove(&key);
-        self.units -= left.as_ref().map_or(0, |(units, _)| *units);
-        left.is_some()
+    /// Removes a waiting query.
+    fn leave(&mut self, key: QueueKey) {
+        self.units -= self.waiting.remove(&key).map_or(0, |(units, _)| units);
     }
 
     /// Ends a query that held its slot for `took`.
@@ -289,15 +348,21 @@ impl QueueState {
         self.release_slot(now);
     }
 
-    /// Passes the slot to the next query that is not too late, or releases it.
     fn release_slot(&mut self, now: Instant) {
-        while let Some(((latest_start, _), (units, slot))) = self.waiting.pop_first() {
+        self.running -= 1;
+        self.start_waiting(now);
+    }
+
+    /// Gives the free slots to the next queries that are not too late.
+    fn start_waiting(&mut self, now: Instant) {
+        while self.running < self.slots
+            && let Some(((latest_start, _), (units, slot))) = self.waiting.pop_first()
+        {
             self.units -= units;
             if now <= latest_start && slot.send(now).is_ok() {
-                return;
+                self.running += 1;
             }
         }
-        self.running -= 1;
     }
 }
 

@@ -68,7 +68,7 @@ fn simulate(queue: &mut QueueState, load: &[Question]) -> Vec<Outcome> {
             Event::GivesUp => {
                 let place = places[n].unwrap();
                 if waiting.remove(&place).is_some() {
-                    assert!(queue.leave(place));
+                    queue.leave(place);
                     outcomes[n] = Some(Refused(now - (began + at)));
                 }
             }
@@ -172,6 +172,8 @@ fn short_queries_behind_long_prompts_are_not_refused() {
     assert!(outcomes.iter().all(|outcome| matches!(outcome, Started(_))), "{outcomes:?}");
 }
 
+const A: Account = Account::Address(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST));
+
 fn within(timeout: Duration) -> WaitLimit {
     WaitLimit::new(Instant::now(), Some(timeout))
 }
@@ -179,15 +181,15 @@ fn within(timeout: Duration) -> WaitLimit {
 #[tokio::test(start_paused = true)]
 async fn query_waits_for_a_slot_until_its_deadline() {
     let queue = AdmissionQueue::new(1);
-    let running = queue.enter(1, within(MS)).await.unwrap();
+    let running = queue.enter(&A, 1, within(MS)).await.unwrap();
     for (timeout, waited) in [(Some(40 * MS), 30 * MS), (None, DEFAULT_WAIT)] {
         let began = Instant::now();
         let limit = WaitLimit::new(began, timeout);
-        assert_eq!(queue.enter(1, limit).await.unwrap_err(), NotAdmitted::Overloaded);
+        assert_eq!(queue.enter(&A, 1, limit).await.unwrap_err(), NotAdmitted::Overloaded);
         assert!((waited..waited + 2 * MS).contains(&began.elapsed()), "{:?}", began.elapsed());
-        assert_eq!(queue.0.lock().units, 0);
+        assert_eq!(queue.0.lock().queues[&A].units, 0);
     }
-    let (next, ()) = tokio::join!(queue.enter(1, within(40 * MS)), async {
+    let (next, ()) = tokio::join!(queue.enter(&A, 1, within(40 * MS)), async {
         tokio::time::sleep(20 * MS).await;
         drop(running);
     });
@@ -199,21 +201,21 @@ async fn query_past_its_deadline_is_rejected() {
     let queue = AdmissionQueue::new(1);
     let limit = within(10 * MS);
     tokio::time::sleep(9 * MS).await;
-    drop(queue.enter(1, limit).await.expect("late, but no query is before it"));
+    drop(queue.enter(&A, 1, limit).await.expect("late, but no query is before it"));
     tokio::time::sleep(MS).await;
-    assert_eq!(queue.check(limit).unwrap_err(), NotAdmitted::DeadlinePassed);
-    assert_eq!(queue.enter(1, limit).await.unwrap_err(), NotAdmitted::DeadlinePassed);
+    assert_eq!(queue.check(&A, limit).unwrap_err(), NotAdmitted::DeadlinePassed);
+    assert_eq!(queue.enter(&A, 1, limit).await.unwrap_err(), NotAdmitted::DeadlinePassed);
     assert_eq!(queue.0.lock().running, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_query_frees_its_queue_entry_and_slot() {
     let queue = AdmissionQueue::new(1);
-    let running = queue.enter(1, within(MS)).await.unwrap();
-    assert!(tokio::time::timeout(MS, queue.enter(7, within(40 * MS))).await.is_err());
-    assert_eq!(queue.0.lock().units, 0);
+    let running = queue.enter(&A, 1, within(MS)).await.unwrap();
+    assert!(tokio::time::timeout(MS, queue.enter(&A, 7, within(40 * MS))).await.is_err());
+    assert_eq!(queue.0.lock().queues[&A].units, 0);
     // This query gets the slot, but is dropped before it is polled again.
-    let mut gone = Box::pin(queue.enter(7, within(40 * MS)));
+    let mut gone = Box::pin(queue.enter(&A, 7, within(40 * MS)));
     assert!(futures_util::poll!(&mut gone).is_pending());
     drop(running);
     assert_eq!(queue.0.lock().running, 1);
@@ -228,7 +230,7 @@ async fn simultaneous_queries_are_received_before_one_runs() {
     let asked = std::cell::Cell::new(0);
     let answers = futures_util::future::join_all((0..60).map(|_| async {
         asked.set(asked.get() + 1);
-        let _slot = queue.enter(1, within(40 * MS)).await.unwrap();
+        let _slot = queue.enter(&A, 1, within(40 * MS)).await.unwrap();
         assert_eq!(asked.get(), 60);
     }));
     answers.await;
@@ -237,6 +239,30 @@ async fn simultaneous_queries_are_received_before_one_runs() {
 #[test]
 fn very_long_timeouts_are_accepted() {
     for timeout in [Duration::from_secs(99_999_999 * 3600), Duration::MAX] {
-        assert!(AdmissionQueue::new(1).check(within(timeout)).is_ok());
+        assert!(AdmissionQueue::new(1).check(&A, within(timeout)).is_ok());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_account_gets_its_part_of_the_slots_at_once() {
+    let (queue, b) = (AdmissionQueue::new(4), Account::Tenant("b".into()));
+    let fill = async |account| {
+        let mut running = Vec::new();
+        while let Ok(slot) = queue.enter(account, 1, within(4 * MS)).await {
+            running.push(slot);
+        }
+        running
+    };
+    let mut of_a = fill(&A).await;
+    assert_eq!(of_a.len(), 4, "an account without competition gets all slots");
+    let of_b = fill(&b).await;
+    assert_eq!(of_b.len(), 2);
+    of_a.truncate(1);
+    of_a.extend(fill(&A).await);
+    assert_eq!(of_a.len(), 2, "ended queries are replaced only up to an equal part");
+    drop(of_b);
+    of_a.extend(fill(&A).await);
+    assert_eq!(of_a.len(), 4);
+    drop(of_a);
+    assert!(queue.0.lock().queues.is_empty());
 }

@@ -1,14 +1,17 @@
 //! The caller of a request, with the rights, tenants and limits of its token.
 
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 
 use kvindex_core::DEFAULT_TENANT;
 use tokio::sync::OwnedMutexGuard;
 
+use super::capacity::{Account, CallBudget, Capacity};
 use super::engines;
 use super::file::{Tenant, Token};
-use super::quota::RateLimited;
+use super::quota::{Bucket, RateLimited};
+use crate::config::Config;
 use crate::net::Host;
 
 /// A right. No right includes another.
@@ -18,12 +21,14 @@ pub(crate) enum Right {
     Read,
     /// Publish events of registered workers.
     Publish,
-    /// Register and unregister workers. With every tenant also the cluster calls and `/metrics`.
+    /// Register and unregister workers. With every tenant also the cluster calls.
     Admin,
+    /// Read `/metrics`. Takes effect only with every tenant, because metrics name all of them.
+    Metrics,
 }
 
 impl Right {
-    pub(super) const ALL: [Self; 3] = [Self::Read, Self::Publish, Self::Admin];
+    pub(super) const ALL: [Self; 4] = [Self::Read, Self::Publish, Self::Admin, Self::Metrics];
 
     /// Returns the right's name in the access file.
     pub(crate) fn name(self) -> &'static str {
@@ -31,6 +36,7 @@ impl Right {
             Self::Read => "read",
             Self::Publish => "publish",
             Self::Admin => "admin",
+            Self::Metrics => "metrics",
         }
     }
 }
@@ -65,22 +71,52 @@ pub(crate) enum Denied {
     Engine { token: String, tenant: String, host: String, reason: &'static str },
     #[error("ids of workers that token {token:?} registers for tenant {tenant:?} must begin with {tenant}/")]
     WorkerIdPrefix { token: String, tenant: String },
+    #[error(
+        "this node has no access file, so it accepts changes from loopback only; run the command on the node, use \
+         tokens (access.file), or set access.remote_changes if every client of the port may make changes"
+    )]
+    RemoteChange,
+    #[error("a web page of another origin may not call this node (Origin); use the node's own page at /ui")]
+    ForeignOrigin,
+    #[error(
+        "{host:?} is not a known name of this node (Host); use its IP address, or add the name to access.hosts"
+    )]
+    UnknownHost { host: String },
 }
 
-/// An authenticated caller. Cheap to clone.
+/// The authenticated caller of one call. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
     /// `None` if the node has no access file.
     token: Option<Arc<Token>>,
+    budget: Arc<CallBudget>,
 }
 
 impl Caller {
-    pub(crate) fn unrestricted() -> Self {
-        Self { token: None }
+    pub(super) fn new(token: Arc<Token>, capacity: &Arc<Capacity>) -> Self {
+        let budget = Arc::new(CallBudget::new(capacity, token.account.clone()));
+        Self { token: Some(token), budget }
     }
 
-    pub(super) fn with_token(token: Arc<Token>) -> Self {
-        Self { token: Some(token) }
+    pub(super) fn anonymous(client: IpAddr, capacity: &Arc<Capacity>) -> Self {
+        Self { token: None, budget: Arc::new(CallBudget::new(capacity, Account::Address(client))) }
+    }
+
+    /// Returns a caller with all rights that belongs to no node, for tests and fuzzing.
+    pub(crate) fn unrestricted() -> Self {
+        static CAPACITY: LazyLock<Arc<Capacity>> =
+            LazyLock::new(|| Capacity::new(&Config::defaults(), Default::default()));
+        Self::anonymous(Ipv4Addr::LOCALHOST.into(), &CAPACITY)
+    }
+
+    /// Returns the caller of the same call with a newer version of its token.
+    pub(super) fn with_token(&self, token: Arc<Token>) -> Self {
+        Self { token: Some(token), budget: Arc::clone(&self.budget) }
+    }
+
+    /// Returns the part of the node's capacity that this call holds.
+    pub(crate) fn budget(&self) -> &Arc<CallBudget> {
+        &self.budget
     }
 
     pub(super) fn token(&self) -> Option<&Token> {
@@ -167,7 +203,7 @@ impl Caller {
         Err(Denied::WorkerIdPrefix { token: token.name.clone(), tenant: tenant.to_owned() })
     }
 
-    /// Checks that the caller may register a worker of `tenant` with an endpoint on this host, see [`engines`].
+    /// Checks that the caller may register a worker of `tenant` with an endpoint or address on this host, see [`engines`].
     ///
     /// # Errors
     /// Returns an error if the host is not allowed.
@@ -180,15 +216,6 @@ impl Caller {
             host: host.to_string(),
             reason,
         })
-    }
-
-    /// Returns whether the node may call a worker at `host` for this caller. A tenant can choose the address of its own
-    /// workers, so its `engines` apply to them for every token.
-    pub(crate) fn may_call_worker(&self, worker: &kvindex_core::WorkerSpec, host: &Host) -> bool {
-        let is_own =
-            worker.id.as_str().strip_prefix(&worker.tenant).is_some_and(|rest| rest.starts_with('/'));
-        let listed = self.limits_of(&worker.tenant).map(|tenant| tenant.engines.as_slice());
-        self.token.is_none() || !is_own || engines::check_host(listed.unwrap_or_default(), host).is_ok()
     }
 
     /// Charges queries to the rate limit of the caller's token.
@@ -225,6 +252,21 @@ impl Caller {
             retry_after,
         };
         bucket.take(asked).map_err(limited)
+    }
+
+    /// Charges a query that counts as `1 + extra`, but at most as a whole burst, so that it is always possible. The
+    /// token must have been charged for one query already.
+    ///
+    /// # Errors
+    /// Returns an error if the query exceeds the limit of the token or of the tenant.
+    pub(crate) fn charge_costly(&self, tenant: &str, extra: usize) -> Result<(), RateLimited> {
+        let capped = |bucket: Option<&Bucket>| {
+            bucket.map_or(0, |bucket| extra.min(bucket.rate.burst.get() as usize - 1))
+        };
+        let of_token = capped(self.token().and_then(|token| token.bucket.as_deref()));
+        self.charge(of_token).map_err(RateLimited::with_one_more)?;
+        let of_tenant = capped(self.limits_of(tenant).and_then(|tenant| tenant.bucket.as_deref()));
+        self.charge_tenant(tenant, 1 + of_tenant)
     }
 
     /// Returns the maximum number of workers of a tenant; `None` for no limit.

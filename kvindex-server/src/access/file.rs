@@ -16,6 +16,7 @@ use tokio::sync::Mutex;
 use kvindex_core::check_name;
 
 use super::caller::Right;
+use super::capacity::Account;
 use super::engines::HostPattern;
 use super::quota::{Bucket, Rate};
 use super::token::Digest;
@@ -105,6 +106,8 @@ pub(super) struct Token {
     pub(super) rights: Vec<Right>,
     /// `None` for every tenant.
     pub(super) tenants: Option<Vec<Arc<Tenant>>>,
+    /// The account that the token's calls are charged to.
+    pub(super) account: Account,
     /// Rate limit. Kept when the file changes, unless the rate changes.
     pub(super) bucket: Option<Arc<Bucket>>,
     /// All tenants in `[[tenants]]`, by name.
@@ -277,11 +280,17 @@ impl RawToken {
         let table_before = before;
         let before = before.and_then(|table| table.tokens.iter().find(|token| token.name == self.name));
         let rate = rate(self.queries_per_s, self.burst)?;
+        let (rights, tenants) = (rights(&self.rights)?, self.tenants(tenants, table_before)?);
+        let account = match tenants.as_deref() {
+            Some([only]) => Account::Tenant(only.name.as_str().into()),
+            _ => Account::Token(self.name.as_str().into()),
+        };
         Ok(Token {
             name: self.name.clone(),
             digest,
-            rights: rights(&self.rights)?,
-            tenants: self.tenants(tenants, table_before)?,
+            rights,
+            tenants,
+            account,
             bucket: bucket(rate, before.and_then(|token| token.bucket.as_ref())),
             known_tenants: Arc::clone(limits),
             expires: self.expires.as_deref().map(expiry).transpose()?,
@@ -356,12 +365,12 @@ fn rights(words: &[String]) -> Result<Vec<Right>, InvalidField> {
     let right = |word: &String| {
         let found = Right::ALL.into_iter().find(|right| right.name() == word);
         found.ok_or_else(|| {
-            InvalidField::new("rights", format!("{word:?} is not one of read, publish, admin"))
+            InvalidField::new("rights", format!("{word:?} is not one of read, publish, admin, metrics"))
         })
     };
     let rights: Vec<Right> = words.iter().map(right).collect::<Result<_, _>>()?;
     if rights.is_empty() {
-        return Err(InvalidField::new("rights", "is required: one or more of read, publish, admin"));
+        return Err(InvalidField::new("rights", "is required: one or more of read, publish, admin, metrics"));
     }
     Ok(rights)
 }

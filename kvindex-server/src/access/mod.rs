@@ -1,18 +1,22 @@
 //! Access control: tokens, tenants and their limits from the access file, which is read again when it changes, and the
 //! admission queue, which limits the queries running at the same time.
 //!
-//! Without an access file, every caller may make every call. With one, callers are identified by their token, which has
-//! a name, rights, tenants and limits.
+//! With an access file, callers are identified by their token, which has a name, rights, tenants and limits. Without
+//! one, every caller may query, and callers on this machine may make changes.
 
 mod admission;
 mod caller;
+mod capacity;
 mod engines;
 mod file;
 mod metrics;
+mod origin;
 mod quota;
 mod token;
 
 use arc_swap::ArcSwap;
+use axum::http::Request;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,23 +24,30 @@ use tokio::sync::watch;
 
 pub(crate) use admission::{AdmissionQueue, NotAdmitted, QuerySlot, RETRY_AFTER, WaitLimit, units};
 pub(crate) use caller::{AuthError, Caller, Denied, Right, TenantStreamGuard};
+pub(crate) use capacity::{CallBudget, LONG_WORK, Resource, ShareExceeded};
 pub use file::{AccessError, check_access};
 pub(crate) use metrics::AccessMetrics;
 pub(crate) use quota::RateLimited;
 pub use token::{NewToken, RandomError};
 
-use crate::config::AccessConfig;
+use crate::config::Config;
 use crate::file_watcher::FileWatcher;
+use crate::net::ConnectionInfo;
+use crate::tasks::Tasks;
+use capacity::Capacity;
 use file::AccessTable;
 use token::Digest;
 
 /// The tokens and tenants in effect.
 #[derive(Debug)]
 pub(crate) struct Access {
-    /// `None` if there is no access file and every call is allowed.
+    /// `None` if there is no access file.
     table: Option<ArcSwap<AccessTable>>,
     path: PathBuf,
+    remote_changes: bool,
+    hosts: Vec<String>,
     metrics_open: bool,
+    capacity: Arc<Capacity>,
     metrics: AccessMetrics,
     /// Increased with each change of the table, to notify long-lived calls.
     version: watch::Sender<u64>,
@@ -47,7 +58,8 @@ impl Access {
     ///
     /// # Errors
     /// Returns an error if the file cannot be read or is invalid.
-    pub(crate) fn open(config: &AccessConfig, metrics: AccessMetrics) -> Result<Self, AccessError> {
+    pub(crate) fn open(config: &Config, metrics: AccessMetrics) -> Result<Self, AccessError> {
+        let (capacity, config) = (Capacity::new(config, metrics.in_flight().clone()), &config.access);
         let table = match &config.file {
             None => None,
             Some(path) => {
@@ -59,13 +71,16 @@ impl Access {
         Ok(Self {
             table,
             path: config.file.clone().unwrap_or_default(),
+            remote_changes: config.remote_changes,
+            hosts: config.hosts.clone(),
             metrics_open: config.metrics_open,
+            capacity,
             metrics,
             version: watch::Sender::new(0),
         })
     }
 
-    /// Returns whether every caller may make every call.
+    /// Returns whether callers need no token.
     pub(crate) fn is_open(&self) -> bool {
         self.table.is_none()
     }
@@ -80,19 +95,48 @@ impl Access {
         &self.metrics
     }
 
+    /// Returns a caller without a token, which has all rights. `client` is its address.
+    pub(crate) fn anonymous(&self, client: IpAddr) -> Caller {
+        Caller::anonymous(client, &self.capacity)
+    }
+
+    /// Checks where a request comes from, see [`origin`].
+    ///
+    /// # Errors
+    /// Returns an error if a web page sent the request, or if it is a change from another machine that needs no token.
+    pub(crate) fn check_origin<B>(
+        &self,
+        request: &Request<B>,
+        connection: ConnectionInfo,
+        is_change: bool,
+    ) -> Result<(), Denied> {
+        origin::check_origin(request)?;
+        if self.is_open() {
+            origin::check_host(request, connection, &self.hosts)?;
+            if is_change && !self.remote_changes {
+                origin::check_local(request, connection)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the caller with the token in the `authorization` header.
     ///
     /// # Errors
     /// Returns an error if the token is missing, malformed, unknown or expired.
-    pub(crate) fn authenticate(&self, authorization: Option<&[u8]>) -> Result<Caller, AuthError> {
-        let Some(table) = &self.table else { return Ok(Caller::unrestricted()) };
+    pub(crate) fn authenticate(
+        &self,
+        authorization: Option<&[u8]>,
+        client: IpAddr,
+    ) -> Result<Caller, AuthError> {
+        let Some(table) = &self.table else { return Ok(self.anonymous(client)) };
         let header = authorization.ok_or(AuthError::NoToken)?;
         let token = token::parse_bearer(header).ok_or(AuthError::NoBearer)?;
         let token = table.load().find(&Digest::of(token)).ok_or(AuthError::NoSuchToken)?;
         if token.has_expired() {
             return Err(AuthError::Expired);
         }
-        Ok(Caller::with_token(token))
+        Ok(Caller::new(token, &self.capacity))
     }
 
     /// Returns the caller with its current rights, for calls that outlive a change of the access file.
@@ -102,7 +146,7 @@ impl Access {
     pub(crate) fn reauthenticate(&self, caller: &Caller) -> Result<Caller, AuthError> {
         let (Some(table), Some(token)) = (&self.table, caller.token()) else { return Ok(caller.clone()) };
         let token = table.load().find(&token.digest).ok_or(AuthError::NoSuchToken)?;
-        if token.has_expired() { Err(AuthError::Expired) } else { Ok(Caller::with_token(token)) }
+        if token.has_expired() { Err(AuthError::Expired) } else { Ok(caller.with_token(token)) }
     }
 
     /// Waits until the caller's rights may have changed: the access file was changed, or the token expires.
@@ -147,18 +191,21 @@ impl Access {
         }
     }
 
-    /// Applies changes of the access file, until the node stops.
-    pub(crate) async fn watch_file(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
+    /// Starts a task that applies changes of the access file, if there is one.
+    pub(crate) fn watch_file(self: &Arc<Self>, tasks: &mut Tasks) {
+        if !self.is_open() {
+            tasks.spawn("access file reload", Arc::clone(self).reload_on_changes());
+        }
+    }
+
+    async fn reload_on_changes(self: Arc<Self>) {
         let Some(table) = &self.table else { return };
         let (in_effect, path) = (table.load().source().to_owned(), self.path.clone());
         // Errors are texts, so that the same one is reported only once.
         let mut file =
             FileWatcher::new(Ok(in_effect), move || read(&path).map_err(|error| error.to_string()));
         loop {
-            tokio::select! {
-                text = file.changed() => self.reload(table, text),
-                _ = stopping.wait_for(|stop| *stop) => return,
-            }
+            self.reload(table, file.changed().await);
         }
     }
 }

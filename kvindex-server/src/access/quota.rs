@@ -34,6 +34,12 @@ pub(crate) struct RateLimited {
 }
 
 impl RateLimited {
+    /// Adds the time for a query that was charged before, and is charged again at a retry.
+    pub(super) fn with_one_more(self) -> Self {
+        let interval = Duration::from_secs(1) / self.rate.per_second.get();
+        Self { retry_after: self.retry_after.map(|after| after + interval), ..self }
+    }
+
     /// Returns the reason's name in metrics.
     pub(crate) fn metric_label(&self) -> &'static str {
         if self.is_tenant { "rate_tenant" } else { "rate_token" }

@@ -10,9 +10,10 @@ use tokio_stream::StreamExt;
 
 use super::Api;
 use super::arrived::Arrived;
-use super::calls::{LONG_BYTES, run_maybe_blocking};
+use super::cost::SLOW_BYTE_WORK;
 use super::error::{ApiError, ApiErrorKind};
 use super::message_limits::{check_json, limit_name, small_body_limit};
+use crate::access::{Caller, LONG_WORK};
 use crate::config::ApiLimits;
 
 /// Name of the general size limit, for error messages.
@@ -39,8 +40,10 @@ impl<T: DeserializeOwned> FromRequest<Arc<Api>> for JsonEvents<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, api: &Arc<Api>) -> Result<Self, ApiError> {
+        let caller = caller_of(&request)?;
         let bytes = read(request.into_body(), api.limits.body_bytes, MAX_BODY_KEY).await?;
-        run_maybe_blocking(bytes.len() > LONG_BYTES, || parse_bounded(&bytes, &api.limits)).map(Self)
+        caller.budget().expect_work(bytes.len() * SLOW_BYTE_WORK).await;
+        parse_bounded(&bytes, &api.limits).map(Self)
     }
 }
 
@@ -67,11 +70,17 @@ pub(crate) async fn read_query_body<T, E: From<ApiError>>(
 ) -> Result<T, E> {
     let max_body = api.limits.body_bytes;
     let reason = if call_limit < max_body { "for this call" } else { MAX_BODY_KEY };
-    let arrived = Arrived::of(&request);
+    let (caller, arrived) = (caller_of(&request)?, Arrived::of(&request));
     let bytes = read(request.into_body(), call_limit.min(max_body), reason).await?;
-    let long = bytes.len() > LONG_BYTES;
-    let _slot = if long { Some(api.query_slot(1, bytes.len(), arrived).await?) } else { None };
-    run_maybe_blocking(long, || parse(&bytes))
+    let work = bytes.len() * SLOW_BYTE_WORK;
+    let _slot = if work > LONG_WORK { Some(api.query_slot(&caller, 1, work, arrived).await?) } else { None };
+    parse(&bytes)
+}
+
+/// Returns the caller, which the guard adds to every request.
+fn caller_of(request: &Request) -> Result<Caller, ApiError> {
+    let caller = request.extensions().get().cloned();
+    caller.ok_or_else(|| ApiError::new(ApiErrorKind::Unauthenticated, "request was not authenticated"))
 }
 
 /// Reads the body of a call without prompts or events.

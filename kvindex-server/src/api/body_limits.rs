@@ -1,189 +1,54 @@
-//! Limits on open calls, request bodies and unread answers, in number, bytes and time. They bound the memory that slow
-//! clients can occupy, and for how long.
+//! Wrappers that count request bodies and unread answers toward their caller's share, and limit the time for receiving
+//! a request. They bound the memory that slow clients can occupy, and for how long.
 
 use axum::body::{Body, Bytes};
 use axum::response::Response;
 use futures_util::StreamExt;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
-use parking_lot::Mutex;
-use prometheus_client::metrics::gauge::Gauge;
-use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
-use super::error::{ApiError, ApiErrorKind};
 use super::frames::FrameTracker;
-use crate::access::RETRY_AFTER;
-use crate::config::AccessConfig;
-use crate::net::{is_within_fair_share, size_hint_with};
+use crate::access::{CallBudget, LONG_WORK, Resource, ShareExceeded};
+use crate::net::size_hint_with;
 
-/// Limits and counters shared by all calls.
-#[derive(Debug)]
-pub(super) struct BodyLimits {
-    timeout: Duration,
-    max_bytes: usize,
-    bytes: AtomicUsize,
-    /// Bytes of encoded answers that clients have not read yet.
-    answer_bytes: AtomicUsize,
-    max_calls: usize,
-    calls: AtomicUsize,
-    /// Number of open calls per token; tokens without open calls have no entry.
-    tokens: Mutex<HashMap<String, usize>>,
-}
-
-impl BodyLimits {
-    pub(super) fn new(config: &AccessConfig) -> Arc<Self> {
-        Arc::new(Self {
-            timeout: config.body_timeout,
-            max_bytes: config.held_bytes,
-            bytes: AtomicUsize::new(0),
-            answer_bytes: AtomicUsize::new(0),
-            max_calls: config.open_calls,
-            calls: AtomicUsize::new(0),
-            tokens: Mutex::default(),
-        })
+/// Reads and drops the rest of a refused call's body, up to `max_bytes` and for at most `limit`. If an HTTP/2 call is
+/// answered before its body has ended, its stream is reset; after 1,024 resets hyper closes the connection with all its
+/// calls.
+pub(super) fn discard(body: Body, max_bytes: usize, limit: Duration) {
+    if body.is_end_stream() {
+        return;
     }
-
-    /// Reads and drops the rest of a refused call's body. If an HTTP/2 call is answered before its body has ended, its
-    /// stream is reset; after 1,024 resets hyper closes the connection with all its calls.
-    pub(super) fn discard(&self, body: Body) {
-        if !body.is_end_stream() {
-            let read = body.into_data_stream().for_each(|_| std::future::ready(()));
-            tokio::spawn(timeout(self.timeout, read));
-        }
-    }
-
-    fn open(&self, token: Option<&str>) -> Result<(), ApiError> {
-        if let Some(token) = token {
-            let mut tokens = self.tokens.lock();
-            let free = self.max_calls.saturating_sub(self.calls.load(Ordering::Relaxed));
-            match tokens.get_mut(token) {
-                // If `free` is 0, the total limit below refuses the call.
-                Some(count) if free > 0 && !is_within_fair_share(*count, free) => {
-                    return Err(exhausted(format!(
-                        "this token has {count} open calls, and the last {free} of {} are reserved for other tokens \
-                         (limits.max_open_calls)",
-                        self.max_calls
-                    )));
-                }
-                Some(count) => *count += 1,
-                None => drop(tokens.insert(token.to_owned(), 1)),
-            }
-        }
-        if self.calls.fetch_add(1, Ordering::Relaxed) >= self.max_calls {
-            self.close(token);
-            let limit = self.max_calls;
-            return Err(exhausted(format!(
-                "{limit} calls are open, which is the limit (limits.max_open_calls)"
-            )));
-        }
-        Ok(())
-    }
-
-    fn close(&self, token: Option<&str>) {
-        self.calls.fetch_sub(1, Ordering::Relaxed);
-        let Some(token) = token else { return };
-        let mut tokens = self.tokens.lock();
-        if let Some(count) = tokens.get_mut(token) {
-            *count = count.saturating_sub(1);
-            if *count == 0 {
-                tokens.remove(token);
-            }
-        }
-    }
-}
-
-fn exhausted(message: String) -> ApiError {
-    ApiError::new(ApiErrorKind::Exhausted, message).retry_after(Some(RETRY_AFTER))
-}
-
-/// The share of [`BodyLimits`] used by one open call. Released when dropped.
-#[derive(Debug)]
-pub(super) struct CallBudget {
-    limits: Arc<BodyLimits>,
-    token: Option<String>,
-    bytes: AtomicUsize,
-    answer_bytes: AtomicUsize,
-    in_flight: Gauge,
-}
-
-impl CallBudget {
-    /// Counts one more open call, also for `token` if the caller has one.
-    ///
-    /// # Errors
-    /// Returns an error if `limits.max_open_calls` is reached, or the remaining calls are reserved for other tokens.
-    pub(super) fn new(
-        in_flight: Gauge,
-        limits: &Arc<BodyLimits>,
-        token: Option<&str>,
-    ) -> Result<Arc<Self>, ApiError> {
-        limits.open(token)?;
-        in_flight.inc();
-        let (bytes, answer_bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        Ok(Arc::new(Self {
-            limits: Arc::clone(limits),
-            token: token.map(str::to_owned),
-            bytes,
-            answer_bytes,
-            in_flight,
-        }))
-    }
-
-    fn reserve(&self, bytes: usize) -> Result<(), Status> {
-        if self.limits.bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes) > self.limits.max_bytes
+    tokio::spawn(timeout(limit, async move {
+        let (mut chunks, mut received) = (body.into_data_stream(), 0);
+        // Must end at the first error: the body of a reset stream repeats it without ever waiting.
+        while received <= max_bytes
+            && let Some(Ok(chunk)) = chunks.next().await
         {
-            self.limits.bytes.fetch_sub(bytes, Ordering::Relaxed);
-            let limit = self.limits.max_bytes;
-            let message = format!(
-                "request bodies in memory exceed {limit} bytes (limits.max_held_bodies); retry later"
-            );
-            return Err(Status::resource_exhausted(message));
+            received += chunk.len();
         }
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Ok(())
-    }
-
-    fn release(&self, bytes: usize) {
-        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.limits.bytes.fetch_sub(bytes, Ordering::Relaxed);
-    }
-
-    fn reserve_answer(&self, bytes: usize) -> Result<(), ApiError> {
-        let (held, limit) = (&self.limits.answer_bytes, self.limits.max_bytes);
-        if held.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes) > limit {
-            held.fetch_sub(bytes, Ordering::Relaxed);
-            let message =
-                format!("unread answers exceed {limit} bytes (limits.max_held_bodies); retry later");
-            return Err(exhausted(message));
-        }
-        self.answer_bytes.fetch_add(bytes, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Wraps an answer so that its call stays counted until the answer is sent or the client disconnects.
-    ///
-    /// # Errors
-    /// Returns an error if the unread answers of all calls would exceed `limits.max_held_bodies`.
-    pub(super) fn wrap_response(self: Arc<Self>, response: Response) -> Result<Response, ApiError> {
-        let (head, body) = response.into_parts();
-        let outgoing = CountedResponseBody::new(body, self);
-        outgoing.budget.reserve_answer(outgoing.first_bytes())?;
-        Ok(Response::from_parts(head, Body::new(outgoing)))
-    }
+    }));
 }
 
-impl Drop for CallBudget {
-    fn drop(&mut self) {
-        self.in_flight.dec();
-        self.limits.close(self.token.as_deref());
-        self.limits.bytes.fetch_sub(*self.bytes.get_mut(), Ordering::Relaxed);
-        self.limits.answer_bytes.fetch_sub(*self.answer_bytes.get_mut(), Ordering::Relaxed);
-    }
+/// Wraps an answer so that its call stays counted until the answer is sent or the client disconnects. Its real size
+/// replaces the memory that was reserved for it.
+///
+/// # Errors
+/// Returns an error if the account's unread answers would exceed its share.
+pub(super) fn count_response(
+    budget: &Arc<CallBudget>,
+    response: Response,
+) -> Result<Response, ShareExceeded> {
+    let (head, body) = response.into_parts();
+    let outgoing = CountedResponseBody::new(body, Arc::clone(budget));
+    let (size, reserved) = (outgoing.first_bytes(), budget.held(Resource::AnswerBytes));
+    budget.take(Resource::AnswerBytes, size.saturating_sub(reserved))?;
+    budget.release(Resource::AnswerBytes, reserved.saturating_sub(size));
+    Ok(Response::from_parts(head, Body::new(outgoing)))
 }
 
 /// Limits a request body in bytes and time.
@@ -197,8 +62,8 @@ pub(super) struct BodyLimiter {
 }
 
 impl BodyLimiter {
-    pub(super) fn new(budget: Arc<CallBudget>, is_stream: bool, limits: &BodyLimits) -> Self {
-        Self { budget, frames: is_stream.then(FrameTracker::default), timeout: limits.timeout }
+    pub(super) fn new(budget: &Arc<CallBudget>, is_stream: bool, timeout: Duration) -> Self {
+        Self { budget: Arc::clone(budget), frames: is_stream.then(FrameTracker::default), timeout }
     }
 
     pub(super) fn wrap(self, body: Body) -> Body {
@@ -207,11 +72,16 @@ impl BodyLimiter {
 
     /// Counts received bytes. Returns whether the timeout restarts, because a message began or ended.
     fn received(&mut self, chunk: &Bytes) -> Result<DeadlineUpdate, Status> {
-        self.budget.reserve(chunk.len())?;
+        let taken = self.budget.take(Resource::RequestBytes, chunk.len());
+        taken.map_err(|exceeded| Status::resource_exhausted(exceeded.to_string()))?;
+        if self.budget.held(Resource::RequestBytes) > LONG_WORK {
+            // Decoding follows without a further notice.
+            self.budget.set_long(true);
+        }
         let Some(frames) = &mut self.frames else { return Ok(DeadlineUpdate::Keep) };
         let was_mid_message = frames.is_mid_message();
         let done = frames.read(chunk);
-        self.budget.release(done);
+        self.budget.release(Resource::RequestBytes, done);
         Ok(if done > 0 || !was_mid_message { DeadlineUpdate::Reset } else { DeadlineUpdate::Keep })
     }
 
@@ -284,7 +154,7 @@ struct CountedResponseBody {
     /// First frame, polled in advance. It contains the whole answer if that is a single message.
     first: Option<PolledFrame>,
     ended: bool,
-    budget: Arc<CallBudget>,
+    _budget: Arc<CallBudget>,
 }
 
 impl CountedResponseBody {
@@ -300,7 +170,7 @@ impl CountedResponseBody {
                 Poll::Pending => None,
             }
         };
-        Self { body, first, ended: false, budget }
+        Self { body, first, ended: false, _budget: budget }
     }
 
     fn first_bytes(&self) -> usize {

@@ -4,35 +4,35 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use kvindex_core::{Query, WorkerId};
+use kvindex_core::{PreparedQuery, WorkerId};
 use kvindex_proto::{Encoded, v1};
 
 use super::Api;
 use super::arrived::Arrived;
 use super::convert::{self, MatchAnswer, ValidatedQuery};
+use super::cost::{Cost, SLOW_BYTE_WORK, expect_encoding};
 use super::error::{ApiError, ApiErrorKind};
-use crate::access::{Caller, QuerySlot, Right, units};
+use crate::access::{Caller, Right};
 use crate::net::Endpoint;
-use crate::node::{
-    ChangeAnswer, FindOptions, PublishError, Registered, WorkerChange, WorkerOrigin, in_place, unix_ms,
-};
+use crate::node::{ChangeAnswer, FindOptions, PublishError, Registered, WorkerChange, WorkerOrigin, unix_ms};
 use crate::pool::PoolLookup;
 use crate::workers::WorkerDefinition;
 
-/// Request size in bytes above which parsing JSON, applying events, a batch of queries, or looking up engine hashes
-/// moves the thread's other tasks to another thread.
-pub(super) const LONG_BYTES: usize = 256 << 10;
-
-/// The same threshold for queries whose tokens are hashed. Moving tasks wakes another thread, which can take as long as
-/// the hashing: for a prompt of 100,000 tokens, hashed in 60 µs, it was a third of the p99 latency
-/// (docs/benchmarks/questions.md).
-const LONG_QUERY_BYTES: usize = 1 << 20;
+/// Number of queries of a batch above which it is a long call, even before their cost is known.
+const LONG_BATCH: usize = 32;
 
 /// Number of hot prefixes returned by default.
 const DEFAULT_HOT_PREFIXES: usize = 20;
 
 /// Maximum number of hot prefixes returned. As many are counted per tenant.
 const MAX_HOT_PREFIXES: usize = 256;
+
+/// A query that is validated and charged to the rate limits.
+struct ChargedQuery<'a> {
+    request: &'a v1::MatchRequest,
+    validated: ValidatedQuery<'a>,
+    cost: Cost,
+}
 
 impl Api {
     /// Answers one query.
@@ -63,9 +63,10 @@ impl Api {
     ) -> Result<MatchAnswer, ApiError> {
         let decode_us = arrived.micros();
         self.wait_fresh(&request.consistency).await?;
-        let bytes = query_bytes(request.prompt.as_ref(), &request.candidates);
-        let slot = self.query_slot(1, bytes, arrived).await?;
-        let (answer, lookup) = self.find_now(caller, request, decode_us)?;
+        let query = self.charge_query(caller, request)?;
+        let slot = self.query_slot(caller, 1, query.cost.work, arrived).await?;
+        let (answer, lookup) = self.find_now(caller, &query, decode_us)?;
+        expect_encoding(caller).await;
         drop(slot);
         match lookup {
             None => Ok(answer),
@@ -89,32 +90,36 @@ impl Api {
         caller.require(Right::Read)?;
         self.charge(caller, found)?;
         self.wait_fresh_batch(request).await?;
-        let bytes = request.requests.iter().map(|r| query_bytes(r.prompt.as_ref(), &r.candidates)).sum();
-        let slot = self.query_slot(found, bytes, arrived).await?;
-        let find = |request: &v1::MatchRequest| {
-            super::cluster::parse_consistency(&request.consistency)?;
-            self.find_now(caller, request, decode_us)
-        };
-        let result = |answer: &MatchAnswer| v1::MatchResult { response: Some(answer.message()), error: None };
-        let (mut results, mut lookups) = (Vec::with_capacity(found), Vec::new());
-        // Queries that are long by themselves move other tasks in `find_now`.
-        run_maybe_blocking(bytes > LONG_BYTES, || {
-            for (i, request) in request.requests.iter().enumerate() {
-                results.push(match find(request) {
-                    Ok((answer, None)) => result(&answer),
-                    Ok((answer, Some(lookup))) => {
-                        lookups.push(async move { (i, with_pool(answer, lookup, arrived).await) });
-                        v1::MatchResult::default()
-                    }
-                    Err(error) => v1::MatchResult { response: None, error: Some(error.to_message()) },
-                });
-            }
-        });
-        drop(slot);
-        for (i, answer) in join_all(lookups).await {
-            results[i] = result(&answer);
+        if found > LONG_BATCH {
+            caller.budget().continue_long().await;
         }
-        Ok(v1::MatchBatchResponse { results })
+        let charge = |request| -> Result<_, ApiError> {
+            let query = self.charge_query(caller, request)?;
+            super::cluster::parse_consistency(&request.consistency)?;
+            Ok(query)
+        };
+        let queries: Vec<_> = request.requests.iter().map(charge).collect();
+        let work = queries.iter().flatten().map(|query| query.cost.work).sum();
+        let slot = self.query_slot(caller, found, work, arrived).await?;
+        let mut answers = Vec::with_capacity(found);
+        for query in queries {
+            answers.push(match query {
+                // If the answers do not fit into the caller's share, the whole batch fails.
+                Ok(query) => Ok(self.find_now(caller, &query, decode_us)?),
+                Err(error) => Err(error),
+            });
+        }
+        expect_encoding(caller).await;
+        drop(slot);
+        let result = async |answered: Result<(MatchAnswer, Option<PoolLookup>), ApiError>| {
+            let answer = match answered {
+                Ok((answer, None)) => answer,
+                Ok((answer, Some(lookup))) => Box::pin(with_pool(answer, lookup, arrived)).await,
+                Err(error) => return v1::MatchResult { response: None, error: Some(error.to_message()) },
+            };
+            v1::MatchResult { response: Some(answer.message()), error: None }
+        };
+        Ok(v1::MatchBatchResponse { results: join_all(answers.into_iter().map(result)).await })
     }
 
     /// Answers a query of a match stream. It is charged here, because the guard charges only a stream's call.
@@ -139,31 +144,36 @@ impl Api {
         }
     }
 
+    fn charge_query<'a>(
+        &self,
+        caller: &'a Caller,
+        request: &'a v1::MatchRequest,
+    ) -> Result<ChargedQuery<'a>, ApiError> {
+        let validated = ValidatedQuery::from_match(request, &self.limits, caller)?;
+        let in_index = self.node.cost(&validated.query(), PreparedQuery::new)?;
+        let cost = Cost::of(request.prompt.as_ref(), &request.candidates, request.pool, in_index);
+        self.charge_cost(caller, validated.tenant, cost)?;
+        if request.report_applied {
+            caller.require_global(Right::Read, "report_applied")?;
+        }
+        Ok(ChargedQuery { request, validated, cost })
+    }
+
     /// Queries the index, and prepares the lookup in the pool if the request has one. The caller must hold a query slot.
     fn find_now(
         &self,
         caller: &Caller,
-        request: &v1::MatchRequest,
+        ChargedQuery { request, validated, cost }: &ChargedQuery<'_>,
         decode_us: u64,
     ) -> Result<(MatchAnswer, Option<PoolLookup>), ApiError> {
-        let validated = ValidatedQuery::from_match(request, &self.limits, caller)?;
-        self.charge_tenant(caller, validated.tenant, 1)?;
-        if request.report_applied {
-            caller.require_global(Right::Read, "report_applied")?;
-        }
-        let long = is_long(request.prompt.as_ref(), &request.candidates);
         // Read before the index is queried, so the answer is at least as fresh.
         let freshness = self.freshness(caller, request.report_applied);
         let options = FindOptions { group_rollup: validated.group_rollup, will_report: request.will_report };
-        let found = run_maybe_blocking(long, || self.node.find(&validated.query(), options))?;
+        let found = self.with_memory(caller, *cost, || self.node.find(&validated.query(), options))??;
+        self.reserve_rows(caller, found.rows().map(|row| &**row.worker))?;
         let sample_id = found.sample.map_or(0, |sample| self.sample_id(sample));
-        let lookup =
-            if request.pool { self.prepare_pool(&validated.query(), found.prompt_tokens) } else { None };
+        let lookup = if request.pool { self.pools.prepare(&validated.query()) } else { None };
         Ok((MatchAnswer { found, pool: None, freshness, decode_us, sample_id }, lookup))
-    }
-
-    fn prepare_pool(&self, query: &Query<'_>, tokens: usize) -> Option<PoolLookup> {
-        run_maybe_blocking(tokens * 4 > LONG_BYTES, || self.pools.prepare(query))
     }
 
     pub(super) async fn explain(
@@ -174,13 +184,16 @@ impl Api {
     ) -> Result<v1::ExplainResponse, ApiError> {
         let decode_us = arrived.micros();
         self.wait_fresh(&request.consistency).await?;
-        let bytes = query_bytes(request.prompt.as_ref(), &request.candidates);
-        let slot = self.query_slot(1, bytes, arrived).await?;
+        // Explaining searches the journal and all namespaces.
+        caller.budget().continue_long().await;
         let validated = ValidatedQuery::from_explain(request, &self.limits, caller)?;
-        self.charge_tenant(caller, validated.tenant, 1)?;
-        let long = is_long(request.prompt.as_ref(), &request.candidates);
-        let explained = run_maybe_blocking(long, || self.node.explain(&validated.query()))?;
-        let lookup = self.prepare_pool(&validated.query(), explained.prompt_tokens);
+        let in_index = self.node.cost(&validated.query(), PreparedQuery::for_explain)?;
+        let cost = Cost::of(request.prompt.as_ref(), &request.candidates, true, in_index);
+        self.charge_cost(caller, validated.tenant, cost)?;
+        let slot = self.query_slot(caller, 1, cost.work, arrived).await?;
+        let explained = self.with_memory(caller, cost, || self.node.explain(&validated.query()))??;
+        self.reserve_rows(caller, explained.workers.iter().map(|(row, _)| &**row.matched.worker))?;
+        let lookup = self.pools.prepare(&validated.query());
         drop(slot);
         let mut pool = None;
         if let Some(lookup) = lookup {
@@ -199,7 +212,7 @@ impl Api {
         caller.require(Right::Read)?;
         let tenant =
             request.tenant.as_deref().map(|tenant| caller.tenant(Right::Read, tenant)).transpose()?;
-        let _slot = self.query_slot(1, 0, arrived).await?;
+        let _slot = self.report_slot(caller, arrived).await?;
         let is_listed = |its_tenant: &str, its_model: &str| {
             request.model.as_ref().is_none_or(|model| model == its_model)
                 && tenant.is_none_or(|tenant| tenant == its_tenant)
@@ -230,22 +243,11 @@ impl Api {
                 return Err(ApiError::over_limit("limit", "prefixes", limit as usize, MAX_HOT_PREFIXES));
             }
         };
-        let _slot = self.query_slot(1, 0, arrived).await?;
+        let _slot = self.report_slot(caller, arrived).await?;
         let tenants = self
             .node
             .hot_prefixes(|tenant| named.is_none_or(|named| named == tenant) && caller.can_access(tenant));
         Ok(convert::hot_response(&tenants, request, limit))
-    }
-
-    /// Waits for a query slot, at most as long as the caller waits for the answer.
-    pub(crate) async fn query_slot(
-        &self,
-        queries: usize,
-        bytes: usize,
-        arrived: Arrived,
-    ) -> Result<QuerySlot<'_>, ApiError> {
-        let entered = self.admission.enter(units(queries, bytes), arrived.wait_limit()).await;
-        entered.map_err(|refused| self.not_admitted(refused))
     }
 
     /// Registers a worker. Opening the sockets for its event streams can block, so this runs on a blocking thread.
@@ -292,6 +294,9 @@ impl Api {
                 // worker.
                 None => caller.require_global(Right::Admin, "an endpoint on the node's own machine")?,
             }
+        }
+        if let Some(address) = definition.address() {
+            caller.check_engine_host(&spec.tenant, &address.host)?;
         }
         let Some(limit) = caller.max_workers(&spec.tenant).filter(|_| known.is_none()) else { return Ok(()) };
         let found = self.node.tenant_worker_count(&spec.tenant);
@@ -371,8 +376,8 @@ impl Api {
         request: v1::PublishRequest,
     ) -> Result<v1::PublishResponse, ApiError> {
         caller.require(Right::Publish)?;
-        let long = events_bytes(&request) > LONG_BYTES;
-        let publication = run_maybe_blocking(long, || convert::publication(request))?;
+        caller.budget().expect_work(events_bytes(&request) * SLOW_BYTE_WORK).await;
+        let publication = convert::publication(request)?;
         let worker = &publication.stream.worker;
         if !self.is_visible_worker(caller, worker).await? {
             return Err(PublishError::UnknownWorker(worker.clone()).into());
@@ -383,10 +388,9 @@ impl Api {
                     // It may just have been registered through another node.
                     self.catch_up_on(cluster, worker).await?;
                 }
-                let events = run_maybe_blocking(long, || self.node.seal(publication))?;
-                cluster.publish(events).await?
+                cluster.publish(self.node.seal(publication)?).await?
             }
-            None => run_maybe_blocking(long, || self.node.publish(publication))?,
+            None => self.node.publish(publication)?,
         };
         Ok(v1::PublishResponse { applied_seq: published.applied.0, duplicate: published.duplicate })
     }
@@ -394,27 +398,9 @@ impl Api {
 
 /// Adds the pool's part to an answer. Waiting for the master needs no query slot.
 async fn with_pool(answer: MatchAnswer, lookup: PoolLookup, arrived: Arrived) -> MatchAnswer {
-    let of_groups = answer.found.groups.iter().flat_map(|group| group.prefill.iter().chain(&group.decode));
-    let workers = answer.found.workers.iter().chain(of_groups).map(|worker| &worker.matched).collect();
+    let workers = answer.found.rows().collect();
     let pool = lookup.run(workers, arrived.pool_wait_limit()).await;
     MatchAnswer { pool: Some(Box::new(pool)), ..answer }
-}
-
-/// Returns the size of a query's input to hash or look up, in bytes.
-fn query_bytes(prompt: Option<&v1::Prompt>, candidates: &[String]) -> usize {
-    let tokens = |p: &v1::Prompt| p.token_ids_le.len() + p.token_ids.len().saturating_mul(4);
-    let hashes = |p: &v1::Prompt| (p.sequence_hashes.len() + p.engine_block_hashes.len()).saturating_mul(8);
-    let items = |p: &v1::Prompt| p.items.iter().map(|item| item.identifier.len() + 16).sum::<usize>();
-    let prompt = prompt.map_or(0, |prompt| tokens(prompt) + hashes(prompt) + items(prompt));
-    // A short name costs about as much as 16 bytes.
-    prompt + candidates.iter().map(|name| name.len().max(16)).sum::<usize>()
-}
-
-/// Returns whether the query is long enough to move other tasks to another thread.
-fn is_long(prompt: Option<&v1::Prompt>, candidates: &[String]) -> bool {
-    // Engine hashes are looked up one by one for each worker.
-    let is_looked_up = prompt.is_some_and(|prompt| !prompt.engine_block_hashes.is_empty());
-    query_bytes(prompt, candidates) > if is_looked_up { LONG_BYTES } else { LONG_QUERY_BYTES }
 }
 
 /// Returns the size of a publish request's input to decode and hash, in bytes.
@@ -424,15 +410,8 @@ fn events_bytes(request: &v1::PublishRequest) -> usize {
     request.payload.len() + request.events.iter().map(|event| tokens(event) + rest(event)).sum::<usize>()
 }
 
-/// Runs a call. If it is long, the runtime first moves this thread's other tasks to another thread, if it can.
-pub(super) fn run_maybe_blocking<T>(long: bool, call: impl FnOnce() -> T) -> T {
-    if long { in_place(call) } else { call() }
-}
-
 /// Runs a call on a blocking thread. It runs to its end even if the caller disconnects.
-pub(crate) async fn blocking<T: Send + 'static>(
-    call: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, ApiError> {
+async fn blocking<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
     let done = tokio::task::spawn_blocking(call).await;
     done.map_err(|error| ApiError::new(ApiErrorKind::Internal, format!("the call did not finish: {error}")))
 }

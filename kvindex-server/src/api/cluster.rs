@@ -120,10 +120,12 @@ impl Api {
         let nodes = join_all(nodes).await;
         let shards = cluster.status();
         let count = shards.len() as u16;
-        // Reads the whole index.
+        if request.digests {
+            // Reads the whole index.
+            caller.budget().continue_long().await;
+        }
         let digest = |shard: ShardId| {
-            let walk = || self.node.digest_of(|worker| shard_of(worker, count) == shard);
-            request.digests.then(|| super::calls::run_maybe_blocking(true, walk))
+            request.digests.then(|| self.node.digest_of(|worker| shard_of(worker, count) == shard))
         };
         Ok(v1::ClusterStatusResponse {
             cluster_id: identity.map(|identity| identity.cluster.to_string()).unwrap_or_default(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tonic::Code as Grpc;
 use utoipa::ToSchema;
 
-use crate::access::{AuthError, Denied, NotAdmitted, RETRY_AFTER, RateLimited};
+use crate::access::{AuthError, Denied, NotAdmitted, RETRY_AFTER, RateLimited, ShareExceeded};
 use crate::cluster::{PushError, WorkerError};
 use crate::node::{PublishError, RegisterError};
 use crate::workers::FieldError;
@@ -217,6 +217,12 @@ impl From<Denied> for ApiError {
 impl From<RateLimited> for ApiError {
     fn from(error: RateLimited) -> Self {
         Self::new(ApiErrorKind::Exhausted, error.to_string()).retry_after(error.retry_after)
+    }
+}
+
+impl From<ShareExceeded> for ApiError {
+    fn from(error: ShareExceeded) -> Self {
+        Self::new(ApiErrorKind::Exhausted, error.to_string()).retry_after(Some(RETRY_AFTER))
     }
 }
 

@@ -1,18 +1,20 @@
-//! Middleware that checks every call before its body is read: authentication, rights, rate limits and overload.
+//! Middleware that checks every call before its body is read: authentication, origin, rights, rate limits and overload.
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{HeaderMap, header};
+use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use std::sync::Arc;
+use std::pin::pin;
 use tonic::Status;
 
 use super::Api;
 use super::arrived::Arrived;
-use super::body_limits::{BodyLimiter, CallBudget};
+use super::body_limits::{BodyLimiter, count_response, discard};
 use super::error::{ApiError, ApiErrorKind};
+use super::long_calls::run_call;
 use super::observe::Method;
-use crate::access::{Caller, NotAdmitted, RateLimited, units};
+use crate::access::{AuthError, Caller, NotAdmitted, RateLimited, Resource, units};
+use crate::net::{ConnectionInfo, mark_authorized};
 
 /// Adds the caller to the request and passes it on, or refuses the call.
 pub(super) async fn guard<F: Future<Output = Response>>(
@@ -21,79 +23,73 @@ pub(super) async fn guard<F: Future<Output = Response>>(
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
-    let grpc = method.is_grpc();
-    let refuse = |error: ApiError| {
-        if grpc { Status::from(error).into_http::<Body>() } else { error.into_response() }
-    };
     // tonic accepts any method, but only POST calls are recognized as queries and charged.
-    if grpc && request.method() != axum::http::Method::POST {
+    if method.is_grpc() && request.method() != axum::http::Method::POST {
         return ApiError::new(ApiErrorKind::MethodNotAllowed, "gRPC calls must use POST").into_response();
     }
     // Health checks are answered without a token and under any load.
     if method.is_health() {
         return next(request).await;
     }
-    if method.is_page() {
-        let budget = api.admit_page();
-        return match budget {
-            Ok(budget) => budget.wrap_response(next(request).await).unwrap_or_else(refuse),
-            Err(full) => refuse(full),
-        };
+    let Some(connection) = request.extensions().get::<ConnectionInfo>().copied() else {
+        return refusal(method, ApiError::new(ApiErrorKind::Internal, "the request has no connection"));
+    };
+    let caller = match api.identify(method, &request, connection) {
+        Ok(caller) => caller,
+        Err(auth_error) => {
+            api.access.metrics().record_refusal("unauthenticated");
+            return refusal(method, auth_error.into());
+        }
+    };
+    let admitted = api.admit(&caller, method, &request, connection);
+    // A caller that is refused only for now is authorized. The page needs no token, so it proves nothing.
+    if !method.is_page() && !admitted.as_ref().is_err_and(ApiError::is_denied) {
+        mark_authorized(request.extensions());
     }
-    let caller = if method.is_metrics() && api.access.has_open_metrics() {
-        Caller::unrestricted()
-    } else {
-        match api.access.authenticate(authorization(request.headers())) {
-            Ok(caller) => caller,
-            Err(auth_error) => {
-                api.access.metrics().record_refusal("unauthenticated");
-                return refuse(auth_error.into());
-            }
-        }
-    };
-    let admitted = api.admit(&caller, method, Arrived::of(&request));
-    let budget = match admitted {
-        Ok(budget) => budget,
-        Err(error) => {
-            let outcome = if error.is_denied() { "denied" } else { "limited" };
-            if error.is_denied() {
-                api.access.metrics().record_refusal("denied");
-            } else {
-                // The caller is authorized, even though this call is refused for now.
-                crate::net::mark_authorized(request.extensions());
-            }
-            if let Some(name) = caller.name() {
-                api.access.metrics().record_call(name, outcome);
-            }
-            api.body_limits.discard(request.into_body());
-            return refuse(error);
-        }
-    };
-    crate::net::mark_authorized(request.extensions());
+    if let Err(error) = admitted {
+        api.record_refused(&caller, &error);
+        discard(request.into_body(), api.limits.body_bytes, api.body_timeout);
+        return refusal(method, error);
+    }
     request.extensions_mut().insert(caller.clone());
-    let limiter = BodyLimiter::new(Arc::clone(&budget), method.is_stream(), &api.body_limits);
+    let limiter = BodyLimiter::new(caller.budget(), method.is_stream(), api.body_timeout);
     let request = request.map(|body| limiter.wrap(body));
-    let response = next(request).await;
-    let response = if method.is_stream() {
-        // Streams have their own limit, and their buffered bytes belong to the request's body.
-        response
-    } else {
-        budget.wrap_response(response).unwrap_or_else(|full| {
-            api.access.metrics().record_refusal("overload");
-            refuse(full)
-        })
-    };
+    let call = pin!(async { api.count_answer(&caller, method, next(request).await) });
+    let response = run_call(caller.budget(), call).await;
     api.record_outcome(&caller, &response);
     response
 }
 
-fn authorization(headers: &HeaderMap) -> Option<&[u8]> {
-    headers.get(header::AUTHORIZATION).map(|value| value.as_bytes())
+fn refusal(method: Method, error: ApiError) -> Response {
+    if method.is_grpc() { Status::from(error).into_http::<Body>() } else { error.into_response() }
 }
 
 impl Api {
-    /// Checks rights, rate limits, overload and the number of open calls.
-    fn admit(&self, caller: &Caller, method: Method, arrived: Arrived) -> Result<Arc<CallBudget>, ApiError> {
+    fn identify(
+        &self,
+        method: Method,
+        request: &Request,
+        connection: ConnectionInfo,
+    ) -> Result<Caller, AuthError> {
+        if method.is_page() || method.is_metrics() && self.access.has_open_metrics() {
+            return Ok(self.access.anonymous(connection.client));
+        }
+        let authorization = request.headers().get(header::AUTHORIZATION).map(|value| value.as_bytes());
+        self.access.authenticate(authorization, connection.client)
+    }
+
+    /// Checks origin, rights, rate limits and overload, and counts the call as open.
+    fn admit(
+        &self,
+        caller: &Caller,
+        method: Method,
+        request: &Request,
+        connection: ConnectionInfo,
+    ) -> Result<(), ApiError> {
+        // Other pages may link to the status page, whose files contain no data.
+        if !method.is_page() {
+            self.access.check_origin(request, connection, method.is_change())?;
+        }
         if let Some(right) = method.right() {
             caller.require(right)?;
         }
@@ -101,18 +97,23 @@ impl Api {
             if !method.is_batch() {
                 self.charge(caller, 1)?;
             }
-            self.admission.check(arrived.wait_limit()).map_err(|refused| self.not_admitted(refused))?;
+            let checked = self.admission.check(caller.budget().account(), Arrived::of(request).wait_limit());
+            checked.map_err(|refused| self.not_admitted(refused))?;
         }
-        let open = self.access.metrics().in_flight().clone();
-        let budget = CallBudget::new(open, &self.body_limits, caller.name());
-        budget.inspect_err(|_| self.access.metrics().record_refusal("overload"))
+        self.take(caller, Resource::Calls, 1)
     }
 
-    /// Counts a request for the status page as an open call. The page needs no token, so it does not mark the
-    /// connection as authorized.
-    fn admit_page(&self) -> Result<Arc<CallBudget>, ApiError> {
-        let budget = CallBudget::new(self.access.metrics().in_flight().clone(), &self.body_limits, None);
-        budget.inspect_err(|_| self.access.metrics().record_refusal("overload"))
+    /// Counts an answer toward the caller's share until it is read, or replaces it by a refusal.
+    fn count_answer(&self, caller: &Caller, method: Method, response: Response) -> Response {
+        if method.is_stream() {
+            // A stream has its own limit, and counts each of its answers.
+            caller.budget().release(Resource::Calls, 1);
+            return response;
+        }
+        count_response(caller.budget(), response).unwrap_or_else(|exceeded| {
+            self.record_overload();
+            refusal(method, exceeded.into())
+        })
     }
 
     /// Charges queries to the rate limit of the caller's token.
@@ -152,9 +153,20 @@ impl Api {
         refused.into()
     }
 
-    fn rate_limited(&self, limited: RateLimited) -> ApiError {
+    /// Counts a call above a rate limit, and returns the error for its caller.
+    pub(super) fn rate_limited(&self, limited: RateLimited) -> ApiError {
         self.access.metrics().record_refusal(limited.metric_label());
         limited.into()
+    }
+
+    /// Counts a call that was not admitted. Reasons other than a denial are counted where they are found.
+    fn record_refused(&self, caller: &Caller, error: &ApiError) {
+        if error.is_denied() {
+            self.access.metrics().record_refusal("denied");
+        }
+        if let Some(name) = caller.name() {
+            self.access.metrics().record_call(name, if error.is_denied() { "denied" } else { "limited" });
+        }
     }
 
     fn record_outcome(&self, caller: &Caller, response: &Response) {

@@ -74,7 +74,7 @@ impl Api {
                 format!("is {minutes}, but nodes keep only {}", RETENTION_MS / 60_000),
             ));
         }
-        let slot = self.query_slot(1, 0, arrived).await?;
+        let slot = self.report_slot(caller, arrived).await?;
         let mut names = self.node.counted_models();
         names.retain(|(tenant, model)| {
             caller.can_access(tenant)

@@ -388,7 +388,7 @@ pub(super) async fn metrics(
     State(api): State<Arc<Api>>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Response, ApiError> {
-    caller.require_global(Right::Admin, "/metrics")?;
+    caller.require_global(Right::Metrics, "/metrics")?;
     let text = api.render_metrics().await;
     let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     Ok(([(header::CONTENT_TYPE, content_type)], text).into_response())

@@ -6,12 +6,14 @@ mod body_limits;
 mod calls;
 mod cluster;
 mod convert;
+mod cost;
 mod error;
 mod frames;
 mod grpc;
 mod guard;
 mod hits;
 mod http;
+mod long_calls;
 mod message_limits;
 mod observe;
 mod openapi;
@@ -25,17 +27,18 @@ use kvindex_core::WorkerId;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::sync::{Semaphore, watch};
+use std::time::Duration;
+use tokio::sync::watch;
 
 use crate::access::{Access, AdmissionQueue, Caller};
 use crate::cluster::Cluster;
 use crate::config::{ApiLimits, Config, DialectsConfig};
 use crate::node::{Node, metrics};
 use crate::pool::Pools;
+use crate::tasks::Tasks;
 use crate::workers::WorkerDefinition;
 pub(crate) use arrived::Arrived;
 pub(crate) use body::{parse as parse_json, read_query_body, read_small_body};
-pub(crate) use calls::blocking;
 pub(crate) use convert::{ValidatedQuery, publication, raw_worker};
 pub(crate) use error::{ApiError, ApiErrorKind};
 pub(crate) use grpc::{caller_and_arrival, with_message_limits};
@@ -58,17 +61,13 @@ pub(crate) struct Api {
     /// Held while metrics are rendered, so that concurrent scrapes use one thread at a time.
     scrape: tokio::sync::Mutex<()>,
     descriptions: convert::DescriptionCache,
-    /// Limits on open calls, request bodies and unread answers.
-    body_limits: Arc<body_limits::BodyLimits>,
+    /// Time limit for receiving a request's body, or one message of a stream.
+    body_timeout: Duration,
     limits: ApiLimits,
     dialects: DialectsConfig,
     /// Calls of the enabled dialects.
     dialect_calls: Vec<DialectCall>,
     gap_policy: kvindex_core::GapPolicy,
-    /// One permit for each open match stream or watcher.
-    streams: Arc<Semaphore>,
-    /// One permit for each call to an engine's tokenizer.
-    tokenize_calls: Semaphore,
     /// Becomes true when the server stops, which ends long-lived calls.
     stopping: watch::Receiver<bool>,
     ready: AtomicBool,
@@ -85,24 +84,22 @@ impl Api {
         cluster: Option<Arc<Cluster>>,
         access: Arc<Access>,
         dialect_calls: Vec<DialectCall>,
-        stopping: watch::Receiver<bool>,
+        tasks: &mut Tasks,
     ) -> Self {
         Self {
             node,
             cluster,
-            pools: Pools::start(&config.pools, &stopping),
+            pools: Pools::start(&config.pools, tasks),
             access,
             admission: AdmissionQueue::new(config.access.slots()),
             scrape: tokio::sync::Mutex::default(),
             descriptions: convert::DescriptionCache::default(),
-            body_limits: body_limits::BodyLimits::new(&config.access),
+            body_timeout: config.access.body_timeout,
             limits: config.limits,
             dialects: config.dialects.clone(),
             dialect_calls,
             gap_policy: config.ingest.gap_policy,
-            streams: Arc::new(Semaphore::new(config.limits.streams)),
-            tokenize_calls: Semaphore::new(tokenize::MAX_CALLS),
-            stopping,
+            stopping: tasks.stopping(),
             ready: AtomicBool::new(false),
             serves_ui: config.net.ui,
             data_dir: data_dir_of(config),

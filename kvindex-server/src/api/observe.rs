@@ -164,10 +164,16 @@ impl Method {
             "match" | "match_batch" | "match_stream" | "explain" | "tokenize" | "list_workers"
             | "hot_prefixes" | "hits" | "report_route" | "watch" => Some(Right::Read),
             "publish" => Some(Right::Publish),
+            "metrics" => Some(Right::Metrics),
             "register" | "unregister" | "clear" | "cluster_status" | "remove_node" | "set_voter"
             | "hand_over" => Some(Right::Admin),
             _ => None,
         }
+    }
+
+    /// Returns whether it changes workers, their blocks or the cluster.
+    pub(super) fn is_change(self) -> bool {
+        matches!(self.right(), Some(Right::Publish | Right::Admin)) && self.name != "cluster_status"
     }
 
     /// Returns the call's name in metrics and traces.

@@ -1,18 +1,20 @@
 //! Long-lived calls: match streams and watchers. Each is a task with a bounded queue to its client.
-//! `limits.max_streams` limits their number.
+//! `limits.max_streams` limits their number, and the queued answers count toward their caller's share of memory.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_core::Stream;
 use kvindex_proto::v1;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::{mpsc, watch};
 use tonic::{Status, Streaming};
 
 use super::Api;
 use super::convert;
 use super::error::{ApiError, ApiErrorKind};
-use crate::access::{Caller, Right, TenantStreamGuard};
+use super::long_calls::run_call;
+use crate::access::{CallBudget, Caller, Resource, Right, TenantStreamGuard};
 use crate::node::FeedEvent;
 use crate::node::Metrics;
 
@@ -22,10 +24,16 @@ const QUEUE_CAPACITY: usize = 64;
 /// How long to wait until a client reads the error that ends its stream.
 const FINAL_ERROR_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Memory of a watched change and of each of its blocks, in bytes: the message and its encoding as JSON.
+const CHANGE_BYTES: (usize, usize) = (1 << 10, 32);
+
+/// An answer for a client, with the memory that it counts for.
+type Queued<T> = (T, CallBudget);
+
 /// An open stream. No longer counted when dropped.
 #[derive(Debug)]
 struct StreamPermit {
-    _permit: OwnedSemaphorePermit,
+    _budget: CallBudget,
     _tenant_guard: TenantStreamGuard,
     metrics: Metrics,
 }
@@ -78,15 +86,17 @@ impl StreamCaller {
 }
 
 impl StreamCaller {
-    /// Sends an answer, or the error that ends the stream. Returns whether the stream continues. A client that does not
+    /// Sends an answer with the memory that was reserved for it, or the error that ends the stream. Returns whether the stream continues. A client that does not
     /// read blocks only its own stream, and delays neither the stream's end nor the server's shutdown.
     async fn send<T>(
         &mut self,
-        to: &mpsc::Sender<T>,
+        to: &mpsc::Sender<Queued<T>>,
         answer: T,
         is_final: bool,
         stopping: &mut watch::Receiver<bool>,
     ) -> bool {
+        let budget = self.caller.budget();
+        let memory = budget.split_off(Resource::AnswerBytes, budget.held(Resource::AnswerBytes));
         let aborted = async {
             if is_final {
                 tokio::time::sleep(FINAL_ERROR_TIMEOUT).await;
@@ -95,7 +105,7 @@ impl StreamCaller {
             }
         };
         tokio::select! {
-            sent = to.send(answer) => sent.is_ok() && !is_final,
+            sent = to.send((answer, memory)) => sent.is_ok() && !is_final,
             () = aborted => false,
             () = stopped(stopping) => false,
         }
@@ -109,14 +119,11 @@ impl Api {
                 format!("tenant {tenant:?} has {limit} streams open, which is the limit (max_streams)");
             ApiError::new(ApiErrorKind::Exhausted, message)
         })?;
-        let permit = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
-            let message =
-                format!("{0} streams are open, which is the limit (limits.max_streams)", self.limits.streams);
-            ApiError::new(ApiErrorKind::Exhausted, message)
-        })?;
+        self.take(caller, Resource::Streams, 1)?;
+        let budget = caller.budget().split_off(Resource::Streams, 1);
         let metrics = self.node.metrics().clone();
         metrics.stream_opened();
-        Ok(StreamPermit { _permit: permit, _tenant_guard: tenant_guard, metrics })
+        Ok(StreamPermit { _budget: budget, _tenant_guard: tenant_guard, metrics })
     }
 
     /// Answers queries in the order received, until the client disconnects or the server stops.
@@ -124,15 +131,17 @@ impl Api {
         self: &Arc<Self>,
         caller: Caller,
         mut queries: Streaming<v1::MatchStreamRequest>,
-    ) -> Result<ReceiverStream<Result<v1::MatchStreamResponse, Status>>, ApiError> {
+    ) -> Result<impl Stream<Item = Result<v1::MatchStreamResponse, Status>> + use<>, ApiError> {
         caller.require(Right::Read)?;
         let open = self.open_stream(&caller)?;
         let (answers, stream) = mpsc::channel(QUEUE_CAPACITY);
+        let budget = Arc::clone(caller.budget());
         let mut client = StreamCaller::new(self, caller);
         let mut stopping = self.stopping.clone();
-        tokio::spawn(async move {
+        let answer_all = async move {
             let _open = open;
             loop {
+                client.caller.budget().set_long(false);
                 let query = tokio::select! {
                     // Polled first, so that the stream also ends for a client that sends queries without a pause.
                     biased;
@@ -151,8 +160,9 @@ impl Api {
                     return;
                 }
             }
-        });
-        Ok(ReceiverStream::new(stream))
+        };
+        tokio::spawn(async move { run_call(&budget, pin!(answer_all)).await });
+        Ok(dequeue(stream))
     }
 
     /// Streams changes of the index until the client disconnects or the server stops.
@@ -160,7 +170,7 @@ impl Api {
         self: &Arc<Self>,
         caller: &Caller,
         request: v1::WatchRequest,
-    ) -> Result<ReceiverStream<Result<v1::WatchEvent, ApiError>>, ApiError> {
+    ) -> Result<impl Stream<Item = Result<v1::WatchEvent, ApiError>> + use<>, ApiError> {
         caller.require(Right::Read)?;
         let (found, limit) = (request.worker_ids.len(), self.limits.candidates);
         if found > limit {
@@ -182,17 +192,18 @@ impl Api {
                     () = changes.closed() => return,
                     () = stopped(&mut stopping) => return,
                 };
+                let dropped = |count| {
+                    open.metrics.watch_dropped(count);
+                    v1::WatchEvent { kind: "dropped".into(), count, ..v1::WatchEvent::default() }
+                };
                 let event = match next {
-                    Some(Ok(Ok(event))) if is_wanted(&request, &event) => Ok(convert::watch_event(&event)),
-                    Some(Ok(Ok(_))) => continue,
-                    Some(Ok(Err(lost))) => {
-                        open.metrics.watch_dropped(lost);
-                        Ok(v1::WatchEvent {
-                            kind: "dropped".into(),
-                            count: lost,
-                            ..v1::WatchEvent::default()
-                        })
+                    Some(Ok(Ok(event))) if is_wanted(&request, &event) => {
+                        let bytes = CHANGE_BYTES.0 + CHANGE_BYTES.1 * event.blocks.len();
+                        let reserved = client.caller.budget().take(Resource::AnswerBytes, bytes);
+                        Ok(reserved.map_or_else(|_| dropped(1), |()| convert::watch_event(&event)))
                     }
+                    Some(Ok(Ok(_))) => continue,
+                    Some(Ok(Err(lost))) => Ok(dropped(lost)),
                     Some(Err(error)) => Err(error),
                     None => return,
                 };
@@ -202,8 +213,17 @@ impl Api {
                 }
             }
         });
-        Ok(ReceiverStream::new(stream))
+        Ok(dequeue(stream))
     }
+}
+
+/// Returns the answers of a queue. Each counts until the next one is requested, which is when it has been sent.
+fn dequeue<T>(queue: mpsc::Receiver<Queued<T>>) -> impl Stream<Item = T> {
+    futures_util::stream::unfold((queue, None), |(mut queue, sent): (_, Option<CallBudget>)| async move {
+        drop(sent);
+        let (answer, memory) = queue.recv().await?;
+        Some((answer, (queue, Some(memory))))
+    })
 }
 
 fn is_wanted(request: &v1::WatchRequest, event: &FeedEvent) -> bool {

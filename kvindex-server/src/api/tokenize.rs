@@ -10,11 +10,9 @@ use std::time::Duration;
 
 use super::Api;
 use super::error::{ApiError, ApiErrorKind};
-use crate::access::{Caller, RETRY_AFTER, Right};
-use crate::net::{HostPort, HttpClient};
+use crate::access::{Caller, Resource, Right};
+use crate::net::HttpClient;
 
-/// Maximum number of concurrent calls, which bounds their memory and the load on the engines.
-pub(super) const MAX_CALLS: usize = 8;
 /// Maximum bytes of a text or chat.
 const MAX_INPUT_BYTES: usize = 1 << 20;
 /// Maximum bytes of an engine's response: a million token ids.
@@ -30,14 +28,12 @@ impl Api {
         request: &v1::TokenizeRequest,
     ) -> Result<v1::TokenizeResponse, ApiError> {
         let tenant = caller.tenant(Right::Read, &request.tenant)?;
-        let _permit = self.tokenize_calls.try_acquire().map_err(|_| {
-            let message = format!("this node tokenizes at most {MAX_CALLS} texts at a time; retry later");
-            ApiError::new(ApiErrorKind::Exhausted, message).retry_after(Some(RETRY_AFTER))
-        })?;
+        self.take(caller, Resource::TokenizeCalls, 1)?;
+        caller.budget().continue_long().await;
         self.charge_tenant(caller, tenant, 1)?;
         let body = Bytes::from(engine_request(request)?.to_string());
         let mut failure = None;
-        for address in self.engine_addresses(caller, tenant, &request.model)?.iter().take(MAX_ATTEMPTS) {
+        for address in self.engine_addresses(tenant, &request.model)?.iter().take(MAX_ATTEMPTS) {
             let reason = match tokio::time::timeout(ENGINE_TIMEOUT, call_engine(address, body.clone())).await
             {
                 Ok(Ok(token_ids)) => return Ok(v1::TokenizeResponse { token_ids }),
@@ -52,26 +48,17 @@ impl Api {
         Err(ApiError::new(ApiErrorKind::Precondition, format!("{cause}; use token ids instead")))
     }
 
-    /// Returns the addresses of a model's workers that the caller may connect to, in random order.
-    fn engine_addresses(&self, caller: &Caller, tenant: &str, model: &str) -> Result<Vec<String>, ApiError> {
+    /// Returns the addresses of a model's workers, in random order.
+    fn engine_addresses(&self, tenant: &str, model: &str) -> Result<Vec<String>, ApiError> {
         if let Some(unknown) = self.node.unknown_model(tenant, model) {
             return Err(ApiError::for_field(ApiErrorKind::NotFound, "model", unknown.to_string()));
         }
-        let (mut addresses, mut has_addresses) = (Vec::new(), false);
+        let mut addresses = Vec::new();
         self.node.for_each_worker(|worker| {
             if worker.spec.tenant == tenant && worker.spec.model == model {
-                let address = worker.spec.address.as_deref().unwrap_or_default();
-                let address =
-                    HostPort::parse(address.trim_start_matches("http://").trim_end_matches('/')).ok();
-                has_addresses |= address.is_some();
-                addresses
-                    .extend(address.filter(|address| caller.may_call_worker(&worker.spec, &address.host)));
+                addresses.extend(worker.address());
             }
         });
-        if has_addresses && addresses.is_empty() {
-            let message = "the workers' addresses are not among the tenant's `engines` (access.file); use token ids instead";
-            return Err(ApiError::new(ApiErrorKind::Precondition, message));
-        }
         fastrand::shuffle(&mut addresses);
         Ok(addresses.iter().map(ToString::to_string).collect())
     }

@@ -8,12 +8,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 use kvindex_core::replication::{NodeAddress, RaftSettings};
 
-use super::{StartError, listeners};
+use super::{StartError, StopError, listeners};
 use crate::cluster::{
     Cluster, ClusterDeps, ClusterSettings, DataDirectory, EngineStreams, GrpcTransport, LinkSettings,
     PeerHandler, PeerListener, serve_peers,
@@ -21,6 +19,7 @@ use crate::cluster::{
 use crate::config::{ClusterConfig, Config};
 use crate::net::{HostPort, IpFamily, PeerTls, advertised_address};
 use crate::node::Node;
+use crate::tasks::{TaskFailure, Tasks};
 
 /// Time limit for a change of a worker or node.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,9 +30,9 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) struct ClusterRuntime {
     pub(crate) cluster: Arc<Cluster>,
-    tasks: Vec<JoinHandle<()>>,
-    peers: JoinHandle<()>,
-    stop_peers: watch::Sender<bool>,
+    tasks: Tasks,
+    /// Tasks of the peer listener, which stop after the shards.
+    peer_tasks: Tasks,
 }
 
 /// Passes messages from other nodes to the cluster.
@@ -56,8 +55,8 @@ pub(crate) async fn start(
     let wanted = cluster.listen.unwrap_or(public);
     let listener = listeners::bind("cluster.listen", wanted)?;
     let local = listener.local_addr().map_err(StartError::Listener)?;
-    let (stop_peers, stopping) = watch::channel(false);
-    let tls = peer_tls(config, node, &stopping)?;
+    let (mut tasks, mut peer_tasks) = (Tasks::default(), Tasks::default());
+    let tls = peer_tls(config, node, &mut peer_tasks)?;
     let metrics = node.metrics().net().clone();
     let address = addresses(cluster, (local, public), config.discovery.family)?;
     tracing::info!(peer = address.peer, public = address.public, "advertised addresses");
@@ -65,21 +64,21 @@ pub(crate) async fn start(
     let cluster = Cluster::new(cluster_deps(cluster, address, node, transport)?);
     cluster.rejoin().await?;
     let options = PeerListener { tls, metrics };
-    let peers = serve_peers(listener, options, Arc::new(PeerAcceptor(Arc::clone(&cluster))), stopping);
+    let handler = Arc::new(PeerAcceptor(Arc::clone(&cluster)));
+    peer_tasks
+        .spawn_graceful("peer listener", serve_peers(listener, options, handler, peer_tasks.stopping()));
     node.start_ingest_for(config.ingest, &cluster.wiring(&Handle::current()))?;
-    let tasks = cluster.start();
+    for (name, task) in cluster.tasks() {
+        tasks.spawn(name, task);
+    }
     tracing::info!(peer_address = %local, "listening for peers");
-    Ok(ClusterRuntime { cluster, tasks, peers, stop_peers })
+    Ok(ClusterRuntime { cluster, tasks, peer_tasks })
 }
 
-fn peer_tls(
-    config: &Config,
-    node: &Node,
-    stopping: &watch::Receiver<bool>,
-) -> Result<Option<PeerTls>, StartError> {
+fn peer_tls(config: &Config, node: &Node, tasks: &mut Tasks) -> Result<Option<PeerTls>, StartError> {
     let Some(tls) = &config.tls.peer else { return Ok(None) };
     let metrics = node.metrics().net();
-    Ok(Some(PeerTls::load(&tls.files, tls.name.as_deref(), metrics, stopping.clone())?))
+    Ok(Some(PeerTls::load(&tls.files, tls.name.as_deref(), metrics, tasks)?))
 }
 
 /// Returns the addresses to advertise: the configured ones, else the listen addresses, else an address of this machine.
@@ -162,14 +161,19 @@ impl ClusterRuntime {
         self.cluster.transfer_all_leadership().await;
     }
 
-    /// Stops the cluster part. Must be called after ingest has stopped.
-    pub(crate) async fn shutdown(self) {
-        for task in &self.tasks {
-            task.abort();
+    /// Resolves when the node must stop, because a shard or a task has failed.
+    pub(crate) async fn failed(&mut self) -> StopError {
+        tokio::select! {
+            reason = self.cluster.until_failed() => StopError::Cluster(reason),
+            failure = self.tasks.failed() => failure.into(),
+            failure = self.peer_tasks.failed() => failure.into(),
         }
+    }
+
+    /// Stops the cluster part. Must be called after ingest has stopped.
+    pub(crate) async fn shutdown(mut self) -> Result<(), TaskFailure> {
+        let stopped = self.tasks.stop().await;
         self.cluster.shutdown().await;
-        self.stop_peers.send_replace(true);
-        // An error means that the task panicked, so it has ended too.
-        let _ = self.peers.await;
+        stopped.and(self.peer_tasks.stop().await)
     }
 }

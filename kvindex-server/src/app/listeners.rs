@@ -6,12 +6,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 use crate::api::{self, Api};
-use crate::config::Config;
+use crate::config::{Config, LiveConfig};
 use crate::net::{self, ConnectionLimiter, PublicTls, Server, Timeouts, TlsError, TlsMode};
 use crate::node::Metrics;
+use crate::tasks::Tasks;
 
 /// Maximum number of connections to the metrics listener: a few scrapers and probes.
 const METRICS_CONNECTIONS: usize = 256;
@@ -65,24 +65,25 @@ impl From<TcpListener> for Listeners {
 pub(crate) fn load_tls(
     config: &Config,
     metrics: &Metrics,
-    stopping: &watch::Receiver<bool>,
+    tasks: &mut Tasks,
 ) -> Result<Option<PublicTls>, TlsError> {
     let load = |tls: &crate::config::PublicTlsConfig| {
-        PublicTls::load(&tls.files, tls.client_auth, metrics.net(), stopping.clone())
+        PublicTls::load(&tls.files, tls.client_auth, metrics.net(), tasks)
     };
     config.tls.public.as_ref().map(load).transpose()
 }
 
-/// Serves clients until `stopping` is true. Aborting the task closes open calls.
+/// Starts a task for each listener. When the tasks stop, open calls have `server.drain` to end.
 pub(crate) fn serve(
-    config: &Config,
+    live: &LiveConfig,
     listeners: Listeners,
     tls: Option<&PublicTls>,
     api: &Arc<Api>,
     dialects: Router,
     metrics: &Metrics,
-    stopping: &watch::Receiver<bool>,
-) -> JoinHandle<io::Result<()>> {
+    tasks: &mut Tasks,
+) {
+    let config = live.get();
     let timeouts = Timeouts { write: config.access.body_timeout, ..Timeouts::default() };
     let tls_mode = |of: fn(PublicTls) -> TlsMode| tls.cloned().map_or(TlsMode::Plaintext, of);
     let limiter = |server, limit| ConnectionLimiter::new(server, limit, metrics.net().clone());
@@ -93,19 +94,33 @@ pub(crate) fn serve(
         tls_mode: tls_mode(TlsMode::Public),
         timeouts,
     };
-    let public = net::serve(public, api::Routes::public(api, dialects, !separate_metrics), stopping.clone());
-    let for_metrics = listeners.metrics.map(|listener| {
+    let routes = api::Routes::public(api, dialects, !separate_metrics);
+    tasks.spawn_graceful("public listener", serve_and_drain(public, routes, live.clone(), tasks.stopping()));
+    if let Some(listener) = listeners.metrics {
         let limiter = limiter("metrics", METRICS_CONNECTIONS);
         let server = Server { listener, limiter, tls_mode: tls_mode(TlsMode::Metrics), timeouts };
-        net::serve(server, api::Routes::metrics(api), stopping.clone())
-    });
-    tokio::spawn(async move {
-        let for_metrics = async {
-            if let Some(serving) = for_metrics {
-                serving.await;
-            }
-        };
-        tokio::join!(public, for_metrics);
-        Ok(())
-    })
+        let served = serve_and_drain(server, api::Routes::metrics(api), live.clone(), tasks.stopping());
+        tasks.spawn_graceful("metrics listener", served);
+    }
+}
+
+async fn serve_and_drain(
+    server: Server,
+    routes: api::Routes,
+    live: LiveConfig,
+    mut stopping: watch::Receiver<bool>,
+) {
+    let served = net::serve(server, routes, stopping.clone());
+    let drain_timeout = async {
+        // An error means that the node was dropped, which is a stop too.
+        let _ = stopping.wait_for(|stop| *stop).await;
+        let timeout = live.get().drain;
+        tokio::time::sleep(timeout).await;
+        tracing::warn!(?timeout, "drain timeout reached; closed open calls");
+    };
+    tokio::select! {
+        biased;
+        () = served => {}
+        () = drain_timeout => {}
+    }
 }

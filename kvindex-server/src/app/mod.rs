@@ -8,9 +8,7 @@ mod unprotected;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
-
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use std::time::Duration;
 
 use crate::access::{Access, AccessError, AccessMetrics};
 use crate::api::Api;
@@ -21,9 +19,14 @@ use crate::discovery::{self, StaticWorkers};
 use crate::ingest::IngestError;
 use crate::net::TlsError;
 use crate::node::{LoadError, Metrics, Node, StoreError, snapshot_file};
+use crate::tasks::{TaskFailure, Tasks};
 use clustered::ClusterRuntime;
 pub use listeners::{ListenError, Listeners};
 pub use unprotected::{UnprotectedListener, unprotected};
+
+/// Time that a failed node gets to stop gracefully, in addition to `server.drain`. Its other parts may wait for the one
+/// that failed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reason why a node could not start.
 #[derive(Debug, thiserror::Error)]
@@ -68,9 +71,9 @@ pub enum StartError {
 /// Reason why a node did not stop cleanly.
 #[derive(Debug, thiserror::Error)]
 pub enum StopError {
-    /// The server failed while it was running.
-    #[error("the server failed: {0}")]
-    Server(#[source] std::io::Error),
+    /// A background task failed.
+    #[error(transparent)]
+    Task(#[from] TaskFailure),
     /// The last snapshot could not be written.
     #[error(transparent)]
     Snapshot(#[from] StoreError),
@@ -104,17 +107,17 @@ impl App {
     pub async fn start(config: Config, listeners: impl Into<Listeners>) -> Result<RunningApp, StartError> {
         let mut listeners = listeners.into();
         let local_addr = listeners.public.local_addr().map_err(StartError::Listener)?;
-        let (stop, stopping) = watch::channel(false);
+        let mut tasks = Tasks::default();
         let node = Arc::new(Node::new(&config, Metrics::new()));
         let counters = AccessMetrics::default();
         node.metrics().register_module(|registry| counters.register(registry));
-        let access = Arc::new(Access::open(&config.access, counters)?);
+        let access = Arc::new(Access::open(&config, counters)?);
         let tokenizers = Tokenizers::open(&config.dialects, config.access.slots())?;
         if let (None, Some(wanted)) = (&listeners.metrics, config.net.metrics_listen) {
             listeners.metrics = Some(listeners::bind("server.metrics_listen", wanted)?);
         }
         let metrics_addr = listeners.metrics.as_ref().and_then(|listener| listener.local_addr().ok());
-        let tls = listeners::load_tls(&config, node.metrics(), &stopping)?;
+        let tls = listeners::load_tls(&config, node.metrics(), &mut tasks)?;
         if let Some(snapshot) = &config.snapshot {
             snapshot_file::restore(&node, snapshot, &config)?;
         }
@@ -124,54 +127,35 @@ impl App {
         };
         let cluster = clustered.as_ref().map(|clustered| Arc::clone(&clustered.cluster));
         let live = LiveConfig::new(config.clone());
-        let mut listed = StaticWorkers::new(&node, cluster.clone(), live.subscribe(), stopping.clone());
+        let mut listed = StaticWorkers::new(&node, cluster.clone(), live.subscribe(), tasks.stopping());
         if cluster.is_none() {
             listed.apply_once().await;
             node.start_ingest(config.ingest)?;
         }
         unprotected::warn(&config, local_addr, metrics_addr);
-        tokio::spawn(Arc::clone(&access).watch_file(stopping.clone()));
+        access.watch_file(&mut tasks);
         let calls = compat::calls(&config.dialects);
-        let api = Api::new(&config, Arc::clone(&node), cluster, access, calls, stopping.clone());
-        let api = Arc::new(api);
+        let api = Arc::new(Api::new(&config, Arc::clone(&node), cluster.clone(), access, calls, &mut tasks));
         let dialects = compat::router(&api, tokenizers);
-        let server =
-            listeners::serve(&config, listeners, tls.as_ref(), &api, dialects, node.metrics(), &stopping);
-        let mut stop_signal = stopping.clone();
-        let snapshot_task = snapshot_file::spawn_writer(&node, live.subscribe(), stopping.clone());
-        let discovery_cluster = clustered.as_ref().map(|clustered| Arc::clone(&clustered.cluster));
-        let discovery = discovery::start(&node, discovery_cluster, live.subscribe(), stopping.clone());
-        let static_workers = listed.spawn(stopping);
+        listeners::serve(&live, listeners, tls.as_ref(), &api, dialects, node.metrics(), &mut tasks);
+        let snapshots =
+            snapshot_file::write_periodically(Arc::clone(&node), live.subscribe(), tasks.stopping());
+        tasks.spawn_graceful("snapshot writer", snapshots);
+        discovery::start(&node, cluster, live.subscribe(), &mut tasks);
+        tasks.spawn_graceful("static workers", listed.run_until(tasks.stopping()));
         match &clustered {
             None => api.set_ready(true),
             Some(clustered) => {
-                let (api, ready) = (Arc::downgrade(&api), clustered.ready());
-                tokio::spawn(async move {
-                    tokio::select! {
-                        () = ready => {}
-                        // This task would otherwise keep the log open until the process ends.
-                        _ = stop_signal.wait_for(|stop| *stop) => return,
-                    }
-                    if let Some(api) = api.upgrade() {
-                        api.set_ready(true);
-                    }
+                let (api, ready) = (Arc::clone(&api), clustered.ready());
+                tasks.spawn("readiness", async move {
+                    ready.await;
+                    api.set_ready(true);
+                    std::future::pending::<()>().await;
                 });
             }
         }
         tracing::info!(%local_addr, workers = node.stats().workers, "serving");
-        Ok(RunningApp {
-            local_addr,
-            metrics_addr,
-            live,
-            node,
-            api,
-            stop,
-            server,
-            snapshot_task,
-            static_workers,
-            discovery,
-            clustered,
-        })
+        Ok(RunningApp { local_addr, metrics_addr, live, node, api, tasks, clustered })
     }
 }
 
@@ -194,11 +178,7 @@ pub struct RunningApp {
     live: LiveConfig,
     node: Arc<Node>,
     api: Arc<Api>,
-    stop: watch::Sender<bool>,
-    server: JoinHandle<std::io::Result<()>>,
-    snapshot_task: JoinHandle<()>,
-    static_workers: JoinHandle<()>,
-    discovery: JoinHandle<()>,
+    tasks: Tasks,
     clustered: Option<ClusterRuntime>,
 }
 
@@ -233,76 +213,72 @@ impl RunningApp {
         &self.live
     }
 
-    /// Serves until `shutdown` resolves, then stops gracefully.
+    /// Serves until `shutdown` resolves or a part of the node fails, then stops gracefully.
     ///
     /// # Errors
     /// Returns an error if the node fails while it runs or stops.
     pub async fn run_until(mut self, shutdown: impl Future<Output = ()>) -> Result<(), StopError> {
         let failure = tokio::select! {
-            () = shutdown => None,
+            () = shutdown => return self.shutdown().await,
             failure = self.failed() => failure,
         };
-        let stopped = self.shutdown().await;
-        match failure {
-            Some(reason) => Err(StopError::Cluster(reason)),
-            None => stopped,
+        let timeout = self.live.get().drain + STOP_TIMEOUT;
+        if tokio::time::timeout(timeout, self.shutdown()).await.is_err() {
+            tracing::error!(?timeout, "graceful stop timed out; stopping at once");
         }
+        Err(failure)
     }
 
-    /// Resolves when the node fails: with the reason if its cluster part must stop, with `None` if the server has
-    /// ended.
-    async fn failed(&mut self) -> Option<String> {
-        let cluster = self.cluster().cloned();
-        let cluster_failed = async {
-            match cluster {
-                Some(cluster) => cluster.until_failed().await,
-                None => std::future::pending().await,
-            }
-        };
-        let server_failed = async {
-            while !self.server.is_finished() {
-                tokio::time::sleep(std::time::Duration::from_millis(250)).await;
-            }
-        };
+    /// Resolves when a task or the cluster part has failed.
+    async fn failed(&mut self) -> StopError {
+        let Some(clustered) = &mut self.clustered else { return self.tasks.failed().await.into() };
         tokio::select! {
-            reason = cluster_failed => Some(reason),
-            () = server_failed => None,
+            failure = self.tasks.failed() => failure.into(),
+            failure = clustered.failed() => failure,
         }
     }
 
     /// Stops accepting connections, waits for open calls, stops ingest and writes the snapshot.
     ///
     /// # Errors
-    /// Returns an error if the server has failed, or if the snapshot cannot be written.
+    /// Returns an error if a task has failed, or if the snapshot cannot be written.
     pub async fn shutdown(mut self) -> Result<(), StopError> {
         self.api.set_ready(false);
         if let Some(clustered) = &self.clustered {
             clustered.transfer_leadership().await;
         }
-        self.stop.send_replace(true);
-        let config = self.live.get();
-        let served = match tokio::time::timeout(config.drain, &mut self.server).await {
-            Ok(Ok(served)) => served.map_err(StopError::Server),
-            Ok(Err(panicked)) => Err(StopError::Server(std::io::Error::other(panicked))),
-            Err(_) => {
-                tracing::warn!(timeout = ?config.drain, "drain timeout reached; closed open calls");
-                self.server.abort();
-                Ok(())
-            }
-        };
-        // The stop signal ends all three tasks. A snapshot that is being written is finished first.
-        let _ = self.snapshot_task.await;
-        let _ = self.static_workers.await;
-        let _ = self.discovery.await;
+        let mut stopped = self.tasks.stop().await;
         let node = Arc::clone(&self.node);
         // Joins threads. An error means that one panicked; the snapshot must be written even then.
         let _ = tokio::task::spawn_blocking(move || node.stop_ingest()).await;
         if let Some(clustered) = self.clustered.take() {
-            clustered.shutdown().await;
+            stopped = stopped.and(clustered.shutdown().await);
         }
-        if let Some(snapshot) = &config.snapshot {
+        if let Some(snapshot) = &self.live.get().snapshot {
             snapshot_file::store(Arc::clone(&self.node), snapshot.clone()).await?;
         }
-        served
+        Ok(stopped?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use futures_util::FutureExt;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn node_stops_when_a_background_task_ends_or_panics() {
+        let failing = [
+            (async {}.boxed(), "ended unexpectedly"),
+            (async { panic!("a bug") }.boxed(), "panicked: a bug"),
+        ];
+        for (task, cause) in failing {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let mut running = App::start(Config::defaults(), listener).await.unwrap();
+            running.tasks.spawn("example", task);
+            let error = running.run_until(std::future::pending()).await.unwrap_err().to_string();
+            assert!(error.starts_with(&format!("the task \"example\" {cause}")), "{error}");
+        }
     }
 }

@@ -36,7 +36,11 @@ pub fn unprotected(
         }
     };
     if no_auth {
-        let risk = "every client that can connect can query, publish events and change workers";
+        let risk = if config.access.remote_changes {
+            "every client that can connect can query, publish events and change workers"
+        } else {
+            "every client that can connect can list workers and find out which prompts are cached"
+        };
         report("public", public, false, risk, "create tokens with `kvindex token new` and set access.file");
     }
     if config.tls.public.is_none() {

@@ -43,6 +43,8 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     }
     cluster.finish_bootstrap().await;
     tokio::join!(cluster.announce_address(), cluster.watch_membership());
+    // The node was removed from its cluster. It keeps running and reports that it is not ready.
+    std::future::pending::<()>().await;
 }
 
 /// Results of greeting the configured peers.

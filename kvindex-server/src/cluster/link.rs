@@ -130,6 +130,11 @@ impl PeerLink {
         Self { path: PathHealth::default(), state, connect_requests, last_used: Mutex::new(Instant::now()) }
     }
 
+    /// Returns true if the link's task has ended, which it does only by a panic while the link exists.
+    pub(super) fn has_failed(&self) -> bool {
+        self.connect_requests.is_closed()
+    }
+
     /// Records that a call begins.
     pub(super) fn touch(&self) {
         *self.last_used.lock() = Instant::now();

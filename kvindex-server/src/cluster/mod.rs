@@ -42,10 +42,11 @@ mod link_test;
 mod transport_test;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 use kvindex_core::replication::log_store::{Durability, LogStore};
 use kvindex_core::replication::{
@@ -230,16 +231,17 @@ impl Cluster {
         self.rejoin_if_known().await
     }
 
-    /// Starts the tasks that join the cluster and then do the work of a member. Abort them to stop.
+    /// Returns the tasks that join the cluster and then do the work of a member, with their names. The caller must run
+    /// them. None of them returns; drop them to stop.
     #[must_use]
-    pub fn start(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
+    pub fn tasks(self: &Arc<Self>) -> [(&'static str, BoxFuture<'static, ()>); 5] {
         self.register_freshness();
-        vec![
-            tokio::spawn(bootstrap::run(Arc::clone(self))),
-            tokio::spawn(membership::run(Arc::clone(self))),
-            tokio::spawn(assignment::run(Arc::clone(self))),
-            tokio::spawn(eviction::run(Arc::clone(self))),
-            tokio::spawn(Arc::clone(self).compact_logs()),
+        [
+            ("cluster bootstrap", bootstrap::run(Arc::clone(self)).boxed()),
+            ("cluster membership", membership::run(Arc::clone(self)).boxed()),
+            ("stream assignment", assignment::run(Arc::clone(self)).boxed()),
+            ("eviction", eviction::run(Arc::clone(self)).boxed()),
+            ("log compaction", Arc::clone(self).compact_logs().boxed()),
         ]
     }
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 use tonic::{Request, Response, Status};
 
 use super::link::{LinkSettings, with_causes};
@@ -48,17 +48,8 @@ pub struct PeerListener {
 }
 
 /// Serves peers on `listener` until `stopping` is true or its sender is dropped. Open calls then have two seconds to
-/// end. Must be called inside a tokio runtime.
-pub fn serve_peers(
-    listener: TcpListener,
-    options: PeerListener,
-    handler: Arc<dyn PeerHandler>,
-    stopping: watch::Receiver<bool>,
-) -> JoinHandle<()> {
-    tokio::spawn(accept(listener, options, handler, stopping))
-}
-
-async fn accept(
+/// end.
+pub async fn serve_peers(
     listener: TcpListener,
     options: PeerListener,
     handler: Arc<dyn PeerHandler>,

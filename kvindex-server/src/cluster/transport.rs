@@ -146,9 +146,15 @@ fn describe_status(status: &Status) -> String {
 impl Links {
     fn get(self: &Arc<Self>, address: &str) -> Arc<PeerLink> {
         let mut open = self.open.lock();
-        if let Some(link) = open.get(address) {
-            link.touch();
-            return Arc::clone(link);
+        match open.get(address) {
+            Some(link) if link.has_failed() => {
+                tracing::error!(peer = address, "peer link panicked; opening it again")
+            }
+            Some(link) => {
+                link.touch();
+                return Arc::clone(link);
+            }
+            None => {}
         }
         let (links, name) = (Arc::downgrade(self), address.to_owned());
         let link = Arc::new(PeerLink::open(address, (self.settings, self.tls.clone()), move || {

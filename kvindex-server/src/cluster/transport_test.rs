@@ -102,15 +102,8 @@ impl Server {
         let address = listener.local_addr().unwrap().to_string();
         let (stop, stopping) = watch::channel(false);
         let script = Arc::new(Script::default());
-        let served = {
-            let _inside = runtime.enter();
-            serve_peers(
-                listener,
-                PeerListener::default(),
-                Arc::clone(&script) as Arc<dyn PeerHandler>,
-                stopping,
-            )
-        };
+        let handler = Arc::clone(&script) as Arc<dyn PeerHandler>;
+        let served = runtime.spawn(serve_peers(listener, PeerListener::default(), handler, stopping));
         Self { address, script, stop, served, runtime }
     }
 
@@ -284,7 +277,7 @@ async fn shutdown_finishes_open_calls() {
     let (stop, stopping) = watch::channel(false);
     let script = Arc::new(Script::default());
     let handler = Arc::clone(&script) as Arc<dyn PeerHandler>;
-    let served = serve_peers(listener, PeerListener::default(), handler, stopping);
+    let served = tokio::spawn(serve_peers(listener, PeerListener::default(), handler, stopping));
     let transport = new_transport();
     let (open, ()) = tokio::join!(call(&transport, &address, "slow"), async {
         script.wait_begun(1).await;

@@ -22,7 +22,7 @@ use super::{CallSpec, Route, named};
 use crate::access::Right;
 use crate::api::{Api, ApiError, check_json, parse_json, read_query_body};
 use crate::config::{ApiLimits, L3Source};
-use crate::net::{Endpoint, Host, HostPort};
+use crate::net::{Endpoint, Host};
 use crate::workers::WorkerDefinition;
 
 const PATH: &str = "/kv-cache/hit-rate";
@@ -186,8 +186,8 @@ async fn find(
 
 /// Returns the host that serves a worker's requests or, if that is unknown, publishes its events.
 fn host_of(worker: &WorkerDefinition) -> Option<Host> {
-    match &worker.spec.address {
-        Some(address) => Some(HostPort::from_http_url(address, 80).ok()?.host),
+    match worker.address() {
+        Some(address) => Some(address.host),
         None => Endpoint::host_of(&worker.streams.first()?.endpoint),
     }
 }

@@ -93,9 +93,10 @@ impl LlmdIndexer {
             ApiError::for_field(ApiErrorKind::Precondition, "model_name", message)
         })?;
         TextTokenizer::check_length(&prompt).map_err(|error| to_api_error(&error))?;
-        let slot = self.tokenizers.acquire_slot().await.inspect_err(|_| self.api.record_overload())?;
+        let _slot = self.tokenizers.acquire_slot(caller).await.inspect_err(|_| self.api.record_overload())?;
         self.api.charge_text(caller, tenant, prompt.len())?;
-        slot.token_ids(tokenizer, prompt).await
+        caller.budget().continue_long().await;
+        tokenizer.token_ids(&prompt).map_err(|error| to_api_error(&error))
     }
 }
 

@@ -1,16 +1,13 @@
 //! Tokenizers for prompts that arrive as text, and a limit on concurrent tokenization. Tokenizing takes much longer
-//! than a query, so it runs on separate threads and does not delay queries.
+//! than a query, so it has its own slots and does not delay queries.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
-
 use super::tokenizer::{TextTokenizer, TokenizerError};
-use crate::access::RETRY_AFTER;
-use crate::api::{ApiError, ApiErrorKind, blocking};
+use crate::access::{AdmissionQueue, Caller, QuerySlot, RETRY_AFTER, WaitLimit};
+use crate::api::{ApiError, ApiErrorKind};
 use crate::config::DialectsConfig;
 
 /// Maximum time that a text waits for a slot: about as long as tokenizing a usual text takes.
@@ -21,15 +18,9 @@ const MAX_WAIT: Duration = Duration::from_millis(50);
 pub(crate) struct Tokenizers {
     models: HashMap<String, Arc<TextTokenizer>>,
     fallback: Option<Arc<TextTokenizer>>,
-    /// One permit for each text that is tokenized at the same time.
-    slots: Arc<Semaphore>,
+    /// One slot for each text that is tokenized at the same time.
+    slots: AdmissionQueue,
     count: usize,
-}
-
-/// Permission to tokenize one text. The tokenizing thread holds it, because it continues if the caller disconnects.
-#[derive(Debug)]
-pub(super) struct TokenizerSlot {
-    slot: OwnedSemaphorePermit,
 }
 
 impl Tokenizers {
@@ -40,7 +31,7 @@ impl Tokenizers {
     /// Returns an error if a file cannot be read or is not a tokenizer.
     pub(crate) fn open(config: &DialectsConfig, queries: usize) -> Result<Self, TokenizerError> {
         let count = (queries / 2).max(1);
-        let slots = Arc::new(Semaphore::new(count));
+        let slots = AdmissionQueue::new(count);
         let mut tokenizers = Self { models: HashMap::new(), fallback: None, slots, count };
         if !config.llmd {
             return Ok(tokenizers);
@@ -65,10 +56,10 @@ impl Tokenizers {
     ///
     /// # Errors
     /// Returns an error if no slot becomes free in time.
-    pub(super) async fn acquire_slot(&self) -> Result<TokenizerSlot, ApiError> {
-        match timeout(MAX_WAIT, Arc::clone(&self.slots).acquire_owned()).await {
-            Ok(Ok(slot)) => Ok(TokenizerSlot { slot }),
-            Ok(Err(_)) | Err(_) => {
+    pub(super) async fn acquire_slot(&self, caller: &Caller) -> Result<QuerySlot<'_>, ApiError> {
+        match self.slots.enter(caller.budget().account(), 1, WaitLimit::from_now(MAX_WAIT)).await {
+            Ok(slot) => Ok(slot),
+            Err(_) => {
                 let message = format!(
                     "this node tokenizes at most {} texts at a time, and no slot was free within {} ms; send token \
                      ids, query another node, or retry later",
@@ -78,24 +69,6 @@ impl Tokenizers {
                 Err(ApiError::new(ApiErrorKind::Exhausted, message).retry_after(Some(RETRY_AFTER)))
             }
         }
-    }
-}
-
-impl TokenizerSlot {
-    /// Tokenizes a prompt's text on a thread that may block.
-    ///
-    /// # Errors
-    /// Returns an error if the tokenizer rejects the text.
-    pub(super) async fn token_ids(
-        self,
-        tokenizer: Arc<TextTokenizer>,
-        text: String,
-    ) -> Result<Vec<u32>, ApiError> {
-        let task = blocking(move || {
-            let _slot = self.slot;
-            tokenizer.token_ids(&text)
-        });
-        task.await?.map_err(|error| to_api_error(&error))
     }
 }
 
@@ -111,7 +84,6 @@ pub(super) fn to_api_error(error: &TokenizerError) -> ApiError {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::super::tokenizer::MAX_TEXT_BYTES;
     use super::*;
     use crate::config::TokenizerFile;
     use std::path::Path;
@@ -126,38 +98,17 @@ mod tests {
         .unwrap()
     }
 
-    /// Runs on one thread: if the text were tokenized on it, the timer could not fire before the end.
-    #[tokio::test]
-    async fn cancelled_tokenization_keeps_its_slot_until_it_ends() {
-        let texts = tokenizers(3);
-        let (tokenizer, text) = (texts.for_model("m").unwrap(), "a ".repeat(MAX_TEXT_BYTES / 2));
-        // Retry if this thread was stalled until tokenizing had ended.
-        for attempt in 1..=5 {
-            let turn = texts.acquire_slot().await.unwrap();
-            let ids = turn.token_ids(Arc::clone(&tokenizer), text.clone());
-            let cancelled = timeout(Duration::from_millis(1), ids).await.is_err();
-            let free = texts.slots.available_permits();
-            if cancelled && free == 0 {
-                break;
-            }
-            assert!(attempt < 5, "tokenizing must still hold its slot: cancelled={cancelled} free={free}");
-        }
-        // The slot becomes free when tokenizing has ended.
-        let slot = Arc::clone(&texts.slots).acquire_owned().await.unwrap();
-        let ids = TokenizerSlot { slot }.token_ids(tokenizer, "a router asks".into()).await.unwrap();
-        assert!(!ids.is_empty());
-    }
-
     #[tokio::test(start_paused = true)]
     async fn text_that_waits_too_long_is_refused() {
-        let texts = tokenizers(4);
-        let (_one, other) = (texts.acquire_slot().await.unwrap(), texts.acquire_slot().await.unwrap());
+        let (texts, caller) = (tokenizers(4), Caller::unrestricted());
+        let (_one, other) =
+            (texts.acquire_slot(&caller).await.unwrap(), texts.acquire_slot(&caller).await.unwrap());
         let began = tokio::time::Instant::now();
-        let refused = texts.acquire_slot().await.unwrap_err();
+        let refused = texts.acquire_slot(&caller).await.unwrap_err();
         assert!(began.elapsed() >= MAX_WAIT && began.elapsed() < 2 * MAX_WAIT, "{:?}", began.elapsed());
         let message = refused.to_message().message;
         assert!(message.starts_with("this node tokenizes at most 2 texts at a time"), "{message}");
         drop(other);
-        assert!(texts.acquire_slot().await.is_ok());
+        assert!(texts.acquire_slot(&caller).await.is_ok());
     }
 }

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
-use super::forms::{ByteSize, Count, FilePath, Optional, OrZero, Switch, TIMEOUT};
+use super::forms::{ByteSize, Count, FilePath, Optional, OrZero, Switch, TIMEOUT, ValueSyntax};
 use super::keys::{FromKeys, Key, Section, Shown, section};
 use super::load::Reader;
 use super::{Config, ConfigError};
+use crate::net::Host;
 
 /// Key whose default depends on the memory limit of the process.
 pub(super) const INDEX_CAP: &str = "limits.max_index";
@@ -71,18 +72,44 @@ section! {
     /// Access control, and limits on concurrent calls.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct AccessConfig {
-        /// File with tokens and tenants, reloaded when it changes; without it every client has full access.
+        /// File with tokens and tenants, reloaded when it changes; without it every client may query, and clients on loopback
+        /// may make changes.
         pub file: Option<PathBuf> = "access.file", "", Optional("", FilePath), essential;
+        /// Without an access file, let other machines register and remove workers, publish events and change the cluster.
+        pub remote_changes: bool = "access.remote_changes", "false", Switch;
+        /// Without an access file, public DNS names by which browsers and clients on loopback may reach this node,
+        /// separated by commas.
+        pub hosts: Vec<String> = "access.hosts", "", HostNames;
         /// Serve /metrics without a token even if an access file is set.
         pub metrics_open: bool = "access.metrics_open", "false", Switch;
         /// Maximum queries running at the same time; 0 for one per core.
         pub running_queries: usize = "limits.max_running_queries", "0", Count(0..=1024);
         /// Timeout for receiving a request's body, or one message of an open stream.
         pub body_timeout: Duration = "limits.body_timeout", "30s", TIMEOUT;
-        /// Maximum size of all request bodies held in memory, at least max_body. The default rises with it.
+        /// Maximum size of all request bodies in memory, and separately of all answers; one tenant gets at most half.
+        /// The default is at least four times max_body.
         pub held_bytes: usize = "limits.max_held_bodies", "512MiB", ByteSize(1024..=1 << 44);
         /// Maximum calls that are not completely answered yet.
         pub open_calls: usize = "limits.max_open_calls", "4096", Count(1..=1 << 20);
+    }
+}
+
+/// Host names, separated by commas. Parsed to lower case.
+struct HostNames;
+
+impl ValueSyntax<Vec<String>> for HostNames {
+    const PLACEHOLDER: &'static str = "LIST";
+
+    fn parse(&self, text: &str) -> Result<Vec<String>, String> {
+        let name = |name: &str| match Host::parse(name) {
+            Ok(_) => Ok(name.trim_end_matches('.').to_ascii_lowercase()),
+            Err(_) => Err(format!("{name} must be a host name without a port, such as kvindex.example.com")),
+        };
+        text.split(',').map(str::trim).filter(|name| !name.is_empty()).map(name).collect()
+    }
+
+    fn print(&self, names: &Vec<String>) -> String {
+        names.join(",")
     }
 }
 
@@ -90,14 +117,16 @@ impl AccessConfig {
     /// All bodies together must have space for a request of the maximum size.
     pub(super) fn check(&mut self, body_bytes: usize, from: &Reader) -> Result<(), ConfigError> {
         const KEY: &str = "limits.max_held_bodies";
-        if self.held_bytes < body_bytes && from.is_set(KEY) {
+        if !from.is_set(KEY) {
+            self.held_bytes = self.held_bytes.max(4 * body_bytes);
+        }
+        if self.held_bytes < body_bytes {
             return Err(from.invalid(
                 KEY,
                 &super::forms::size(self.held_bytes as u64),
                 "must be at least limits.max_body",
             ));
         }
-        self.held_bytes = self.held_bytes.max(body_bytes);
         Ok(())
     }
 

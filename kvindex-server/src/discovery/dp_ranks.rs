@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use kvindex_core::WorkerId;
 use kvindex_core::limits::MAX_DP_RANKS;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 
 use super::definition::FoundEngine;
 use super::probe::{PortState, probe};
@@ -152,7 +152,11 @@ impl DpRanks {
     /// Waits until a search finds a different first rank for an engine.
     pub(crate) async fn changed(&mut self) {
         while let Some(searched) = self.searches.join_next().await {
-            let Ok((worker, first, port)) = searched else { continue };
+            let (worker, first, port) = match searched.map_err(JoinError::try_into_panic) {
+                Ok(found) => found,
+                Err(Ok(panic)) => std::panic::resume_unwind(panic),
+                Err(Err(_cancelled)) => continue,
+            };
             let Some(engine) = self.engines.get_mut(&worker) else { continue };
             engine.port = Some(port);
             engine.next_search = Instant::now() + (engine.ready_since.elapsed() / 4).max(MIN_SEARCH_INTERVAL);

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use kvindex_core::{GapPolicy, StreamId, WorkerId};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 use super::condition::{Condition, Conditions, DiscoveryFailure};
 use super::definition::FoundEngine;
@@ -24,6 +23,7 @@ use super::survey;
 use crate::cluster::Cluster;
 use crate::config::{Config, DiscoveryConfig};
 use crate::node::{Node, WorkerOrigin};
+use crate::tasks::Tasks;
 
 /// Time to wait for further changes, so that they are processed together.
 const DEBOUNCE: Duration = Duration::from_millis(50);
@@ -61,8 +61,9 @@ pub(crate) fn start(
     node: &Arc<Node>,
     cluster: Option<Arc<Cluster>>,
     live: watch::Receiver<Config>,
-    mut stopping: watch::Receiver<bool>,
-) -> JoinHandle<()> {
+    tasks: &mut Tasks,
+) {
+    let mut stopping = tasks.stopping();
     let (config, gap_policy) = {
         let config = live.borrow();
         (config.discovery.clone(), config.ingest.gap_policy)
@@ -80,13 +81,13 @@ pub(crate) fn start(
         last_good_config: None,
         synced_since: None,
     };
-    tokio::spawn(async move {
+    tasks.spawn_graceful("discovery", async move {
         tokio::select! {
             () = discovery.run() => {}
             _ = stopping.wait_for(|stop| *stop) => {}
         }
         discovery.reconciler.wait_idle().await;
-    })
+    });
 }
 
 impl Discovery {
@@ -147,7 +148,7 @@ impl Discovery {
         self.conditions.end(Condition::NotConfigured);
         let (server, namespace) = (&connection.server, connection.namespace());
         tracing::info!(server, namespace, "discovering engines in Kubernetes");
-        let watches = kubernetes::watch(connection, &self.config);
+        let mut watches = kubernetes::watch(connection, &self.config);
         self.synced_since = None;
         while self.should_continue() {
             self.reconcile(connection, &watches).await;

@@ -11,7 +11,6 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 use super::reconciler::{Changeset, FailedChange, Reconciler, Removal};
 use crate::cluster::Cluster;
@@ -82,15 +81,13 @@ impl StaticWorkers {
     }
 
     /// Applies the list until the node stops.
-    pub(crate) fn spawn(mut self, mut stopping: watch::Receiver<bool>) -> JoinHandle<()> {
-        tokio::spawn(async move {
-            let reconciler = self.reconciler.clone();
-            tokio::select! {
-                () = self.run() => {}
-                _ = stopping.wait_for(|stop| *stop) => {}
-            }
-            reconciler.wait_idle().await;
-        })
+    pub(crate) async fn run_until(mut self, mut stopping: watch::Receiver<bool>) {
+        let reconciler = self.reconciler.clone();
+        tokio::select! {
+            () = self.run() => {}
+            _ = stopping.wait_for(|stop| *stop) => {}
+        }
+        reconciler.wait_idle().await;
     }
 
     async fn run(&mut self) {

@@ -193,7 +193,7 @@ pub struct Ingester {
     pub(super) threads: Vec<Mutex<IngestThread>>,
     /// Streams closed after a panic, for the supervisor to reopen.
     pub(super) failed: Arc<Mutex<Vec<FailedStream>>>,
-    lookups: tokio::sync::mpsc::Sender<Lookup>,
+    pub(super) lookups: tokio::sync::mpsc::Sender<Lookup>,
     contexts: Mutex<ContextPool>,
     is_stopping: AtomicBool,
 }

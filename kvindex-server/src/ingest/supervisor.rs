@@ -144,6 +144,10 @@ pub(super) fn run(service: &Ingester) {
     supervisor.detectors.resize_with(service.threads.len(), HangDetector::default);
     while !service.is_stopping() {
         std::thread::park_timeout(CHECK_INTERVAL);
+        if service.lookups.is_closed() {
+            tracing::error!("the thread that resolves engines' names has ended; ending the process");
+            std::process::exit(1);
+        }
         // A panic here must not leave the threads unsupervised. Its message is printed to standard error.
         let _ = catch_panic(|| {
             (0..service.threads.len()).for_each(|number| supervisor.check_thread(service, number));

@@ -138,7 +138,7 @@ pub(crate) fn is_within_fair_share(held: usize, free: usize) -> bool {
 }
 
 /// Returns the address by which a client's connections are counted.
-fn counted_address(from: IpAddr) -> IpAddr {
+pub(super) fn counted_address(from: IpAddr) -> IpAddr {
     match from {
         // Unique local addresses are assigned by the operator, one per host.
         IpAddr::V6(address) if !address.is_unique_local() => {

@@ -36,7 +36,7 @@ pub use metrics::NetMetrics;
 pub use path::{CallOutcome, PathHealth, PathState};
 pub(crate) use protocol_detection::{ClientProtocol, detect_protocol, reject_connection};
 pub(crate) use response_body::size_hint_with;
-pub(crate) use server::{RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve};
+pub(crate) use server::{ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve};
 pub(crate) use socket::tune_peer;
 pub use tls::{ClientAuth, PeerTls, TlsError, TlsFile, TlsFiles, examine_certificates};
 pub(crate) use tls::{PublicTls, explain_tls_error};

@@ -9,7 +9,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::coalescing::coalesce_writes;
 use super::eager::EagerExecutor;
-use super::limiter::{ConnectionLimiter, ConnectionPermit};
+use super::limiter::{ConnectionLimiter, ConnectionPermit, counted_address};
 use super::protocol_detection::{self, ClientProtocol};
 use super::response_body::{ResponseBody, StallDetector};
 use super::socket;
@@ -58,6 +58,23 @@ struct Authorized(Arc<AtomicBool>);
 pub(crate) fn mark_authorized(request: &Extensions) {
     if let Some(authorized) = request.get::<Authorized>() {
         authorized.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// The connection on which a request arrived; an extension of every request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ConnectionInfo {
+    /// Address by which the client is counted; for IPv6 usually a network.
+    pub(crate) client: IpAddr,
+    /// Whether both ends are loopback addresses. Sidecar proxies connect from loopback to the pod's address.
+    pub(crate) is_loopback: bool,
+    pub(crate) is_tls: bool,
+}
+
+impl ConnectionInfo {
+    pub(crate) fn new(from: SocketAddr, to: SocketAddr, is_tls: bool) -> Self {
+        let [from, to] = [from, to].map(|address| address.ip().to_canonical());
+        Self { client: counted_address(from), is_loopback: from.is_loopback() && to.is_loopback(), is_tls }
     }
 }
 
@@ -124,7 +141,10 @@ pub(crate) async fn serve(server: Server, handler: impl RequestHandler, mut stop
             () = stopped(&mut stopping) => break,
             Some(ended) = connections.join_next() => log_panic(ended),
             (stream, from, permit) = limiter.accept(&listener) => {
-                let client = ClientConnection { from, handler: Arc::clone(&handler), timeouts, _permit: permit };
+                // Fails if the connection is already closed.
+                let Ok(to) = stream.local_addr() else { continue };
+                let info = ConnectionInfo::new(from, to, !matches!(tls_mode, TlsMode::Plaintext));
+                let client = ClientConnection { from, info, handler: Arc::clone(&handler), timeouts, _permit: permit };
                 connections.spawn(client.serve(stream, tls_mode.clone(), stopping.clone()));
             }
         }
@@ -148,6 +168,7 @@ async fn stopped(stopping: &mut watch::Receiver<bool>) {
 /// One connection.
 struct ClientConnection<H> {
     from: SocketAddr,
+    info: ConnectionInfo,
     handler: Arc<H>,
     timeouts: Timeouts,
     _permit: ConnectionPermit,
@@ -217,7 +238,7 @@ impl<H: RequestHandler> ClientConnection<H> {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let from = self.from;
+        let (from, info) = (self.from, self.info);
         let has_request = Arc::new(AtomicBool::new(http2));
         let (authorized, stalls) = (Authorized::default(), Arc::new(StallDetector::default()));
         let (handler, service_has_request, service_authorized, service_stalls) =
@@ -225,6 +246,7 @@ impl<H: RequestHandler> ClientConnection<H> {
         let service = service_fn(move |mut request: Request<Incoming>| {
             service_has_request.store(true, Ordering::Relaxed);
             request.extensions_mut().insert(service_authorized.clone());
+            request.extensions_mut().insert(info);
             let (handler, stalls) = (Arc::clone(&handler), Arc::clone(&service_stalls));
             // Boxed, because hyper and tokio move the future several times.
             Box::pin(async move {

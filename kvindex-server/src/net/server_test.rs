@@ -56,7 +56,10 @@ fn open_with(listen: &str, limit: usize, tls: bool, timeouts: Timeouts) -> Serve
         let named = |key, file| TlsFile::new(key, folder.path(file));
         let files =
             TlsFiles { cert: named("tls.cert", "cert.pem"), key: named("tls.key", "key.pem"), ca: None };
-        TlsMode::Public(PublicTls::load(&files, ClientAuth::Require, &metrics, stopping.clone()).unwrap())
+        TlsMode::Public(
+            PublicTls::load(&files, ClientAuth::Require, &metrics, &mut crate::tasks::Tasks::default())
+                .unwrap(),
+        )
     });
     let limiter = ConnectionLimiter::new("public", limit, metrics.clone());
     let (begin, slow_call_began) = watch::channel(false);

@@ -15,6 +15,9 @@ use tokio_stream::{StreamExt, StreamMap};
 
 use super::unix_ms;
 
+/// Maximum number of blocks in one event. With `limits.watch_buffer`, it bounds the memory of a queue.
+const MAX_EVENT_BLOCKS: usize = 4096;
+
 /// Kind of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FeedKind {
@@ -183,16 +186,21 @@ pub(super) struct FeedCollector {
 impl FeedCollector {
     pub(super) fn record(&mut self, change: ChangeEvent<'_>) {
         let event = match change {
-            ChangeEvent::Stored { stream, batch, tier, group, namespace, blocks, .. } => FeedEvent {
-                seq: Some(batch),
-                tier: Some(tier.clone()),
-                group,
-                lora: namespace.lora.clone(),
-                block_size: namespace.block_size,
-                blocks: blocks.to_vec(),
-                count: blocks.len() as u64,
-                ..self.stream_event(stream, FeedKind::Stored)
-            },
+            ChangeEvent::Stored { stream, batch, tier, group, namespace, blocks, .. } => {
+                for blocks in blocks.chunks(MAX_EVENT_BLOCKS) {
+                    self.events.push(FeedEvent {
+                        seq: Some(batch),
+                        tier: Some(tier.clone()),
+                        group,
+                        lora: namespace.lora.clone(),
+                        block_size: namespace.block_size,
+                        blocks: blocks.to_vec(),
+                        count: blocks.len() as u64,
+                        ..self.stream_event(stream, FeedKind::Stored)
+                    });
+                }
+                return;
+            }
             ChangeEvent::Removed { stream, batch, tier, group, namespace, block } => {
                 let event = FeedEvent {
                     tenant: self.tenant.clone().or_else(|| Some(Arc::clone(&namespace.tenant))),
@@ -230,6 +238,7 @@ impl FeedCollector {
         match self.events.last_mut() {
             Some(last)
                 if last.kind == FeedKind::Removed
+                    && last.blocks.len() < MAX_EVENT_BLOCKS
                     && (&last.worker, last.dp_rank, last.seq)
                         == (&event.worker, event.dp_rank, event.seq)
                     && (&last.tier, last.group, &last.lora, last.block_size)

@@ -30,7 +30,7 @@ impl Node {
         }
         // The bins compare the chosen worker with all others, also with those that the router left out.
         let query = Query { filter: Filter::default(), top_k: None, min_blocks: 0, ..query.clone() };
-        let (all, _) = self.run_query(&query, PreparedQuery::new, true, PreparedQuery::find).ok()?;
+        let (all, _) = self.run_query(&query, PreparedQuery::new, PreparedQuery::find).ok()?;
         hits.record(weight, &query, &all.workers, will_report, unix_ms())
     }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 use prometheus_client::registry::Registry;
 
 use kvindex_core::{
-    DpRank, IndexReader, NoMatch, PreparedQuery, Query, QueryError, Scratch, StreamId, StreamRef,
+    DpRank, IndexReader, NoMatch, PreparedQuery, Query, QueryCost, QueryError, Scratch, StreamId, StreamRef,
     StreamStamp, WorkerExplanation, WorkerMatch,
 };
 
@@ -54,6 +54,14 @@ pub struct FindResult {
     pub hash_us: u64,
     /// Microseconds for everything else: waiting for the lock, searching, sorting, stamping.
     pub walk_us: u64,
+}
+
+impl FindResult {
+    /// Returns all matches of the answer, including those of the groups.
+    pub(crate) fn rows(&self) -> impl Iterator<Item = &WorkerMatch> {
+        let of_groups = self.groups.iter().flat_map(|group| group.prefill.iter().chain(&group.decode));
+        self.workers.iter().chain(of_groups).map(|worker| &worker.matched)
+    }
 }
 
 /// Result of [`Node::explain`].
@@ -114,7 +122,7 @@ impl Node {
         };
         let hot_sample = self.hot.sample(query.tenant);
         let ((matches, no_match), hash_us) =
-            self.run_query(effective, PreparedQuery::new, query.is_long(), |prepared, reader, scratch| {
+            self.run_query(effective, PreparedQuery::new, |prepared, reader, scratch| {
                 let found = prepared.find(reader, scratch);
                 if let Some(sample) = hot_sample {
                     self.hot.record(sample, query, prepared.held_prefix(reader, scratch));
@@ -158,10 +166,8 @@ impl Node {
     /// Returns an error if the query contradicts itself.
     pub fn explain(&self, query: &Query<'_>) -> Result<ExplainResult, QueryError> {
         let started = Instant::now();
-        // Hashed without the lock: explaining also needs the hashes of other namespaces, and the engines determine how
-        // many there are.
         let ((explanation, no_match), hash_us) =
-            self.run_query(query, PreparedQuery::for_explain, true, |prepared, reader, scratch| {
+            self.run_query(query, PreparedQuery::for_explain, |prepared, reader, scratch| {
                 (prepared.explain(reader, scratch), NoMatch::of(reader, query))
             })?;
         let health = self.health_lookup();
@@ -176,6 +182,16 @@ impl Node {
             hash_us,
             walk_us: micros_since(started).saturating_sub(hash_us),
         })
+    }
+
+    /// Returns the cost of a query that is prepared by `prepare`, without running it.
+    pub(crate) fn cost<'q>(
+        &self,
+        query: &'q Query<'q>,
+        prepare: Prepare<'q>,
+    ) -> Result<QueryCost, QueryError> {
+        let index = self.index.read();
+        Ok(prepare(&index.reader(), query)?.cost(&index.reader()))
     }
 
     /// Returns [`NoMatch::UnknownModel`] if the tenant has no worker of this model.
@@ -229,18 +245,17 @@ impl Node {
         self.metrics.render(&self.stats(), &usage.tenants, &streams, self.ingest.counters(), others)
     }
 
-    /// Prepares a query, hashes its prompt and calls `answer`. With `unlocked`, the index is not locked while hashing.
+    /// Prepares a query, hashes its prompt and calls `answer`. The index is not locked while a long prompt is hashed.
     /// Also returns the microseconds spent hashing.
     pub(super) fn run_query<'q, A>(
         &self,
         query: &'q Query<'q>,
         prepare: Prepare<'q>,
-        unlocked: bool,
         answer: impl FnOnce(&mut PreparedQuery<'q>, &IndexReader<'_>, &mut Scratch) -> A,
     ) -> Result<(A, u64), QueryError> {
         let index = self.index.read();
         let mut prepared = prepare(&index.reader(), query)?;
-        let locked = (!unlocked).then_some(index);
+        let locked = (!prepared.is_long()).then_some(index);
         let started = Instant::now();
         prepared.hash();
         let hash_us = micros_since(started);

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::{LoadError, Node, StoreError};
@@ -56,37 +55,34 @@ fn rename_damaged(path: &Path) -> PathBuf {
     aside
 }
 
-/// Writes snapshots at the configured interval.
-pub(crate) fn spawn_writer(
-    node: &Arc<Node>,
+/// Writes snapshots at the configured interval until `stopping` is true. Finishes a snapshot that it has begun.
+pub(crate) async fn write_periodically(
+    node: Arc<Node>,
     mut config: watch::Receiver<Config>,
     mut stopping: watch::Receiver<bool>,
-) -> JoinHandle<()> {
-    let node = Arc::clone(node);
-    tokio::spawn(async move {
-        let mut last = Instant::now();
-        loop {
-            let snapshot = config.borrow_and_update().snapshot.clone();
-            let due = async {
-                match snapshot.as_ref().and_then(|snapshot| snapshot.interval) {
-                    // Counted from the last snapshot, because the configuration may change more often than the interval
-                    // elapses.
-                    Some(interval) => tokio::time::sleep_until(last + interval).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = due => last = Instant::now(),
-                Ok(()) = config.changed() => continue,
-                _ = stopping.wait_for(|stop| *stop) => return,
+) {
+    let mut last = Instant::now();
+    loop {
+        let snapshot = config.borrow_and_update().snapshot.clone();
+        let due = async {
+            match snapshot.as_ref().and_then(|snapshot| snapshot.interval) {
+                // Counted from the last snapshot, because the configuration may change more often than the interval
+                // elapses.
+                Some(interval) => tokio::time::sleep_until(last + interval).await,
+                None => std::future::pending().await,
             }
-            if let Some(snapshot) = snapshot
-                && let Err(error) = store(Arc::clone(&node), snapshot).await
-            {
-                tracing::error!(%error, "snapshot failed; retrying at the next interval");
-            }
+        };
+        tokio::select! {
+            () = due => last = Instant::now(),
+            Ok(()) = config.changed() => continue,
+            _ = stopping.wait_for(|stop| *stop) => return,
         }
-    })
+        if let Some(snapshot) = snapshot
+            && let Err(error) = store(Arc::clone(&node), snapshot).await
+        {
+            tracing::error!(%error, "snapshot failed; retrying at the next interval");
+        }
+    }
 }
 
 /// Writes a snapshot now.

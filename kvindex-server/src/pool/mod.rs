@@ -17,9 +17,10 @@ use prometheus_client::registry::Registry;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 
 use crate::config::PoolConfig;
+use crate::tasks::Tasks;
 pub use check::{PoolCheck, PoolDifference, check, check_master};
 use lookup::BlockCache;
 pub(crate) use lookup::{PoolAnswer, PoolLookup};
@@ -67,16 +68,11 @@ pub(crate) struct Pools(Vec<Arc<Pool>>);
 
 impl Pools {
     /// Starts a task for each pool that probes its masters until the node stops.
-    pub(crate) fn start(configs: &[PoolConfig], stopping: &watch::Receiver<bool>) -> Self {
+    pub(crate) fn start(configs: &[PoolConfig], tasks: &mut Tasks) -> Self {
         let pools: Vec<_> = configs.iter().map(|config| Arc::new(Pool::new(config))).collect();
         for pool in &pools {
-            let (pool, mut stopping) = (Arc::clone(pool), stopping.clone());
-            tokio::spawn(async move {
-                tokio::select! {
-                    () = pool.follow_leader() => {}
-                    _ = stopping.wait_for(|stop| *stop) => {}
-                }
-            });
+            let pool = Arc::clone(pool);
+            tasks.spawn("pool probe", async move { pool.follow_leader().await });
         }
         Self(pools)
     }

@@ -14,6 +14,7 @@ use kvindex_core::{
     WorkerSpec,
 };
 
+use crate::net::{Host, HostPort};
 pub use hash_profile::RawHashProfile;
 pub use kv_groups::RawGroup;
 
@@ -144,6 +145,9 @@ impl RawWorker {
             offload_chunk: offload_chunk(self.offload_chunk)?,
         };
         spec.validate().map_err(|error| FieldError::new(name_field(&error), error.to_string()))?;
+        if let Some(address) = &spec.address {
+            parse_address(address)?;
+        }
         let policies =
             [("", gap_policy), ("purge", GapPolicy::Purge), ("keep_as_suspect", GapPolicy::KeepAsSuspect)];
         let gap_policy = parse_choice("gap_policy", &self.gap_policy, &policies)?;
@@ -177,7 +181,26 @@ impl RawWorker {
     }
 }
 
+/// Parses a worker's address. Routers send prompts and credentials to it, so it must be nothing but a host and a port.
+fn parse_address(text: &str) -> Result<HostPort, FieldError> {
+    let reason = match HostPort::parse(text) {
+        _ if text.contains('/') => "contains a scheme or a path".to_owned(),
+        Ok(HostPort { port: 0, .. }) => "has port 0".to_owned(),
+        Ok(HostPort { host: Host::Zoned(..), .. }) => {
+            "names an interface, which other machines cannot use".to_owned()
+        }
+        Ok(address) => return Ok(address),
+        Err(error) => error.to_string(),
+    };
+    Err(FieldError::new("address", format!("must be host:port, such as 10.0.0.7:8000; {text:?} {reason}")))
+}
+
 impl WorkerDefinition {
+    /// Returns the host and port at which the worker serves requests, if it has an address.
+    pub(crate) fn address(&self) -> Option<HostPort> {
+        parse_address(self.spec.address.as_deref()?).ok()
+    }
+
     /// Returns the block size in tokens from a registration made for another indexer, see [`BLOCK_SIZE_LABEL`]. An
     /// invalid label, which a native call may have set, is ignored.
     pub(crate) fn labelled_block_size(&self) -> Option<u32> {

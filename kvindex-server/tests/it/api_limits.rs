@@ -151,9 +151,9 @@ async fn open_streams_are_limited() {
     let mut server = with(|c| c.limits.streams = 1).await;
     let first = server.query.watch(v1::WatchRequest::default()).await.unwrap();
     let status = server.query.watch(v1::WatchRequest::default()).await.unwrap_err();
-    is_over(&status, "1 streams are open, which is the limit");
+    is_over(&status, "the node's 1 open streams (limits.max_streams)");
     let status = server.query.match_stream(tokio_stream::pending()).await.unwrap_err();
-    is_over(&status, "1 streams are open, which is the limit");
+    is_over(&status, "the node's 1 open streams (limits.max_streams)");
     assert_eq!(server.http("GET", "/v1/watch", "").await.0, 429);
     drop(first);
     // The slot is free once the server has noticed the disconnect.

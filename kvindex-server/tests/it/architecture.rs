@@ -118,3 +118,33 @@ fn modules_do_not_import_each_other() {
     imports.get_mut("node").unwrap().insert("api".into());
     assert!(cycle(imports).is_some(), "api imports node");
 }
+
+/// Adds the source files in `folder` that start a task whose end is not observed. Ignores tests.
+fn read_spawners(folder: &Path, files: &mut BTreeSet<PathBuf>) {
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_name().unwrap().to_str().unwrap();
+        if path.is_dir() {
+            read_spawners(&path, files);
+        } else if name.ends_with(".rs") && !name.contains("test") {
+            let text = std::fs::read_to_string(&path).unwrap();
+            if text.split("\nmod tests {").next().unwrap().contains("tokio::spawn(") {
+                files.insert(path);
+            }
+        }
+    }
+}
+
+#[test]
+fn background_tasks_are_supervised() {
+    let (source, mut files) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), BTreeSet::new());
+    read_spawners(&source, &mut files);
+    // These tasks serve one call or one connection, whose other end notices a failure.
+    let allowed =
+        ["api/body_limits.rs", "api/stream.rs", "cluster/link.rs", "cluster/service.rs", "net/eager.rs"];
+    assert_eq!(
+        files,
+        allowed.map(|file| source.join(file)).into(),
+        "start background tasks with `Tasks::spawn`"
+    );
+}

@@ -40,7 +40,7 @@ impl Role {
     /// Returns name, rights and tenants of the role's token.
     fn entry(self) -> (&'static str, &'static str, &'static str) {
         match self {
-            Self::Operator => ("operator", "read,publish,admin", "*"),
+            Self::Operator => ("operator", "read,publish,admin,metrics", "*"),
             Self::Router => ("router", "read", "*"),
             Self::Tenant => ("tenant", "read,publish,admin", TENANT),
         }

@@ -180,7 +180,7 @@ async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
     }
     world.network.join(&running);
     ingest::start(&world, &node, &running, orders);
-    process.add_tasks(running.cluster.start());
+    process.add_tasks(running.cluster.tasks().map(|(_, task)| tokio::spawn(task)).into());
     process.spawn(supervise(world, node, running));
 }
 

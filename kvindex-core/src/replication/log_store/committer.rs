@@ -197,6 +197,14 @@ impl CommitBatch {
     }
 }
 
+impl Drop for Committer {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let _ = self.failure.set(LogError::Panicked);
+        }
+    }
+}
+
 impl Committer {
     async fn run(mut self) {
         loop {

@@ -37,6 +37,14 @@ async fn first_failure_stops_the_store() {
     assert_eq!(store.failure(), Some(failed));
 }
 
+#[tokio::test]
+async fn panic_of_the_writing_task_is_a_failure() {
+    let store =
+        LogStore::start(Arc::new(FailsOnce { panics: true, ..FailsOnce::default() }), Durability::Fsync);
+    store.write(vec![commit_mark()], WriteMode::Normal).await.unwrap_err();
+    assert_eq!(store.failure(), Some(LogError::Panicked));
+}
+
 /// Regression test: after a failure, an expired flush timer stayed set, and the writer task looped without a pause.
 #[test]
 fn failed_log_does_not_busy_loop() {
@@ -63,6 +71,8 @@ fn commit_mark() -> LogChange {
 struct FailsOnce {
     memory: MemoryBackend,
     failed: AtomicBool,
+    /// Whether it fails by a panic.
+    panics: bool,
 }
 
 impl LogBackend for FailsOnce {
@@ -70,6 +80,7 @@ impl LogBackend for FailsOnce {
         if self.failed.swap(true, Ordering::Relaxed) {
             return self.memory.commit(changes, durable);
         }
+        assert!(!self.panics, "a bug");
         let error = LogError::Engine { doing: "writing", place: self.location(), why: "no space".into() };
         futures_util::future::ready(Err(error)).boxed()
     }

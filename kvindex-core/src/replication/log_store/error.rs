@@ -104,6 +104,9 @@ pub enum LogError {
         /// Index of the last entry.
         last: u64,
     },
+    /// The task that writes the log panicked.
+    #[error("the task that writes the log panicked; this is a bug, restart the node and report it")]
+    Panicked,
     /// The log was closed.
     #[error("the log is closed")]
     Closed,
@@ -136,7 +139,9 @@ impl From<LogError> for io::Error {
             | LogError::Broken { .. }
             | LogError::LogLoss { .. } => io::ErrorKind::InvalidData,
             LogError::NotNext { .. } => io::ErrorKind::InvalidInput,
-            LogError::Directory { .. } | LogError::Engine { .. } | LogError::Closed => io::ErrorKind::Other,
+            LogError::Directory { .. } | LogError::Engine { .. } | LogError::Panicked | LogError::Closed => {
+                io::ErrorKind::Other
+            }
         };
         Self::new(kind, error)
     }

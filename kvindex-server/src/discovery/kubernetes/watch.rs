@@ -44,7 +44,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::fro
 #[derive(Debug)]
 pub(crate) struct KubeWatches {
     shared: Arc<SharedView>,
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 #[derive(Debug, Default)]
@@ -67,8 +67,14 @@ struct WatchFailure {
 
 impl KubeWatches {
     /// Waits for a change since the last call returned.
-    pub(crate) async fn changed(&self) {
-        self.shared.changed.notified().await;
+    ///
+    /// # Panics
+    /// Panics if a watch has panicked, because the view would stay out of date.
+    pub(crate) async fn changed(&mut self) {
+        tokio::select! {
+            () = self.shared.changed.notified() => {}
+            Some(Err(error)) = self.tasks.join_next() => assert!(!error.is_panic(), "a Kubernetes watch failed: {error}"),
+        }
     }
 
     /// Calls `read` with the current view.
@@ -122,7 +128,7 @@ pub(crate) fn watch(connection: &KubeClient, config: &DiscoveryConfig) -> KubeWa
         tasks.spawn(services.run(connection.clone(), config.clone(), selected));
         tasks.spawn(slices.run(connection.clone(), config.clone(), all()));
     }
-    KubeWatches { shared, _tasks: tasks }
+    KubeWatches { shared, tasks }
 }
 
 /// Watch of one kind of objects.

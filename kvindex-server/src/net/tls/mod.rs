@@ -10,7 +10,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
 use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName};
@@ -20,6 +19,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 use super::address::HostPort;
 use super::metrics::NetMetrics;
+use crate::tasks::Tasks;
 pub(crate) use explain::explain_tls_error;
 use files::{KeyMaterial, PemContents};
 pub use files::{TlsError, TlsFile, TlsFiles};
@@ -91,15 +91,15 @@ struct ListenerConfigs {
 }
 
 impl PublicTls {
-    /// Loads the files, and reloads them when they change, until `stopping` is true.
+    /// Loads the files, and starts a task that reloads them when they change.
     pub(crate) fn load(
         files: &TlsFiles,
         auth: ClientAuth,
         metrics: &NetMetrics,
-        stopping: watch::Receiver<bool>,
+        tasks: &mut Tasks,
     ) -> Result<Self, TlsError> {
         let build = move |contents: &PemContents| listener_configs(contents, auth);
-        Ok(Self(Reloadable::load("public", files, metrics, stopping, build)?))
+        Ok(Self(Reloadable::load("public", files, metrics, tasks, build)?))
     }
 
     /// Returns the acceptor for the next connection to the public listener.
@@ -170,15 +170,15 @@ struct PeerConfigs {
 }
 
 impl PeerTls {
-    /// Loads the files, and reloads them when they change, until `stopping` is true.
+    /// Loads the files, and starts a task that reloads them when they change.
     pub(crate) fn load(
         files: &TlsFiles,
         name: Option<&str>,
         metrics: &NetMetrics,
-        stopping: watch::Receiver<bool>,
+        tasks: &mut Tasks,
     ) -> Result<Self, TlsError> {
         let name = name.map(server_name).transpose()?;
-        Ok(Self { configs: Reloadable::load("peer", files, metrics, stopping, peer_configs)?, name })
+        Ok(Self { configs: Reloadable::load("peer", files, metrics, tasks, peer_configs)?, name })
     }
 
     /// Starts TLS on an outgoing connection. Verifies that the certificate contains the host of `address`, or the name

@@ -3,24 +3,24 @@
 
 use arc_swap::ArcSwap;
 use std::sync::Arc;
-use tokio::sync::watch;
 
 use super::files::{PemContents, TlsError, TlsFiles};
 use crate::file_watcher::FileWatcher;
 use crate::net::metrics::NetMetrics;
+use crate::tasks::Tasks;
 
 /// TLS settings built from certificate files, which are reloaded.
 #[derive(Debug)]
 pub(super) struct Reloadable<T>(ArcSwap<T>);
 
 impl<T: Send + Sync + 'static> Reloadable<T> {
-    /// Loads the files, and reloads them when they change, until `stopping` is true. `build` makes the settings of
+    /// Loads the files, and starts a task that reloads them when they change. `build` makes the settings of
     /// connections, and returns them with the expiry of the certificate.
     pub(super) fn load(
         listener: &'static str,
         files: &TlsFiles,
         metrics: &NetMetrics,
-        mut stopping: watch::Receiver<bool>,
+        tasks: &mut Tasks,
         build: impl Fn(&PemContents) -> Result<(T, i64), TlsError> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, TlsError> {
         let mut in_use = files.read()?;
@@ -28,16 +28,12 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
         metrics.set_certificate_expiry(listener, expires_at);
         let current = Arc::new(Self(ArcSwap::from_pointee(configs)));
         let (shared, files, metrics) = (Arc::clone(&current), files.clone(), metrics.clone());
-        tokio::spawn(async move {
+        tasks.spawn("certificate reload", async move {
             let mut watcher = FileWatcher::new(Ok(in_use.clone()), move || files.read());
             // Last error that was logged, so that it is not logged every two seconds.
             let mut last_error = None;
             loop {
-                let found = tokio::select! {
-                    found = watcher.changed() => found,
-                    // `stopping` is true or its sender was dropped.
-                    _ = stopping.wait_for(|stop| *stop) => return,
-                };
+                let found = watcher.changed().await;
                 if found.as_ref() == Ok(&in_use) {
                     last_error = None;
                     continue;

@@ -54,13 +54,39 @@ async fn tenant_tokens_can_register_only_allowed_engines() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_token_makes_the_node_call_an_address_that_a_tenant_may_not_use() {
-    let node = Guarded::start(&[token("a", ALL, "a", ""), token("root", ALL, "*", "")].concat()).await;
-    node.call(WAYS[0], "a", "register", registration("a", &json!({"address": "127.0.0.1:9"}))).await.unwrap();
-    for caller in ["a", "root"] {
-        let request = r#"{"model": "llama", "tenant": "a", "text": "x"}"#;
-        let (status, _, body) = node.raw(caller, "POST", "/v1/tokenize", request).await;
-        assert!(status == 412 && body.contains("`engines`"), "{caller}: {body}");
+async fn address_is_checked_like_an_endpoint() {
+    let tenants = "[[tenants]]\nname = \"a\"\nengines = [\"192.0.2.0/28\"]\n";
+    let tokens = [token("a", ALL, "a", ""), token("root", ALL, "*", "")].concat();
+    let node = Guarded::start(&[tenants, &tokens].concat()).await;
+    for way in WAYS {
+        let register = async |token: &str, address: &str| {
+            node.call(way, token, "register", registration("a", &json!({"tenant": "a", "address": address})))
+                .await
+        };
+        register("a", "192.0.2.1:8000").await.unwrap();
+        for address in ["192.0.2.16:8000", "127.0.0.1:9", "localhost:9", "169.254.169.254:80", "b.invalid:80"]
+        {
+            assert_eq!(register("a", address).await.unwrap_err().code, "permission_denied", "{address}");
+            register("root", address).await.unwrap();
+        }
+        for address in [
+            "192.0.2.1",
+            "192.0.2.1:0",
+            "192.0.2.1:8000/remove_all?x=",
+            "192.0.2.1:8000#",
+            "192.0.2.1:80@b.invalid:80",
+            "user@192.0.2.1:80",
+            "http://192.0.2.1:8000",
+            "192.0.2.1:8000,192.0.2.99:8000",
+            "[fe80::1%a@b.invalid#]:80",
+            " 192.0.2.1:8000",
+        ] {
+            let refused = register("root", address).await.unwrap_err();
+            assert!(
+                refused.message.starts_with("address: ") && refused.message.contains("host:port"),
+                "{refused:?}"
+            );
+        }
     }
 }
 

@@ -1,10 +1,13 @@
 //! Authorization over both transports: tokens, tenants, rate limits and quotas.
 
+mod ended_calls;
 mod engines;
 mod limits;
+mod origins;
 mod overload;
 mod reload;
 mod rig;
+mod shares;
 mod slow;
 mod streams;
 mod tenants;

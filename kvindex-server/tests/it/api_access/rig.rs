@@ -68,7 +68,7 @@ pub(super) fn token(name: &str, rights: &str, tenants: &str, more: &str) -> Stri
     )
 }
 
-pub(super) const ALL: &str = "read publish admin";
+pub(super) const ALL: &str = "read publish admin metrics";
 
 pub(super) struct Guarded {
     pub(super) server: Server,

@@ -25,7 +25,7 @@ async fn node(change: impl FnOnce(&mut Config)) -> Guarded {
 }
 
 /// Opens an HTTP/2 connection with a receive window of `window` bytes per response.
-async fn connect(node: &Guarded, window: u32) -> http2::SendRequest<Body> {
+pub(super) async fn connect(node: &Guarded, window: u32) -> http2::SendRequest<Body> {
     let socket = TcpStream::connect(node.server.running.local_addr()).await.unwrap();
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder.initial_stream_window_size(window);
@@ -158,7 +158,7 @@ async fn unfinished_request_bodies_share_a_memory_limit() {
     let limit = 12 << 10;
     let node = node(|config| {
         config.limits.body_bytes = limit;
-        config.access.held_bytes = limit;
+        config.access.held_bytes = 2 * limit;
         config.access.body_timeout = PATIENCE * 2;
     })
     .await;
@@ -248,10 +248,7 @@ async fn unread_responses_count_toward_the_open_call_limit() {
     for way in super::rig::WAYS {
         let refusal = node.call(way, "root", "match", question()).await.unwrap_err();
         assert_eq!(refusal.code, "resource_exhausted");
-        assert!(
-            refusal.message.contains("3 calls are open, which is the limit (limits.max_open_calls)"),
-            "{refusal:?}"
-        );
+        assert!(refusal.message.contains("the node's 3 open calls (limits.max_open_calls)"), "{refusal:?}");
     }
     assert_eq!(node.raw("", "GET", "/healthz", "").await.0, 200);
     drop((kept, stalled));
@@ -273,7 +270,7 @@ async fn one_token_cannot_use_all_open_calls() {
     for way in super::rig::WAYS {
         let refusal = node.call(way, "a", "match", question()).await.unwrap_err();
         assert_eq!(refusal.code, "resource_exhausted");
-        assert!(refusal.message.contains("this token has 18 open calls"), "{refusal:?}");
+        assert!(refusal.message.contains("token \"a\" holds 18"), "{refusal:?}");
         node.call(way, "b", "match", question()).await.unwrap();
     }
     drop((kept, stalled));

@@ -11,6 +11,9 @@ fn tokens() -> String {
         token("b", ALL, "b", ""),
         token("a-and-b", ALL, "a b", ""),
         token("default-and-a", ALL, "default a", ""),
+        ["a", "b", "default"]
+            .map(|name| format!("[[tenants]]\nname = {name:?}\nengines = [\"10.0.0.1\"]\n"))
+            .concat(),
     ]
     .concat()
 }

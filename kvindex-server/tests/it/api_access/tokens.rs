@@ -11,6 +11,7 @@ fn tokens() -> String {
         token("reader", "read", "*", ""),
         token("publisher", "publish", "*", ""),
         token("admin", "admin", "*", ""),
+        token("scraper", "metrics", "*", ""),
         token("admin-of-a", "admin", "a", ""),
         token("all-of-a", ALL, "a", ""),
         token("late", ALL, "*", "expires = \"2020-01-01T00:00:00Z\""),
@@ -86,9 +87,12 @@ async fn cluster_calls_and_metrics_need_rights_over_all_tenants() {
             assert_eq!(allowed.code, "failed_precondition", "the node has no cluster: {allowed:?}");
         }
     }
-    for (name, status) in [("root", 200), ("admin", 200), ("reader", 403), ("all-of-a", 403), ("", 401)] {
+    for (name, status) in
+        [("root", 200), ("scraper", 200), ("admin", 403), ("reader", 403), ("all-of-a", 403), ("", 401)]
+    {
         assert_eq!(node.raw(name, "GET", "/metrics", "").await.0, status, "{name:?}");
     }
+    assert_eq!(node.raw("scraper", "GET", "/v1/workers", "").await.0, 403);
     let open = Guarded::with(&tokens(), |config| config.access.metrics_open = true).await;
     assert_eq!(open.raw("", "GET", "/metrics", "").await.0, 200);
     assert_eq!(open.raw("", "GET", "/v1/workers", "").await.0, 401);

@@ -38,6 +38,7 @@ impl<'a> Hosts<'a> {
             let mut command = wires.command(host, program);
             command.args(["serve", "--listen", &format!("{listen}:9590"), "--cluster-listen"]);
             command.arg(format!("{listen}:9591"));
+            command.args(["--access-remote-changes", "true"]);
             command.args(["--cluster-size", "2", "--cluster-shards", "1", "--cluster-log-store", "memory"]);
             command.args([
                 "--cluster-peers",

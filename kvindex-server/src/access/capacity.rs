@@ -1,0 +1,326 @@
+//! The node's capacity for calls, and each account's share of it.
+//!
+//! The more of a resource an account holds, the more must be free before it gets more. So no account can take all of
+//! it, and an account that holds little is served while the others are refused.
+
+use foldhash::HashMap;
+use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::Gauge;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use tokio::sync::Semaphore;
+
+use crate::config::Config;
+
+/// Maximum number of concurrent calls to engines' tokenizers, which bounds their memory and the load on the engines.
+const MAX_TOKENIZE_CALLS: usize = 16;
+
+/// Work above which a call is long, in bytes to hash. Leaving the runtime's thread wakes another one, which can take as
+/// long as the work: for a prompt of 100,000 tokens, hashed in 60 µs, it was a third of the p99 latency
+/// (docs/benchmarks/questions.md).
+pub(crate) const LONG_WORK: usize = 1 << 20;
+
+/// The party among which the node's capacity is shared.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Account {
+    /// All tokens that are limited to this one tenant.
+    Tenant(Arc<str>),
+    /// A token with several tenants, or with all.
+    Token(Arc<str>),
+    /// A client without a token.
+    Address(IpAddr),
+}
+
+impl fmt::Display for Account {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tenant(name) => write!(f, "tenant {name:?}"),
+            Self::Token(name) => write!(f, "token {name:?}"),
+            Self::Address(address) => write!(f, "client {address}"),
+        }
+    }
+}
+
+/// Something of which the node has a limited amount.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Resource {
+    /// Calls that are not completely answered, without streams.
+    Calls,
+    /// Match streams and watchers.
+    Streams,
+    /// Calls to engines' tokenizers.
+    TokenizeCalls,
+    /// Bytes of request bodies.
+    RequestBytes,
+    /// Bytes of answers that are being computed, or that their clients have not read.
+    AnswerBytes,
+}
+
+const RESOURCES: [Resource; 5] = [
+    Resource::Calls,
+    Resource::Streams,
+    Resource::TokenizeCalls,
+    Resource::RequestBytes,
+    Resource::AnswerBytes,
+];
+
+/// An amount of each resource, in the order of [`RESOURCES`].
+type Amounts = [usize; RESOURCES.len()];
+
+impl Resource {
+    /// Returns how much an account may hold for each unit that is free. With 1, an account without competition gets
+    /// half of the limit. With 9 it gets nine tenths, so that a proxy can pass on the calls of all clients.
+    fn held_per_free(self) -> usize {
+        match self {
+            Self::Calls | Self::Streams => 9,
+            Self::TokenizeCalls | Self::RequestBytes | Self::AnswerBytes => 1,
+        }
+    }
+
+    /// Returns the unit with the setting of the limit, and the remedy if a share is used up.
+    fn texts(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Calls => ("open calls (limits.max_open_calls)", "retry later"),
+            Self::Streams => ("open streams (limits.max_streams)", "close a stream first"),
+            Self::TokenizeCalls => ("concurrent tokenize calls", "retry later, or send token ids"),
+            Self::RequestBytes => (
+                "bytes of request bodies (limits.max_held_bodies)",
+                "send fewer or smaller requests at a time",
+            ),
+            Self::AnswerBytes => (
+                "bytes of unread answers (limits.max_held_bodies)",
+                "read answers sooner, or make them smaller with top_k or shorter batches",
+            ),
+        }
+    }
+}
+
+/// An account needs more of a resource than its share.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{account} holds {held} and needs {needed} more, which exceeds its share of the node's {limit} {}; {}",
+    .resource.texts().0, .resource.texts().1
+)]
+pub(crate) struct ShareExceeded {
+    account: Account,
+    resource: Resource,
+    held: usize,
+    needed: usize,
+    limit: usize,
+}
+
+/// The limits of a node, and who holds how much.
+#[derive(Debug)]
+pub(crate) struct Capacity {
+    limits: Amounts,
+    /// Number of threads on which the long calls of one account run at the same time.
+    long_threads: usize,
+    in_flight: Gauge,
+    usage: Mutex<CapacityUsage>,
+}
+
+#[derive(Debug, Default)]
+struct CapacityUsage {
+    total: Amounts,
+    /// Accounts that hold nothing have no entry.
+    accounts: HashMap<Account, AccountUsage>,
+}
+
+#[derive(Debug, Default)]
+struct AccountUsage {
+    held: Amounts,
+    /// Created for the account's first long call.
+    long_threads: Option<Arc<Semaphore>>,
+}
+
+impl Capacity {
+    /// Creates the capacity that `config` allows. `in_flight` follows the number of open calls.
+    pub(crate) fn new(config: &Config, in_flight: Gauge) -> Arc<Self> {
+        let limits = RESOURCES.map(|resource| match resource {
+            Resource::Calls => config.access.open_calls,
+            Resource::Streams => config.limits.streams,
+            Resource::TokenizeCalls => MAX_TOKENIZE_CALLS,
+            Resource::RequestBytes | Resource::AnswerBytes => config.access.held_bytes,
+        });
+        Arc::new(Self { limits, long_threads: config.access.threads(), in_flight, usage: Mutex::default() })
+    }
+
+    fn take(&self, account: &Account, resource: Resource, needed: usize) -> Result<(), ShareExceeded> {
+        let (at, mut usage) = (resource as usize, self.usage.lock());
+        let limit = self.limits[at];
+        let held = usage.accounts.get(account).map_or(0, |account| account.held[at]);
+        // Like taking one unit at a time: before the last one, the account holds `held + needed - 1`.
+        let is_fair = |left: usize| held + needed <= (left + 1).saturating_mul(resource.held_per_free());
+        if !(limit - usage.total[at]).checked_sub(needed).is_some_and(is_fair) {
+            return Err(ShareExceeded { account: account.clone(), resource, held, needed, limit });
+        }
+        usage.total[at] += needed;
+        usage.accounts.entry(account.clone()).or_default().held[at] += needed;
+        self.publish(&usage);
+        Ok(())
+    }
+
+    fn release(&self, account: &Account, amounts: Amounts) {
+        let usage = &mut *self.usage.lock();
+        let Some(AccountUsage { held, .. }) = usage.accounts.get_mut(account) else { return };
+        for (at, amount) in amounts.into_iter().enumerate() {
+            held[at] -= amount;
+            usage.total[at] -= amount;
+        }
+        if *held == Amounts::default() {
+            usage.accounts.remove(account);
+        }
+        self.publish(usage);
+    }
+
+    fn publish(&self, usage: &CapacityUsage) {
+        self.in_flight.set(usage.total[Resource::Calls as usize] as i64);
+    }
+}
+
+/// The part of the capacity that one call holds. Released when dropped.
+#[derive(Debug)]
+pub(crate) struct CallBudget {
+    capacity: Arc<Capacity>,
+    account: Account,
+    held: [AtomicUsize; RESOURCES.len()],
+    is_long: AtomicBool,
+}
+
+impl CallBudget {
+    /// Creates the budget of a call that holds nothing yet.
+    pub(crate) fn new(capacity: &Arc<Capacity>, account: Account) -> Self {
+        let (held, is_long) = Default::default();
+        Self { capacity: Arc::clone(capacity), account, held, is_long }
+    }
+
+    /// Returns the account that is charged for the call.
+    pub(crate) fn account(&self) -> &Account {
+        &self.account
+    }
+
+    /// Returns how much of a resource the call holds.
+    pub(crate) fn held(&self, resource: Resource) -> usize {
+        self.held[resource as usize].load(Ordering::Relaxed)
+    }
+
+    /// Takes more of a resource.
+    ///
+    /// # Errors
+    /// Returns an error if the account would exceed its share. Takes nothing then.
+    pub(crate) fn take(&self, resource: Resource, amount: usize) -> Result<(), ShareExceeded> {
+        if amount > 0 {
+            self.capacity.take(&self.account, resource, amount)?;
+            self.held[resource as usize].fetch_add(amount, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Releases an amount that the call has taken.
+    pub(crate) fn release(&self, resource: Resource, amount: usize) {
+        drop(self.split_off(resource, amount));
+    }
+
+    /// Moves an amount that the call has taken to a budget of its own.
+    pub(crate) fn split_off(&self, resource: Resource, amount: usize) -> Self {
+        let part = Self::new(&self.capacity, self.account.clone());
+        self.held[resource as usize].fetch_sub(amount, Ordering::Relaxed);
+        part.held[resource as usize].store(amount, Ordering::Relaxed);
+        part
+    }
+
+    /// Returns whether the call must not run on the runtime's threads.
+    pub(crate) fn is_long(&self) -> bool {
+        self.is_long.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether the call is long, from its next poll on.
+    pub(crate) fn set_long(&self, is_long: bool) {
+        self.is_long.store(is_long, Ordering::Relaxed);
+    }
+
+    /// Continues the call as a long one.
+    pub(crate) async fn continue_long(&self) {
+        self.set_long(true);
+        tokio::task::yield_now().await;
+    }
+
+    /// Continues the call as a long one if `work` exceeds [`LONG_WORK`].
+    pub(crate) async fn expect_work(&self, work: usize) {
+        if work > LONG_WORK {
+            self.continue_long().await;
+        }
+    }
+
+    /// Returns the permits for the threads of the account's long calls.
+    pub(crate) fn long_threads(&self) -> Arc<Semaphore> {
+        let new = || Arc::new(Semaphore::new(self.capacity.long_threads));
+        match self.capacity.usage.lock().accounts.get_mut(&self.account) {
+            Some(account) => Arc::clone(account.long_threads.get_or_insert_with(new)),
+            None => new(),
+        }
+    }
+}
+
+impl Drop for CallBudget {
+    fn drop(&mut self) {
+        let amounts = RESOURCES.map(|resource| self.held(resource));
+        if amounts != Amounts::default() {
+            self.capacity.release(&self.account, amounts);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    const LIMIT: usize = 1000;
+
+    fn capacity() -> Arc<Capacity> {
+        let mut config = Config::defaults();
+        config.access.held_bytes = LIMIT;
+        Capacity::new(&config, Gauge::default())
+    }
+
+    fn budget(capacity: &Arc<Capacity>, tenant: u8) -> CallBudget {
+        CallBudget::new(capacity, Account::Tenant(tenant.to_string().into()))
+    }
+
+    #[test]
+    fn account_without_competition_gets_half_of_the_bytes() {
+        let call = budget(&capacity(), 0);
+        assert!(call.take(Resource::AnswerBytes, usize::MAX).is_err());
+        call.take(Resource::AnswerBytes, LIMIT / 2).unwrap();
+        let refused = call.take(Resource::AnswerBytes, 1).unwrap_err().to_string();
+        assert!(refused.starts_with("tenant \"0\" holds 500 and needs 1 more"), "{refused}");
+    }
+
+    proptest! {
+        #[test]
+        fn three_accounts_leave_bytes_for_a_fourth_and_return_all(
+            steps in vec((0_u8..3, 0..LIMIT, any::<bool>()), 0..200),
+        ) {
+            let (capacity, mut calls) = (capacity(), Vec::new());
+            for (tenant, amount, ends_a_call) in steps {
+                let call = budget(&capacity, tenant);
+                if call.take(Resource::RequestBytes, amount).is_ok() {
+                    calls.push(call.split_off(Resource::RequestBytes, amount / 2));
+                    calls.push(call);
+                }
+                if ends_a_call && !calls.is_empty() {
+                    calls.swap_remove(amount % calls.len());
+                }
+                prop_assert!(budget(&capacity, 3).take(Resource::RequestBytes, LIMIT / 16 - 1).is_ok());
+            }
+            drop(calls);
+            let usage = capacity.usage.lock();
+            prop_assert!(usage.total == Amounts::default() && usage.accounts.is_empty());
+        }
+    }
+}

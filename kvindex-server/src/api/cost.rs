@@ -1,0 +1,140 @@
+//! The cost of queries: their work decides their weight in rate limits and in the admission queue, and their memory
+//! counts toward the caller's share.
+//!
+//! Work is measured in bytes to hash. Other kinds of work are converted at the rates below.
+
+use kvindex_core::{QueryCost, WorkerSpec};
+use kvindex_proto::v1;
+
+use super::Api;
+use super::arrived::Arrived;
+use super::error::ApiError;
+use crate::access::{Caller, QuerySlot, Resource, units};
+use crate::node::TrustedMatch;
+
+/// Work of matching one stream and describing it in an answer.
+const STREAM_WORK: usize = 1 << 10;
+
+/// Work of one byte that is parsed as JSON, decoded as an event, hashed for a pool, or looked up as an engine hash.
+pub(super) const SLOW_BYTE_WORK: usize = 4;
+
+/// Work that counts as one more query in rate limits. A prompt of 100,000 tokens for 1,000 engines takes a third of it.
+const WORK_PER_QUERY: usize = 4 << 20;
+
+/// Memory of a stream's match while a query runs, in bytes.
+const MATCH_BYTES: usize = size_of::<TrustedMatch>();
+
+/// Memory of a worker in an answer, in bytes, without its description: the message and its encoding.
+const ROW_BYTES: usize = 1 << 10;
+
+/// Copies of a worker's description for each row: in the message, and in an encoding buffer that doubles as it grows.
+const DESCRIPTION_COPIES: usize = 3;
+
+/// Estimated cost of a query.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Cost {
+    /// Work in bytes to hash.
+    pub(super) work: usize,
+    /// Memory while the query runs, in bytes, without its answer.
+    memory: usize,
+}
+
+impl Cost {
+    /// Returns the cost of a query. `in_index` is the part that depends on the index.
+    pub(super) fn of(
+        prompt: Option<&v1::Prompt>,
+        candidates: &[String],
+        with_pool: bool,
+        in_index: QueryCost,
+    ) -> Self {
+        let QueryCost { hashed_bytes, blocks, streams } = in_index;
+        let of_prompt = |prompt: &v1::Prompt| {
+            let tokens = prompt.token_ids_le.len() + 4 * prompt.token_ids.len();
+            let slow = 8 * prompt.engine_block_hashes.len() + if with_pool { tokens } else { 0 };
+            // Receiving a prompt is work even if no worker has its model.
+            hashed_bytes.max(tokens) + 8 * prompt.sequence_hashes.len() + slow * SLOW_BYTE_WORK
+        };
+        // A short name costs about as much as 16 bytes.
+        let of_candidates: usize = candidates.iter().map(|name| name.len().max(16)).sum();
+        Self {
+            work: prompt.map_or(0, of_prompt) + of_candidates + streams * STREAM_WORK,
+            memory: 8 * blocks + streams * MATCH_BYTES,
+        }
+    }
+}
+
+impl Api {
+    /// Charges a query to the rate limits. The guard has charged its token for one query already.
+    pub(super) fn charge_cost(&self, caller: &Caller, tenant: &str, cost: Cost) -> Result<(), ApiError> {
+        caller.charge_costly(tenant, cost.work / WORK_PER_QUERY).map_err(|limited| self.rate_limited(limited))
+    }
+
+    /// Waits for a query slot, at most as long as the caller waits for the answer.
+    pub(crate) async fn query_slot(
+        &self,
+        caller: &Caller,
+        queries: usize,
+        work: usize,
+        arrived: Arrived,
+    ) -> Result<QuerySlot<'_>, ApiError> {
+        let entered =
+            self.admission.enter(caller.budget().account(), units(queries, work), arrived.wait_limit());
+        let slot = entered.await.map_err(|refused| self.not_admitted(refused))?;
+        caller.budget().expect_work(work).await;
+        Ok(slot)
+    }
+
+    /// Waits for a query slot for a call whose work grows with the whole node, such as a list of workers.
+    pub(super) async fn report_slot(
+        &self,
+        caller: &Caller,
+        arrived: Arrived,
+    ) -> Result<QuerySlot<'_>, ApiError> {
+        let slot = self.query_slot(caller, 1, 0, arrived).await?;
+        caller.budget().continue_long().await;
+        Ok(slot)
+    }
+
+    /// Runs a query while its memory counts toward the caller's share.
+    pub(super) fn with_memory<T>(
+        &self,
+        caller: &Caller,
+        cost: Cost,
+        query: impl FnOnce() -> T,
+    ) -> Result<T, ApiError> {
+        self.take(caller, Resource::AnswerBytes, cost.memory)?;
+        let result = query();
+        caller.budget().release(Resource::AnswerBytes, cost.memory);
+        Ok(result)
+    }
+
+    /// Takes the memory for an answer with these workers, before it is built.
+    pub(super) fn reserve_rows<'a>(
+        &self,
+        caller: &Caller,
+        workers: impl Iterator<Item = &'a WorkerSpec>,
+    ) -> Result<(), ApiError> {
+        let bytes = workers.map(|worker| ROW_BYTES + DESCRIPTION_COPIES * description_bytes(worker)).sum();
+        self.take(caller, Resource::AnswerBytes, bytes)
+    }
+
+    /// Takes a resource from the caller's share, and counts a refusal.
+    pub(super) fn take(&self, caller: &Caller, resource: Resource, amount: usize) -> Result<(), ApiError> {
+        Ok(caller.budget().take(resource, amount).inspect_err(|_| self.record_overload())?)
+    }
+}
+
+/// Continues a call as a long one if the answer that it has reserved is large.
+pub(super) async fn expect_encoding(caller: &Caller) {
+    caller.budget().expect_work(caller.budget().held(Resource::AnswerBytes)).await;
+}
+
+/// Returns the size of the texts that each row of a worker repeats.
+fn description_bytes(worker: &WorkerSpec) -> usize {
+    let optional = [&worker.address, &worker.service, &worker.role, &worker.pd_group];
+    let names = worker.id.as_str().len() + worker.model.len();
+    let names = names + optional.into_iter().flatten().map(String::len).sum::<usize>();
+    let pod = worker.pod.as_ref().map_or(0, |pod| pod.namespace.len() + pod.name.len() + pod.uid.len());
+    let label = |(key, value): (&String, &String)| size_of::<String>() + key.len() + value.len();
+    names + pod + worker.labels.iter().map(label).sum::<usize>()
+}

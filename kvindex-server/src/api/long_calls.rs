@@ -1,0 +1,57 @@
+//! Keeps long calls off the runtime's threads, which receive and answer the calls of all accounts.
+//!
+//! A call becomes long when its body is large or it announces much work, see [`CallBudget::expect_work`]. All of its
+//! further steps then run on another thread, including decoding and encoding, which the libraries do.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
+
+use crate::access::CallBudget;
+use crate::node::in_place;
+
+/// Runs a call to its end. While it is long, each poll needs one of the threads of its account.
+pub(super) async fn run_call<F: Future>(budget: &CallBudget, mut call: Pin<&mut F>) -> F::Output {
+    loop {
+        let polled = if budget.is_long() {
+            let threads = budget.long_threads();
+            // The semaphore is never closed.
+            let _thread = threads.acquire().await;
+            poll_fn(|cx| Poll::Ready(in_place(|| call.as_mut().poll(cx)))).await
+        } else {
+            poll_fn(|cx| Poll::Ready(call.as_mut().poll(cx))).await
+        };
+        match polled {
+            Poll::Ready(output) => return output,
+            Poll::Pending => until_woken().await,
+        }
+    }
+}
+
+/// Resolves when the task is polled again. The call has registered the task's waker.
+async fn until_woken() {
+    let mut has_waited = false;
+    poll_fn(|_| if std::mem::replace(&mut has_waited, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::access::Caller;
+    use std::time::Duration;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_a_long_call_works() {
+        let call = tokio::spawn(async {
+            let (caller, (done, is_done)) = (Caller::unrestricted(), std::sync::mpsc::sync_channel(1));
+            let work = async {
+                caller.budget().continue_long().await;
+                tokio::spawn(async move { done.send(()) });
+                std::future::ready(is_done).await.recv_timeout(Duration::from_secs(60))
+            };
+            run_call(caller.budget(), std::pin::pin!(work)).await
+        });
+        call.await.unwrap().unwrap();
+    }
+}

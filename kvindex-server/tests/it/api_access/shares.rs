@@ -1,0 +1,207 @@
+//! A tenant that uses up its share of the node does not take the others' shares, and costly queries cost more.
+
+use axum::body::{Body, Bytes};
+use hyper::client::conn::http2;
+use hyper::{Request, StatusCode};
+use kvindex_proto::v1;
+use kvindex_server::config::Config;
+use serde_json::{Value, json};
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::rig::{ALL, Guarded, WAYS, Way, query, token};
+use super::slow::connect;
+use crate::patience::PATIENCE;
+
+/// Starts a node with the tokens `a` and `a2` of tenant a, `b` of tenant b, and `root`.
+async fn node(limits_of_a: &str, change: impl FnOnce(&mut Config)) -> Guarded {
+    let tokens = [("a", "a"), ("a2", "a"), ("b", "b"), ("root", "*")];
+    let tokens = tokens.map(|(name, tenant)| token(name, ALL, tenant, "")).concat();
+    Guarded::with(&format!("{tokens}[[tenants]]\nname = \"a\"\n{limits_of_a}\n"), |config| {
+        config.access.body_timeout = PATIENCE * 2;
+        change(config);
+    })
+    .await
+}
+
+/// Registers a worker of model `m` with one rank for each of `block_sizes`.
+async fn add_worker(node: &Guarded, tenant: &str, block_sizes: impl IntoIterator<Item = usize>) {
+    let id = format!("{tenant}/w");
+    node.call(Way::Grpc, tenant, "register", json!({"worker_id": id, "model": "m"})).await.unwrap();
+    for (rank, size) in block_sizes.into_iter().enumerate() {
+        let event =
+            json!({"type": "stored", "block_hashes": [1], "token_ids": vec![7; size], "block_size": size});
+        let batch = json!({"worker_id": id, "dp_rank": rank, "generation": 1, "seq": 0, "events": [event]});
+        node.call(Way::Grpc, tenant, "publish", batch).await.unwrap();
+    }
+}
+
+fn short_query() -> Value {
+    json!({"prompt": {"model": "m", "token_ids": vec![7; 16]}})
+}
+
+fn long_query(tokens: usize) -> v1::MatchRequest {
+    let token_ids_le = vec![7; 4 * tokens].into();
+    let prompt = v1::Prompt { model: "m".into(), token_ids_le, ..v1::Prompt::default() };
+    v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() }
+}
+
+fn request(token: &str, method: &str, path: &str, body: Body) -> Request<Body> {
+    let request = Request::builder().method(method).uri(format!("http://node{path}"));
+    request.header("authorization", format!("Bearer {token}")).body(body).unwrap()
+}
+
+/// Repeats a request with both tokens of tenant a until it is refused. Returns the responses, unread.
+async fn fill_share_of_a(
+    connection: &mut http2::SendRequest<Body>,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> Vec<hyper::Response<hyper::body::Incoming>> {
+    let mut unread = Vec::new();
+    for token in ["a", "a2"] {
+        loop {
+            let sent = connection.send_request(request(token, method, path, body.to_owned().into()));
+            let response = timeout(PATIENCE, sent).await.unwrap().unwrap();
+            if response.status() == StatusCode::TOO_MANY_REQUESTS {
+                break;
+            }
+            assert_eq!(response.status(), StatusCode::OK);
+            unread.push(response);
+        }
+    }
+    assert!(!unread.is_empty());
+    unread
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn costly_queries_of_one_tenant_do_not_get_another_refused() {
+    let node = node("", |config| config.access.running_queries = 1).await;
+    add_worker(&node, "a", 1..=32).await;
+    add_worker(&node, "b", [16]).await;
+    let mut costly = JoinSet::new();
+    for token in ["a", "a2", "a", "a2"] {
+        let mut client = query(node.channel().await, token);
+        let mut request = tonic::Request::new(long_query(1 << 20));
+        request.set_timeout(PATIENCE * 10);
+        costly.spawn(async move { client.r#match(request).await.unwrap() });
+    }
+    while !costly.is_empty() {
+        for way in WAYS {
+            node.call(way, "b", "match", short_query()).await.unwrap();
+        }
+        costly.try_join_next().transpose().unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rate_limit_counts_the_work_of_a_query() {
+    let node = node("queries_per_s = 1\nburst = 1000", |_| {}).await;
+    add_worker(&node, "a", 1000..1064).await;
+    let mut client = query(node.channel().await, "a");
+    for _ in 0..100 {
+        client.r#match(long_query(2000)).await.unwrap();
+    }
+    // Each of these is hashed 64 times, which is 1 GiB.
+    for _ in 0..20 {
+        if let Err(status) = client.r#match(long_query(4 << 20)).await {
+            return assert!(status.message().contains("queries_per_s"), "{status}");
+        }
+    }
+    panic!("20 queries of the largest size counted less than 900");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answer_above_the_share_is_refused_before_it_is_built() {
+    let node = node("", |config| config.access.held_bytes = 2 << 20).await;
+    add_worker(&node, "a", [16; 64]).await;
+    let batch = |query: Value| json!({"requests": vec![query; 64]});
+    let mut best = short_query();
+    best["top_k"] = json!(4);
+    for way in WAYS {
+        let refused = node.call(way, "a", "match_batch", batch(short_query())).await.unwrap_err();
+        assert!(
+            refused.message.contains("top_k") && refused.message.contains("max_held_bodies"),
+            "{refused:?}"
+        );
+        let answer = node.call(way, "a", "match_batch", batch(best.clone())).await.unwrap();
+        assert_eq!(answer["results"][63]["response"]["workers"].as_array().unwrap().len(), 4);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn open_bodies_of_one_tenant_leave_memory_for_another() {
+    let node = node("", |config| config.access.held_bytes = 256 << 10).await;
+    let (connection, mut uploads) = (connect(&node, 65_535).await, JoinSet::new());
+    for token in ["a", "a2"].repeat(40) {
+        let begin = futures_util::stream::iter([Ok::<_, std::io::Error>(Bytes::from(vec![b' '; 4 << 10]))]);
+        let body = Body::from_stream(futures_util::StreamExt::chain(begin, futures_util::stream::pending()));
+        uploads.spawn(connection.clone().send_request(request(token, "POST", "/v1/match", body)));
+    }
+    // At most 64 of the 80 fit into the whole limit.
+    for _ in 0..16 {
+        let refused = timeout(PATIENCE, uploads.join_next()).await.unwrap().unwrap().unwrap().unwrap();
+        assert_eq!(refused.status(), StatusCode::TOO_MANY_REQUESTS);
+    }
+    query(node.channel().await, "b").r#match(long_query(8 << 10)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_answers_of_one_tenant_leave_memory_for_another() {
+    let node = node("", |config| config.access.held_bytes = 1 << 20).await;
+    for tenant in ["a", "b"] {
+        add_worker(&node, tenant, [16; 64]).await;
+    }
+    let mut stalled = connect(&node, 0).await;
+    let _unread = fill_share_of_a(&mut stalled, "POST", "/v1/match", &short_query().to_string()).await;
+    for way in WAYS {
+        node.call(way, "b", "match", short_query()).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_answers_of_a_match_stream_count_toward_the_share() {
+    let node = node("", |config| config.access.held_bytes = 1 << 20).await;
+    add_worker(&node, "a", [16; 64]).await;
+    let query = v1::MatchStreamRequest { id: 1, request: Some(long_query(16)), timeout_ms: 0 };
+    let message = prost::Message::encode_to_vec(&query);
+    let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    let request = request("a", "POST", "/kvindex.v1.QueryService/MatchStream", framed.repeat(200).into());
+    let mut stalled = connect(&node, 0).await;
+    let _unread = stalled.send_request(request).await.unwrap();
+    let refused = async {
+        while node.metric("root", "kvindex_api_refused_total{reason=\"overload\"}").await == 0 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(PATIENCE, refused).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_and_open_calls_of_one_tenant_leave_some_for_another() {
+    let node = node("", |config| (config.limits.streams, config.access.open_calls) = (20, 20)).await;
+    let mut stalled = connect(&node, 0).await;
+    let _watchers = fill_share_of_a(&mut stalled, "GET", "/v1/watch", "").await;
+    let _calls = fill_share_of_a(&mut stalled, "GET", "/v1/workers", "").await;
+    query(node.channel().await, "b").watch(v1::WatchRequest::default()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
+    let node = node("", |_| {}).await;
+    let silent_engine = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent_engine.local_addr().unwrap().to_string();
+    let worker = json!({"worker_id": "w", "tenant": "a", "model": "m", "address": address});
+    node.call(Way::Grpc, "root", "register", worker).await.unwrap();
+    add_worker(&node, "b", []).await;
+    let text = || v1::TokenizeRequest { model: "m".into(), text: "x".into(), ..Default::default() };
+    let (channel, mut calls) = (node.channel().await, JoinSet::new());
+    for token in ["a", "a2"].repeat(32) {
+        let mut client = query(channel.clone(), token);
+        calls.spawn(async move { client.tokenize(text()).await.unwrap_err().code() });
+    }
+    while calls.join_next().await.unwrap().unwrap() != tonic::Code::ResourceExhausted {}
+    let of_b = query(channel, "b").tokenize(text()).await.unwrap_err();
+    assert!(of_b.message().contains("no worker of this model has an HTTP address"), "{of_b}");
+}
