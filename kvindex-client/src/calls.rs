@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kvindex_proto::v1;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Response, Status};
@@ -25,6 +26,29 @@ pub(crate) fn query_client(channel: CallChannel, max_answer_bytes: usize) -> Que
 
 /// Maximum attempts of a routing call, including a hedged one.
 const MAX_ATTEMPTS: usize = 3;
+
+/// Number of tokens and block hashes above which a call is [`QuerySize::Large`].
+const LARGE_QUERY: usize = 65_536;
+
+/// Whether a routing call's response time says something about the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum QuerySize {
+    Ordinary,
+    /// The call may be slow at a healthy node. It is not hedged, and its timeout does not count against the node, so
+    /// that one user's long prompts cannot exclude the node for all.
+    Large,
+}
+
+impl QuerySize {
+    pub(crate) fn of<'a>(requests: impl IntoIterator<Item = &'a v1::MatchRequest>) -> Self {
+        let length = |prompt: &v1::Prompt| {
+            let hashes = prompt.sequence_hashes.len() + prompt.engine_block_hashes.len();
+            prompt.token_ids.len() + prompt.token_ids_le.len() / size_of::<u32>() + hashes
+        };
+        let prompts = requests.into_iter().filter_map(|request| request.prompt.as_ref());
+        if prompts.map(length).sum::<usize>() > LARGE_QUERY { Self::Large } else { Self::Ordinary }
+    }
+}
 
 /// Whether an admin call may be made again after it failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +69,7 @@ impl Client {
     /// Makes a routing call within the routing timeout. Uses another endpoint if the first one fails or is slow.
     pub(crate) async fn routing_call<T, F>(
         &self,
+        size: QuerySize,
         call: impl Fn(QueryClient) -> F,
         age: impl Fn(&T) -> Option<Duration>,
     ) -> Result<T, CallError>
@@ -55,7 +80,7 @@ impl Client {
         pool.counts.routing_calls.fetch_add(1, Ordering::Relaxed);
         pool.retries.earn();
         pool.hedges.earn();
-        let answered = self.attempts(call, age).await;
+        let answered = self.attempts(size, call, age).await;
         if answered.is_err() {
             pool.counts.unknown.fetch_add(1, Ordering::Relaxed);
         }
@@ -64,6 +89,7 @@ impl Client {
 
     async fn attempts<T, F>(
         &self,
+        size: QuerySize,
         call: impl Fn(QueryClient) -> F,
         age: impl Fn(&T) -> Option<Duration>,
     ) -> Result<T, CallError>
@@ -76,9 +102,9 @@ impl Client {
         let first = pool.first().ok_or_else(|| pool.no_usable_endpoint())?;
         let mut tried = vec![Arc::clone(&first)];
         let mut in_flight = FuturesUnordered::new();
-        in_flight.push(self.attempt(first, &call, &age, deadline));
+        in_flight.push(self.attempt(first, size, &call, &age, deadline));
         let mut hedge = pin!(sleep_until(self.hedge_at(began, deadline)));
-        let mut may_hedge = self.config.hedge != Hedge::Off;
+        let mut may_hedge = self.config.hedge != Hedge::Off && size == QuerySize::Ordinary;
         let mut hedged: Option<Arc<Endpoint>> = None;
         let mut stale = None;
         loop {
@@ -91,7 +117,7 @@ impl Client {
                     if let Some(other) = other {
                         hedged = Some(Arc::clone(&other));
                         tried.push(Arc::clone(&other));
-                        in_flight.push(self.attempt(other, &call, &age, deadline));
+                        in_flight.push(self.attempt(other, size, &call, &age, deadline));
                     }
                     continue;
                 }
@@ -128,7 +154,7 @@ impl Client {
                 return stale.ok_or_else(|| failed.unwrap_or_else(|| pool.no_usable_endpoint()));
             };
             tried.push(Arc::clone(&other));
-            in_flight.push(self.attempt(other, &call, &age, deadline));
+            in_flight.push(self.attempt(other, size, &call, &age, deadline));
         }
     }
 
@@ -136,6 +162,7 @@ impl Client {
     async fn attempt<T, F>(
         &self,
         endpoint: Arc<Endpoint>,
+        size: QuerySize,
         call: impl Fn(QueryClient) -> F,
         age: impl Fn(&T) -> Option<Duration>,
         deadline: Instant,
@@ -143,7 +170,7 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let attempt = endpoint.begin(true);
+        let attempt = endpoint.begin(size == QuerySize::Ordinary);
         let left = deadline.saturating_duration_since(Instant::now());
         let query = query_client(endpoint.call_channel(Some(left)), self.config.max_answer_bytes);
         let ended = match error::with_timeout(left, call(query)).await {
@@ -151,11 +178,18 @@ impl Client {
                 let is_stale =
                     self.config.max_age.is_some_and(|max_age| age(&answer).is_none_or(|age| age > max_age));
                 let verdict = if is_stale { Verdict::stale() } else { Verdict::answered() };
-                self.pool().record_latency(attempt.end(&verdict));
+                let took = attempt.end(&verdict);
+                if size == QuerySize::Ordinary {
+                    self.pool().record_latency(took);
+                }
                 Ok(CheckedAnswer { answer, is_stale })
             }
             Err((error, verdict)) => {
-                attempt.end(&verdict);
+                if size == QuerySize::Large && matches!(error, CallError::TimedOut { .. }) {
+                    attempt.end(&Verdict::cancelled());
+                } else {
+                    attempt.end(&verdict);
+                }
                 // Report the configured timeout, not what was left of it.
                 let error = match error {
                     CallError::TimedOut { .. } => CallError::TimedOut { after: self.config.routing_timeout },

@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use super::*;
-use crate::config::ClientConfig;
+use crate::{ClientConfig, EndpointState, PromptTokens};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -35,7 +35,7 @@ async fn hedged_calls_do_not_shorten_the_hedge_delay() {
             let stalls = stalls.swap(false, Ordering::Relaxed);
             async move { if stalls { std::future::pending().await } else { Ok(Response::new(())) } }
         };
-        client.routing_call(call, fresh).await.unwrap();
+        client.routing_call(QuerySize::Ordinary, call, fresh).await.unwrap();
     }
     assert!(client.stats().hedges >= 20, "{:#?}", client.stats());
     let now = client.pool().hedge_delay(MS);
@@ -57,7 +57,7 @@ async fn hedged_call_counts_as_an_attempt() {
             }
         }
     };
-    let failed: Result<(), CallError> = client.routing_call(call, fresh).await;
+    let failed: Result<(), CallError> = client.routing_call(QuerySize::Ordinary, call, fresh).await;
     assert!(matches!(failed, Err(CallError::TimedOut { .. })), "{failed:?}");
     assert_eq!((calls.into_inner(), client.stats().hedges), (MAX_ATTEMPTS, 0));
 }
@@ -73,10 +73,24 @@ async fn stale_answer_is_returned_if_the_next_endpoint_refuses() {
         let is_first = first.swap(false, Ordering::Relaxed);
         async move { if is_first { Ok(Response::new(())) } else { Err(Status::unauthenticated("who?")) } }
     };
-    let answered = client.routing_call(call, |(): &()| Some(2 * MS)).await;
+    let answered = client.routing_call(QuerySize::Ordinary, call, |(): &()| Some(2 * MS)).await;
     assert!(answered.is_ok(), "{answered:?}");
     assert_eq!(
         (client.stats().endpoints.iter().map(|e| e.refused).sum::<u64>(), client.stats().unknown),
         (1, 0)
     );
+}
+
+/// Regression test: one user's long prompts opened the circuit breaker for all queries.
+#[tokio::test(start_paused = true)]
+async fn only_timeouts_of_ordinary_queries_exclude_a_node() {
+    for (tokens, expected) in [(LARGE_QUERY + 1, EndpointState::Active), (LARGE_QUERY, EndpointState::Broken)]
+    {
+        let client = client(1, Hedge::Off);
+        let size = QuerySize::of([&(&PromptTokens::new("llama", &vec![1; tokens])).into()]);
+        for _ in 0..30 {
+            client.routing_call(size, |_| std::future::pending(), fresh).await.unwrap_err();
+        }
+        assert_eq!(client.stats().endpoints[0].state, expected, "{tokens} tokens");
+    }
 }

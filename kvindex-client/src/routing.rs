@@ -6,6 +6,7 @@ use std::time::Duration;
 use kvindex_proto::v1;
 
 use crate::answer::Answer;
+use crate::calls::QuerySize;
 use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
 use crate::pool::{Pool, PoolHandle};
@@ -18,6 +19,8 @@ use crate::stream::MatchStream;
 pub struct Client {
     running: Arc<PoolHandle>,
     pub(crate) config: Arc<ClientConfig>,
+    /// See [`Client::scoped`].
+    pub(crate) scope: u64,
 }
 
 impl Client {
@@ -31,7 +34,21 @@ impl Client {
     pub fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
         let config = config.with_urls()?;
         let running = Arc::new(PoolHandle::start(&config)?);
-        Ok(Self { running, config: Arc::new(config) })
+        Ok(Self { running, config: Arc::new(config), scope: 0 })
+    }
+
+    /// Returns a clone that shares [routed prompts](Client::routed) only with clients of the same `scope`. Derive the
+    /// scope from a user's credential, so that the prompts of one user do not show in the answers for another. A new
+    /// client has the scope 0.
+    #[must_use]
+    pub fn scoped(&self, scope: u64) -> Self {
+        Self { scope, ..self.clone() }
+    }
+
+    /// Waits until a background task of this client has ended or panicked, and returns the task's name. The client then
+    /// no longer follows its nodes or its token file. This is a bug; a server should exit.
+    pub async fn failed_task(&self) -> &'static str {
+        self.running.tasks.first_exit().await
     }
 
     /// Returns the length of the cached prefix of these tokens for each worker.
@@ -56,12 +73,13 @@ impl Client {
     /// # }
     /// ```
     pub async fn match_prompt(&self, mut request: v1::MatchRequest) -> Answer {
-        let speculated = self.pool().speculations.prepare(&mut request);
+        let speculated = self.pool().speculations.prepare(self.scope, &mut request);
+        let size = QuerySize::of([&request]);
         let call = |mut query: crate::calls::QueryClient| {
             let request = request.clone();
             async move { query.r#match(request).await }
         };
-        match self.routing_call(call, age_of).await {
+        match self.routing_call(size, call, age_of).await {
             Ok(mut response) => {
                 self.pool().speculations.complete(speculated, &mut response);
                 Answer::from_parts(Some(response), None)
@@ -74,13 +92,15 @@ impl Client {
     pub async fn match_batch(&self, mut requests: Vec<v1::MatchRequest>) -> Vec<Answer> {
         let query_count = requests.len();
         let speculations = &self.pool().speculations;
-        let speculated: Vec<_> = requests.iter_mut().map(|request| speculations.prepare(request)).collect();
+        let speculated: Vec<_> =
+            requests.iter_mut().map(|request| speculations.prepare(self.scope, request)).collect();
+        let size = QuerySize::of(&requests);
         let request = v1::MatchBatchRequest { requests };
         let call = |mut query: crate::calls::QueryClient| {
             let request = request.clone();
             async move { query.match_batch(request).await }
         };
-        let failed = match self.routing_call(call, oldest_of).await {
+        let failed = match self.routing_call(size, call, oldest_of).await {
             Ok(response) if response.results.len() == query_count => {
                 let results = response.results.into_iter().zip(speculated);
                 return results

@@ -62,6 +62,8 @@ struct OpenStream {
     endpoint: Arc<Endpoint>,
     queries: mpsc::Sender<v1::MatchStreamRequest>,
     answers: Streaming<v1::MatchStreamResponse>,
+    /// The id of the last late answer.
+    last_late: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -84,7 +86,7 @@ impl MatchStream {
     pub async fn send(&mut self, mut request: v1::MatchRequest) -> u64 {
         let id = self.next_id;
         self.next_id += 1;
-        let speculated = self.client.pool().speculations.prepare(&mut request);
+        let speculated = self.client.pool().speculations.prepare(self.client.scope, &mut request);
         let sent = Instant::now();
         let deadline = sent + self.client.config.routing_timeout;
         let failed = self.try_send(id, request, deadline).await.err();
@@ -156,7 +158,7 @@ impl MatchStream {
             match error::with_timeout(left, call).await {
                 Ok(answers) => {
                     attempt.end(&Verdict::opened());
-                    return Ok(OpenStream { endpoint, queries, answers });
+                    return Ok(OpenStream { endpoint, queries, answers, last_late: None });
                 }
                 Err((error, verdict)) => {
                     attempt.end(&verdict);
@@ -191,8 +193,11 @@ impl MatchStream {
                     open.endpoint.record_call(&verdict, sent.elapsed(), waited);
                     return Answer::from_parts(answer.response, answer.error);
                 }
-                // A late answer to an earlier query that has timed out: answers arrive in order.
-                Ok(Ok(Some(answer))) if answer.id < id => {}
+                // A late answer to an earlier query that has timed out: answers arrive in order. A node that
+                // repeats answers would keep this loop busy without end.
+                Ok(Ok(Some(answer))) if answer.id < id && Some(answer.id) > open.last_late => {
+                    open.last_late = Some(answer.id);
+                }
                 Ok(Ok(_)) => return self.fail_pending(&stream_closed()),
                 Ok(Err(status)) => {
                     let error = CallError::from_status(&status);

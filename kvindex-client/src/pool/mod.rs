@@ -6,6 +6,7 @@ mod endpoint;
 mod latency;
 mod probe;
 mod resolve;
+mod tasks;
 
 pub(crate) use endpoint::{Attempt, CallChannel, Endpoint, Health};
 
@@ -14,10 +15,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use tokio::task::JoinSet;
 
 use budget::Budget;
 use latency::LatencyWindow;
+use tasks::PoolTasks;
 
 use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
@@ -56,7 +57,7 @@ pub(crate) struct Counts {
 #[derive(Debug)]
 pub(crate) struct PoolHandle {
     pub(crate) pool: Arc<Pool>,
-    _tasks: JoinSet<()>,
+    pub(crate) tasks: PoolTasks,
 }
 
 impl PoolHandle {
@@ -77,15 +78,15 @@ impl PoolHandle {
             speculations: Speculations::new(config.speculative_ttl),
             recent: Mutex::default(),
         });
-        let mut tasks = JoinSet::new();
-        tasks.spawn(probe::run(Arc::clone(&pool), config.probe_interval));
+        let mut tasks = PoolTasks::default();
+        tasks.spawn("readiness probes", probe::run(Arc::clone(&pool), config.probe_interval));
         if config.every_address {
-            tasks.spawn(resolve::run(Arc::clone(&pool), config.clone(), bearer.clone()));
+            tasks.spawn("name resolution", resolve::run(Arc::clone(&pool), config.clone(), bearer.clone()));
         }
         if let Some(path) = config.token_path() {
-            tasks.spawn(bearer.watch_file(path.to_owned()));
+            tasks.spawn("token reload", bearer.watch_file(path.to_owned()));
         }
-        Ok(Self { pool, _tasks: tasks })
+        Ok(Self { pool, tasks })
     }
 }
 

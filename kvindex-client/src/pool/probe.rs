@@ -27,7 +27,8 @@ pub(super) async fn run(pool: Arc<Pool>, interval: Duration) {
         for endpoint in endpoints.iter().filter(|endpoint| several || endpoint.is_failing()) {
             probes.spawn(probe(Arc::clone(endpoint)));
         }
-        while probes.join_next().await.is_some() {}
+        // Passes on the panic of a probe.
+        probes.join_all().await;
         tokio::time::sleep(interval).await;
     }
 }

@@ -71,10 +71,10 @@ pub(super) fn common_prefix_len(one: &[u64], other: &[u64]) -> usize {
 }
 
 /// Returns a hash of everything but the blocks that must be equal for two prompts to share them.
-pub(super) fn namespace_hash(prompt: &v1::Prompt) -> u64 {
+pub(super) fn namespace_hash(scope: u64, prompt: &v1::Prompt) -> u64 {
     let mut hasher = DefaultHasher::new();
     let tenant = if prompt.tenant.is_empty() { "default" } else { &prompt.tenant };
-    (&prompt.model, tenant, &prompt.lora_name, &prompt.cache_salt).hash(&mut hasher);
+    (scope, &prompt.model, tenant, &prompt.lora_name, &prompt.cache_salt).hash(&mut hasher);
     (prompt.sequence_hashes.is_empty(), prompt.engine_block_hashes.is_empty()).hash(&mut hasher);
     for item in &prompt.items {
         (&item.identifier, item.offset, item.length).hash(&mut hasher);

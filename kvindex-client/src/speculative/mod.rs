@@ -93,13 +93,13 @@ impl Speculations {
         prompts.entries.len()
     }
 
-    fn insert(&self, prompt: &v1::Prompt, worker: &v1::WorkerMatch) -> Routed {
+    fn insert(&self, scope: u64, prompt: &v1::Prompt, worker: &v1::WorkerMatch) -> Routed {
         let known_size = [worker.block_size, prompt.block_size].into_iter().find(|tokens| *tokens > 0);
         let block_size = known_size.unwrap_or(DEFAULT_BLOCK_SIZE);
         // Hash before taking the lock: prompts may be long, and every call needs the lock.
         let mut entry = Entry {
             id: 0,
-            namespace: chain::namespace_hash(prompt),
+            namespace: chain::namespace_hash(scope, prompt),
             block_size,
             chain: Blocks::of(prompt).chain(block_size),
             worker_id: worker.worker_id.clone(),
@@ -121,8 +121,11 @@ impl Speculations {
         prompts.blocks += entry.chain.len();
         (entry.id, entry.until) = (id, now + self.ttl);
         prompts.entries.push_back(entry);
-        while prompts.entries.len() > MAX_PROMPTS || prompts.blocks > MAX_BLOCKS {
+        if prompts.entries.len() > MAX_PROMPTS {
             prompts.drop_oldest();
+        }
+        while prompts.blocks > MAX_BLOCKS {
+            prompts.drop_longest();
         }
         Routed(id)
     }
@@ -133,7 +136,7 @@ impl Speculations {
 
     /// Checks whether routed prompts may change the answer to this query. If so, removes the query's limits, because
     /// the best workers are only known after the routed prompts are added. Also announces reports.
-    pub(crate) fn prepare(&self, request: &mut v1::MatchRequest) -> Option<PreparedQuery> {
+    pub(crate) fn prepare(&self, scope: u64, request: &mut v1::MatchRequest) -> Option<PreparedQuery> {
         request.will_report |= self.has_routes.load(Ordering::Relaxed);
         let prompt = request.prompt.as_ref()?;
         if request.tier.as_ref().is_some_and(|tier| tier != DEVICE) {
@@ -142,7 +145,7 @@ impl Speculations {
         if self.prompts().entries.is_empty() {
             return None;
         }
-        let namespace = chain::namespace_hash(prompt);
+        let namespace = chain::namespace_hash(scope, prompt);
         let block_sizes = self.prompts().block_sizes(namespace);
         if block_sizes.is_empty() {
             return None;
@@ -266,6 +269,12 @@ impl RoutedPrompts {
         }
     }
 
+    /// Drops the oldest of the longest prompts, so that a few long prompts do not displace all others.
+    fn drop_longest(&mut self) {
+        let longest = self.entries.iter().rev().max_by_key(|entry| entry.chain.len()).map(|entry| entry.id);
+        self.retain(|entry| Some(entry.id) != longest);
+    }
+
     fn retain(&mut self, mut keep: impl FnMut(&mut Entry) -> bool) {
         let mut removed = 0;
         self.entries.retain_mut(|entry| {
@@ -289,8 +298,9 @@ impl Client {
     /// - Once an answer shows blocks as cached, only the engine's events count for them, also if they are removed. The
     ///   record is dropped when the engine restarts or the worker is unregistered.
     /// - Prompts only match in the same form: tokens with tokens, hashes with hashes of the same kind; and only with
-    ///   the same model, tenant, adapter, salt and items.
-    /// - At most 1,024 prompts with 262,144 blocks are stored; the oldest are dropped first.
+    ///   the same model, tenant, adapter, salt, items and [scope](Client::scoped).
+    /// - At most 1,024 prompts with 262,144 blocks are stored. Too many prompts drop the oldest, too many blocks the
+    ///   longest.
     /// - `tiers` and `groups` of an answer are not changed.
     /// - If the node has sampled the query, the route is also reported to it; see [`Client::served`].
     ///
@@ -313,7 +323,7 @@ impl Client {
     /// ```
     pub fn routed(&self, prompt: &v1::Prompt, worker: &v1::WorkerMatch) -> Routed {
         self.report(worker, false, None);
-        self.pool().speculations.insert(prompt, worker)
+        self.pool().speculations.insert(self.scope, prompt, worker)
     }
 
     /// Removes a record of [`Client::routed`], for a request that did not reach the worker.

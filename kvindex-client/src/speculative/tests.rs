@@ -28,7 +28,7 @@ fn answered(
     mut request: v1::MatchRequest,
     workers: Vec<v1::WorkerMatch>,
 ) -> Vec<(String, u64, bool)> {
-    let speculated = speculations.prepare(&mut request);
+    let speculated = speculations.prepare(0, &mut request);
     let mut answer = v1::MatchResponse { workers, prompt_tokens: 160, ..v1::MatchResponse::default() };
     speculations.complete(speculated, &mut answer);
     let is_marked = |worker: &v1::WorkerMatch| worker.ambiguous && worker.doubts == [SPECULATIVE];
@@ -38,7 +38,7 @@ fn answered(
 #[test]
 fn routed_prompt_counts_for_the_common_prefix() {
     let speculations = Speculations::new(LONG);
-    speculations.insert(tokens(10).message(), &worker("b", 0, 1));
+    speculations.insert(0, tokens(10).message(), &worker("b", 0, 1));
     let both = || vec![worker("a", 2, 1), worker("b", 0, 1)];
     assert_eq!(
         answered(&speculations, (&tokens(10)).into(), both()),
@@ -69,11 +69,11 @@ fn routed_prompt_counts_for_the_common_prefix() {
 fn top_k_applies_after_routed_prompts_are_added() {
     let speculations = Speculations::new(LONG);
     let mut untouched = v1::MatchRequest { top_k: Some(1), ..(&tokens(10)).into() };
-    assert!(speculations.prepare(&mut untouched).is_none() && untouched.top_k == Some(1));
-    speculations.insert(tokens(10).message(), &worker("b", 0, 1));
+    assert!(speculations.prepare(0, &mut untouched).is_none() && untouched.top_k == Some(1));
+    speculations.insert(0, tokens(10).message(), &worker("b", 0, 1));
     let request = v1::MatchRequest { top_k: Some(1), min_matched_blocks: 3, ..(&tokens(10)).into() };
     let mut asked = request.clone();
-    assert!(speculations.prepare(&mut asked).is_some());
+    assert!(speculations.prepare(0, &mut asked).is_some());
     assert_eq!((asked.top_k, asked.min_matched_blocks), (None, 0), "the node must return all workers");
     let workers = vec![worker("a", 5, 1), worker("b", 0, 1), worker("c", 2, 1)];
     assert_eq!(answered(&speculations, request, workers), [("b".into(), 10, true)]);
@@ -82,7 +82,7 @@ fn top_k_applies_after_routed_prompts_are_added() {
 #[test]
 fn engine_events_replace_the_speculative_match() {
     let speculations = Speculations::new(LONG);
-    speculations.insert(tokens(10).message(), &worker("b", 0, 1));
+    speculations.insert(0, tokens(10).message(), &worker("b", 0, 1));
     let ask = |asked: u32, held: u64| {
         answered(&speculations, (&tokens(asked)).into(), vec![worker("b", held, 1)]).remove(0)
     };
@@ -97,7 +97,7 @@ fn engine_events_replace_the_speculative_match() {
 #[test]
 fn routed_prompt_is_dropped_after_an_engine_restart() {
     let speculations = Speculations::new(LONG);
-    speculations.insert(tokens(10).message(), &worker("b", 0, 1));
+    speculations.insert(0, tokens(10).message(), &worker("b", 0, 1));
     assert_eq!(answered(&speculations, (&tokens(10)).into(), vec![worker("b", 0, 2)])[0].1, 0);
     assert_eq!(speculations.len(), 0);
 }
@@ -106,7 +106,7 @@ fn routed_prompt_is_dropped_after_an_engine_restart() {
 fn routed_prompt_counts_for_an_engine_without_events() {
     let speculations = Speculations::new(LONG);
     let silent = || v1::WorkerMatch { block_size: 0, ..worker("b", 0, 0) };
-    speculations.insert(tokens(10).message(), &silent());
+    speculations.insert(0, tokens(10).message(), &silent());
     let ask = |worker| answered(&speculations, (&tokens(10)).into(), vec![worker]).remove(0);
     assert_eq!(ask(silent()), ("b".into(), 10, true));
     assert_eq!(ask(worker("b", 3, 1)), ("b".into(), 10, true), "its first generation has started");
@@ -118,36 +118,49 @@ fn routed_prompt_counts_for_an_engine_without_events() {
 #[test]
 fn routed_prompt_can_be_removed_and_expires() {
     let speculations = Speculations::new(LONG);
-    let routed = speculations.insert(tokens(10).message(), &worker("b", 0, 1));
+    let routed = speculations.insert(0, tokens(10).message(), &worker("b", 0, 1));
     speculations.remove(routed);
     assert_eq!(speculations.len(), 0);
     let speculations = Speculations::new(Duration::ZERO);
-    speculations.insert(tokens(10).message(), &worker("b", 0, 1));
+    speculations.insert(0, tokens(10).message(), &worker("b", 0, 1));
     assert_eq!(answered(&speculations, (&tokens(10)).into(), vec![worker("b", 0, 1)])[0].1, 0);
     assert_eq!(speculations.len(), 0);
+}
+
+#[test]
+fn routed_prompt_does_not_count_in_another_scope() {
+    let speculations = Speculations::new(LONG);
+    speculations.insert(1, tokens(10).message(), &worker("b", 0, 1));
+    assert_eq!(
+        answered(&speculations, (&tokens(10)).into(), vec![worker("b", 0, 1)]),
+        [("b".into(), 0, false)]
+    );
+    assert!(speculations.prepare(1, &mut (&tokens(10)).into()).is_some());
 }
 
 #[test]
 fn stored_prompts_and_blocks_are_bounded() {
     let speculations = Speculations::new(LONG);
     for _ in 0..MAX_PROMPTS + 10 {
-        speculations.insert(tokens(1).message(), &worker("b", 0, 1));
+        speculations.insert(0, tokens(1).message(), &worker("b", 0, 1));
     }
     assert_eq!(speculations.len(), MAX_PROMPTS);
     let long = PromptHashes::sequence("llama", 16, (0..100_000).collect());
     for _ in 0..5 {
-        speculations.insert(long.message(), &worker("b", 0, 1));
+        speculations.insert(0, long.message(), &worker("b", 0, 1));
     }
-    assert_eq!((speculations.len(), speculations.prompts().blocks), (2, 200_000));
-    speculations.insert(tokens(0).message(), &worker("b", 0, 1));
-    assert_eq!(speculations.len(), 2, "the prompt has no full block");
+    // Long prompts displace each other, not the short ones.
+    let short = MAX_PROMPTS - 3;
+    assert_eq!((speculations.len(), speculations.prompts().blocks), (short + 2, short + 200_000));
+    speculations.insert(0, tokens(0).message(), &worker("b", 0, 1));
+    assert_eq!(speculations.len(), short + 2, "the prompt has no full block");
 }
 
 #[test]
 fn hashes_match_only_the_same_kind_and_block_size() {
     let speculations = Speculations::new(LONG);
     let hashes = |count: u64| (1..=count).collect::<Vec<_>>();
-    speculations.insert(PromptHashes::sequence("llama", 16, hashes(8)).message(), &worker("b", 0, 1));
+    speculations.insert(0, PromptHashes::sequence("llama", 16, hashes(8)).message(), &worker("b", 0, 1));
     let asked =
         |prompt: PromptHashes| answered(&speculations, (&prompt).into(), vec![worker("b", 0, 1)])[0].1;
     assert_eq!(asked(PromptHashes::sequence("llama", 16, hashes(5))), 5);

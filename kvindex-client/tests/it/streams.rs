@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use kvindex_client::{
-    Answer, Client, ClientConfig, EndpointState, PromptHashes, PromptTokens, UnknownReason,
+    Answer, Client, ClientConfig, EndpointState, PromptHashes, PromptTokens, UnknownReason, v1,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -68,7 +68,7 @@ async fn stream_continues_after_a_node_restart() {
         matches!(answered.answer, Answer::Unknown { reason: UnknownReason::Unreachable { .. } }),
         "{answered:?}"
     );
-    let listener = tokio::net::TcpListener::bind(address).await.unwrap();
+    let listener = TcpListener::bind(address).await.unwrap();
     let again =
         kvindex_server::App::start(kvindex_server::config::Config::defaults(), listener).await.unwrap();
     // The first query may still use the old connection.
@@ -182,4 +182,25 @@ async fn late_reads_do_not_count_against_the_node() {
         (before.timed_out, EndpointState::Active),
         "reading late is not a timeout"
     );
+}
+
+/// Regression test: a node that repeated an old answer kept the caller busy until its deadline.
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_is_closed_if_a_node_repeats_its_answers() {
+    // An empty gRPC message is an answer with the id 0.
+    let answers = futures_util::stream::repeat(Ok::<_, std::convert::Infallible>(&[0_u8; 500][..]));
+    let respond = async move |queries: axum::body::Body| {
+        tokio::spawn(axum::body::to_bytes(queries, usize::MAX));
+        ([("content-type", "application/grpc")], axum::body::Body::from_stream(answers))
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config = ClientConfig::new(listener.local_addr().unwrap().to_string());
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+    let mut stream = Client::connect(config.routing_timeout(Duration::from_secs(60))).unwrap().match_stream();
+    for _ in 0..2 {
+        stream.send(v1::MatchRequest::default()).await;
+    }
+    stream.next().await.unwrap();
+    let Answer::Unknown { reason } = stream.next().await.unwrap().answer else { panic!("answered") };
+    assert!(reason.to_string().contains("the match stream was closed"), "{reason}");
 }
