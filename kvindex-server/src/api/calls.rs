@@ -225,6 +225,7 @@ impl Api {
         Ok(v1::ListWorkersResponse {
             workers: workers.map(convert::worker).collect(),
             pools: pools.map(convert::pool).collect(),
+            process_id: self.process_id.clone(),
         })
     }
 

@@ -54,6 +54,8 @@ pub(crate) struct Api {
     node: Arc<Node>,
     /// `None` if the node is not part of a cluster.
     cluster: Option<Arc<Cluster>>,
+    /// See `ListWorkersResponse.process_id`.
+    process_id: String,
     pools: Pools,
     access: Arc<Access>,
     /// Limits the number of queries running at the same time.
@@ -90,6 +92,7 @@ impl Api {
             node,
             cluster,
             pools: Pools::start(&config.pools, tasks),
+            process_id: format!("{:016x}", fastrand::u64(..)),
             access,
             admission: AdmissionQueue::new(config.access.slots()),
             scrape: tokio::sync::Mutex::default(),
