@@ -285,6 +285,31 @@ spec:
     - name: peers
       port: 9591
       targetPort: peers
+
+---
+# Source: kvindex/templates/services.yaml
+# Resolves to all ready nodes. Pickers connect to each, and fail over without waiting for Kubernetes.
+apiVersion: v1
+kind: Service
+metadata:
+  name: kvindex-nodes
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+spec:
+  clusterIP: None
+  ipFamilyPolicy: PreferDualStack
+  selector:
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+  ports:
+    - name: http
+      port: 9590
+      targetPort: http
 ---
 # Source: kvindex/templates/picker.yaml
 apiVersion: apps/v1
@@ -322,7 +347,7 @@ spec:
             - --listen=[::]:9002
             - --admin-listen=[::]:9003
             - --output=json
-            - --server=http://kvindex.ai-inference.svc:9590
+            - --server=http://kvindex-nodes.ai-inference.svc:9590
           ports:
             - {name: ext-proc, containerPort: 9002}
             - {name: admin, containerPort: 9003}

@@ -80,8 +80,9 @@ spec:
             - --listen=[::]:9002
             - --admin-listen=[::]:9003
             - --output=json
-            - --server=http{{ if $tls }}s{{ end }}://{{ include "kvindex.serviceName" . }}.{{ .Release.Namespace }}.svc:{{ .Values.service.port }}
+            - --server=http{{ if $tls }}s{{ end }}://{{ include "kvindex.fullname" . }}-nodes.{{ .Release.Namespace }}.svc:9590
             {{- if $tls }}
+            - --server-name={{ include "kvindex.serviceName" . }}.{{ .Release.Namespace }}.svc
             - --ca=/etc/kvindex/ca.crt
             {{- end }}
             {{- if $picker.tokenSecretName }}

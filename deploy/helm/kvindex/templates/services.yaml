@@ -47,6 +47,23 @@ spec:
       port: {{ .Values.metrics.port }}
       targetPort: metrics
     {{- end }}
+{{- if .Values.picker.enabled }}
+---
+# Resolves to all ready nodes. Pickers connect to each, and fail over without waiting for Kubernetes.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "kvindex.metadata" (dict "root" . "suffix" "-nodes") | nindent 2 }}
+spec:
+  clusterIP: None
+  {{- include "kvindex.families" . | nindent 2 }}
+  selector:
+    {{- include "kvindex.selectorLabels" . | nindent 4 }}
+  ports:
+    - name: http
+      port: 9590
+      targetPort: http
+{{- end }}
 {{- if .Values.service.alias.enabled }}
 ---
 # The Service that InferNex's router uses.
