@@ -101,7 +101,7 @@ pub(crate) struct CompletionsArgs {
 /// Connection to a node.
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// Node to query
+    /// Node to query, or several nodes of a cluster with commas
     #[arg(
         long,
         value_name = "ADDR",

@@ -46,11 +46,15 @@ pub(crate) fn token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
     Ok(Some(text))
 }
 
+/// Returns the client configuration for a list of addresses with commas.
+pub(crate) fn nodes(addresses: &str) -> ClientConfig {
+    ClientConfig::of(addresses.split(',').map(str::trim))
+}
+
 /// Returns the client configuration for the server flags.
 pub(crate) fn config(server: &ServerArgs) -> anyhow::Result<ClientConfig> {
     let timeout = Duration::from_millis(server.timeout_ms);
-    let mut config =
-        ClientConfig::new(server.server.as_str()).routing_timeout(timeout).admin_timeout(timeout);
+    let mut config = nodes(&server.server).routing_timeout(timeout).admin_timeout(timeout);
     if let Some(ca) = &server.ca {
         config = config.ca(read("--ca", ca)?);
     }

@@ -3,17 +3,16 @@
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use kvindex_client::Client;
-use kvindex_gateway::picker::{self, PickerOptions};
+use kvindex_gateway::picker::{self, PickerOptions, TlsIdentity};
 use kvindex_gateway::{TOKENIZE_TIMEOUT, try_out};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
-use tonic::transport::Identity;
 use tracing_subscriber::EnvFilter;
 
 use crate::args::{Output, ServerArgs};
-use crate::router::ShutdownSignals;
+use crate::router::{GatewayArgs, ShutdownSignals, use_all_nodes};
 use crate::{connect, failure, output};
 
 #[derive(Debug, Args)]
@@ -77,6 +76,8 @@ struct PickerServeArgs {
     #[arg(long, value_name = "FILTER", default_value = "info")]
     log_filter: String,
     #[command(flatten)]
+    gateway: GatewayArgs,
+    #[command(flatten)]
     server: ServerArgs,
 }
 
@@ -99,19 +100,19 @@ async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
         Output::Table => logs.init(),
     }
     let (mut stop, mut abort) = (ShutdownSignals::listen()?, ShutdownSignals::listen()?);
-    let mut config = connect::config(&args.server)?
-        .routing_timeout(Duration::from_millis(args.match_timeout))
-        .every_address();
+    let mut config = use_all_nodes(connect::config(&args.server)?)
+        .routing_timeout(Duration::from_millis(args.match_timeout));
     if let Some(path) = &args.server.token_file {
         // Reloaded when it changes.
         config = config.token_file(path);
     }
     let client = Client::connect(config).map_err(|error| failure::usage(format!("--server: {error}")))?;
     let tls = match (&args.tls_cert, &args.tls_key) {
-        (Some(cert), Some(key)) => {
-            Some(Identity::from_pem(connect::read("--tls-cert", cert)?, connect::read("--tls-key", key)?))
-        }
-        _ => (!args.plaintext).then(picker::self_signed).transpose()?,
+        (Some(cert), Some(key)) => Some(TlsIdentity {
+            certificate: connect::read("--tls-cert", cert)?,
+            key: connect::read("--tls-key", key)?,
+        }),
+        _ => (!args.plaintext).then(TlsIdentity::self_signed).transpose()?,
     };
     let bind =
         |flag, address| kvindex_server::net::listen(address).with_context(|| format!("{flag} {address}"));
@@ -125,6 +126,8 @@ async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
         sheddable: args.sheddable,
         test_headers: args.test_headers,
         drain_delay: Duration::from_secs(args.drain_delay),
+        explain_headers: args.gateway.explain_headers,
+        max_held_bytes: args.gateway.max_held_bytes(),
     };
     let second_signal = async {
         abort.next().await;

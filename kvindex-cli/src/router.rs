@@ -4,12 +4,41 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use kvindex_client::{Client, ClientConfig, v1};
 use kvindex_gateway::engine::{Engine, EngineOptions};
-use kvindex_gateway::{Router, RouterOptions, try_out};
+use kvindex_gateway::{IDLE_TIMEOUT, MAX_HELD_BYTES, Router, RouterOptions, try_out};
+use kvindex_server::net::HostPort;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// Answers of a node that is further behind are used only if no other node is current. A node that is cut off from its
+/// cluster stays ready, so only its answers show it.
+const MAX_ANSWER_AGE: Duration = Duration::from_secs(2);
+
+/// Flags that picker and router share.
+#[derive(Debug, Args)]
+pub(crate) struct GatewayArgs {
+    /// Allow response headers that explain a pick. They show clients the engines and which prefixes are cached
+    #[arg(long)]
+    pub(crate) explain_headers: bool,
+    /// Memory for connections, requests and unread responses, in MiB; when it is full, the request that has held the
+    /// most for the longest time is ended
+    #[arg(long, value_name = "MIB", default_value_t = (MAX_HELD_BYTES >> 20) as u32,
+        value_parser = clap::value_parser!(u32).range(1..))]
+    max_held: u32,
+}
+
+impl GatewayArgs {
+    pub(crate) fn max_held_bytes(&self) -> usize {
+        (self.max_held as usize) << 20
+    }
+}
+
+/// Makes a gateway's client use every address of its names, and avoid nodes that are behind.
+pub(crate) fn use_all_nodes(config: ClientConfig) -> ClientConfig {
+    config.every_address().max_age(MAX_ANSWER_AGE)
+}
 
 #[derive(Debug, Args)]
 pub(crate) struct RouterArgs {
@@ -32,7 +61,7 @@ struct RouterServeArgs {
     /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:8080")]
     listen: String,
-    /// URL of the index
+    /// URL of the index, or of several of its nodes with commas
     #[arg(
         long,
         alias = "server",
@@ -43,14 +72,16 @@ struct RouterServeArgs {
     index: String,
     /// Proxy for requests to a prefill-decode group; it gets the chosen pair in headers. Without it the router calls
     /// both engines itself
-    #[arg(long, value_name = "HOST:PORT")]
-    proxy: Option<String>,
+    #[arg(long, value_name = "HOST:PORT", value_parser = HostPort::parse)]
+    proxy: Option<HostPort>,
     /// Maximum time until an engine's response starts; after it, one other engine is tried
-    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..=IDLE_TIMEOUT.as_secs()))]
     answer_timeout: u64,
     /// Maximum time to finish open responses after SIGTERM or Ctrl-C; a second signal stops the router immediately
     #[arg(long, value_name = "SECONDS", default_value_t = 25)]
     drain: u64,
+    #[command(flatten)]
+    gateway: GatewayArgs,
 }
 
 #[derive(Debug, Args)]
@@ -123,23 +154,26 @@ impl ShutdownSignals {
 async fn serve(args: RouterServeArgs) -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let mut signals = ShutdownSignals::listen()?;
-    let client = Client::connect(ClientConfig::new(args.index.as_str())).context("--index")?;
+    let client = Client::connect(use_all_nodes(crate::connect::nodes(&args.index))).context("--index")?;
     let listener =
         TcpListener::bind(&args.listen).await.with_context(|| format!("--listen {}", args.listen))?;
     println!("serving http://{} with index {}; Ctrl-C to stop", listener.local_addr()?, args.index);
-    let answer_timeout = Duration::from_secs(args.answer_timeout);
-    let routes =
-        Router::new(client, RouterOptions { proxy: args.proxy, answer_timeout, ..RouterOptions::default() })
-            .routes();
+    let options = RouterOptions {
+        proxy: args.proxy,
+        answer_timeout: Duration::from_secs(args.answer_timeout),
+        explain_headers: args.gateway.explain_headers,
+        max_held_bytes: args.gateway.max_held_bytes(),
+        ..RouterOptions::default()
+    };
     let (end, ended) = tokio::sync::oneshot::channel::<()>();
     let ended = async { ended.await.unwrap_or_default() };
-    let mut serving = pin!(axum::serve(listener, routes).with_graceful_shutdown(ended).into_future());
+    let mut serving = pin!(Router::new(client, options).serve(listener, ended));
     tokio::select! {
-        served = &mut serving => return served.context("serving"),
+        served = &mut serving => return served,
         () = signals.next() => drop(end),
     }
     tokio::select! {
-        served = serving => served.context("serving"),
+        served = serving => served,
         () = tokio::time::sleep(Duration::from_secs(args.drain)) => {
             eprintln!("open responses closed after the drain time of {} s", args.drain);
             Ok(())
@@ -150,7 +184,7 @@ async fn serve(args: RouterServeArgs) -> anyhow::Result<()> {
 
 async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
     let mut signals = ShutdownSignals::listen()?;
-    let client = ClientConfig::new(args.index.as_str()).admin_timeout(Duration::from_secs(5));
+    let client = crate::connect::nodes(&args.index).admin_timeout(Duration::from_secs(5));
     let client = Client::connect(client).context("--index")?;
     let (model, blocks, ranks) = (args.model, args.blocks, args.ranks);
     let options = EngineOptions { listen: args.listen, model, blocks, ranks, ..EngineOptions::default() };

@@ -1,18 +1,29 @@
 //! The engines that can serve requests, and their load. Engines are the workers of the index or, for a picker, the
 //! endpoints of an `InferencePool` with the workers that belong to them.
 
+use futures_util::future::join_all;
 use kvindex_client::{Client, v1};
+use kvindex_server::net::HostPort;
 use parking_lot::{Mutex, RwLock};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::address::{AddressForm, AddressTable};
 use crate::choose::{Candidate, DECODE_COST, EngineRole, OtherLoad, next_mean_tokens};
+use crate::forward::Forwarder;
+use crate::workers::WorkerList;
 
 /// Interval at which the list of workers is refreshed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Path that shows whether the engine of a lost worker still runs. Unlike SGLang's `/health`, it computes nothing.
+const CHECK_PATH: &str = "/v1/models";
+/// Time limit of that check, and maximum size of its response.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_CHECK_BYTES: usize = 8 << 20;
 
 /// How long an unreachable engine is excluded.
 const EXCLUSION_TIME: Duration = Duration::from_secs(2);
@@ -77,12 +88,14 @@ pub(crate) struct PoolPod {
 #[derive(Debug)]
 pub struct Fleet {
     client: Client,
+    form: AddressForm,
     state: RwLock<FleetState>,
 }
 
 #[derive(Debug, Default)]
 struct FleetState {
-    workers: Vec<v1::Worker>,
+    workers: WorkerList,
+    addresses: Arc<AddressTable>,
     /// `None` if every worker with an address is an engine.
     pods: Option<Vec<PoolPod>>,
     backends: Vec<Arc<Backend>>,
@@ -119,15 +132,19 @@ impl Drop for LoadGuard {
 impl Backend {
     /// Adds a request to the engine's load, with `tokens` prompt tokens to compute.
     pub(crate) fn add_request(&self, tokens: u64, rank: Option<u32>) -> LoadGuard {
-        if tokens > 0 {
-            self.mean_tokens
-                .store(next_mean_tokens(self.mean_tokens.load(Ordering::Relaxed), tokens), Ordering::Relaxed);
-        }
         let mut load = self.load.lock();
         let id = load.requests.last_key_value().map_or(0, |(last, _)| last + 1);
         load.requests.insert(id, OwnRequest { rank, queued: tokens, prefilled_at: None });
         load.last_chosen = Some(Instant::now());
         LoadGuard { load: Arc::clone(&self.load), id }
+    }
+
+    /// Records that the engine has accepted a request with `tokens` prompt tokens to compute.
+    pub(crate) fn record_accepted(&self, tokens: u64) {
+        if tokens > 0 {
+            let mean = next_mean_tokens(self.mean_tokens.load(Ordering::Relaxed), tokens);
+            self.mean_tokens.store(mean, Ordering::Relaxed);
+        }
     }
 
     /// Records the numbers of requests in the engine's metrics.
@@ -185,8 +202,8 @@ impl Backend {
     }
 
     /// Returns the same engine with another address.
-    pub(crate) fn with_address(&self, address: &str) -> Self {
-        Self { address: address.to_owned(), ..self.clone() }
+    pub(crate) fn with_address(&self, address: &HostPort) -> Self {
+        Self { address: address.to_string(), ..self.clone() }
     }
 
     /// Excludes the engine from this process's own calls for a while, because it did not answer.
@@ -209,18 +226,23 @@ impl Backend {
 }
 
 impl Fleet {
-    pub(crate) fn new(client: Client) -> Arc<Self> {
-        Arc::new(Self { client, state: RwLock::default() })
+    pub(crate) fn new(client: Client, form: AddressForm) -> Arc<Self> {
+        Arc::new(Self { client, form, state: RwLock::default() })
     }
 
-    /// Refreshes the list periodically, without end.
-    pub(crate) async fn refresh_loop(self: Arc<Self>) {
-        let mut was_ok = true;
+    /// Refreshes the list periodically, without end. Calls `on_refresh` after each success.
+    pub(crate) async fn refresh_loop(self: Arc<Self>, on_refresh: impl Fn()) {
+        let (forward, mut was_ok) = (Forwarder::new(CHECK_TIMEOUT), true);
         loop {
             let result = self.refresh().await;
-            if let (true, Err(error)) = (std::mem::replace(&mut was_ok, result.is_ok()), result) {
-                tracing::warn!(%error, "cannot list the index's workers; keeping the last list");
+            match (std::mem::replace(&mut was_ok, result.is_ok()), result) {
+                (_, Ok(())) => on_refresh(),
+                (true, Err(error)) => {
+                    tracing::warn!(%error, "cannot list the index's workers; keeping the last list")
+                }
+                (false, Err(_)) => {}
             }
+            self.check_lost_workers(&forward).await;
             tokio::time::sleep(REFRESH_INTERVAL).await;
         }
     }
@@ -234,10 +256,36 @@ impl Fleet {
             .client
             .list_workers(v1::ListWorkersRequest { tenant: Some(String::new()), model: None })
             .await?;
+        let (known, registered) = {
+            let state = self.state.read();
+            let workers = listed.workers.iter().chain(state.workers.all());
+            let registered: HashSet<_> = workers.filter_map(|worker| worker.address.clone()).collect();
+            (Arc::clone(&state.addresses), Vec::from_iter(registered))
+        };
+        let addresses = known.updated(registered, self.form).await;
         let mut state = self.state.write();
-        state.workers = listed.workers;
+        state.addresses = Arc::new(addresses);
+        state.workers.update(listed);
         state.update_backends();
         Ok(())
+    }
+
+    /// Checks the engines of the workers that the index has lost. Drops those that have stopped.
+    async fn check_lost_workers(&self, forward: &Forwarder) {
+        let lost: HashSet<_> =
+            self.state.read().workers.lost().map(|worker| worker.worker_id.clone()).collect();
+        if lost.is_empty() {
+            return;
+        }
+        let check = |engine: Arc<Backend>| async move {
+            let (status, _) = forward.get(&engine, CHECK_PATH, MAX_CHECK_BYTES).await?;
+            (!status.is_server_error()).then(|| engine.worker.clone())
+        };
+        let checks = self.all().into_iter().filter(|engine| lost.contains(&engine.worker)).map(check);
+        let answering = join_all(checks).await.into_iter().flatten().collect();
+        let mut state = self.state.write();
+        state.workers.record_check(&answering);
+        state.update_backends();
     }
 
     /// Limits the engines to the endpoints of these pods.
@@ -288,15 +336,15 @@ impl FleetState {
                 })
             };
         let Some(pods) = &self.pods else {
-            let backends = self
-                .workers
-                .iter()
-                .filter_map(|worker| Some(backend(worker.address.clone()?, worker, &worker.streams, None)));
+            let backends = self.workers.all().filter_map(|worker| {
+                let address = self.addresses.get(worker.address.as_ref()?)?;
+                Some(backend(address.to_string(), worker, &worker.streams, None))
+            });
             self.backends = backends.collect();
             return;
         };
         let mut by_address_or_pod: HashMap<&str, &v1::Worker> = HashMap::new();
-        for worker in &self.workers {
+        for worker in self.workers.all() {
             let keys = worker.address.iter().chain(worker.pod.as_ref().map(|pod| &pod.uid));
             by_address_or_pod.extend(keys.map(|key| (key.as_str(), worker)));
         }

@@ -1,7 +1,7 @@
 //! Forwards requests to engines. Response bodies are streamed.
 
 use axum::body::{Body, Bytes};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use axum::response::Response;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -11,6 +11,7 @@ use tokio_stream::StreamExt;
 
 use crate::fleet::{Backend, LoadGuard};
 use crate::headers::RANK;
+use crate::server::BUFFER_BYTES;
 
 /// Connection timeout. Short, so that another engine is tried soon.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -47,6 +48,7 @@ pub(crate) struct ForwardError {
     /// stops the request when the connection closes, but a request this slow would time out at every engine. None if
     /// the connection broke during the request.
     pub(crate) max_retries: usize,
+    /// For the client, so it does not name the engine.
     pub(crate) reason: String,
 }
 
@@ -58,19 +60,26 @@ impl Forwarder {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
+            .http1_max_buf_size(BUFFER_BYTES)
             .build(connector);
         Self { client, timeout }
     }
 
-    /// Returns the body of a GET request; `None` if it does not arrive in time. Marks an engine as down if it accepts
+    /// Returns status and body for a GET request; `None` if they do not arrive in time. Marks an engine as down if it accepts
     /// no connection.
-    pub(crate) async fn get(&self, engine: &Backend, path: &str, max_bytes: usize) -> Option<Bytes> {
+    pub(crate) async fn get(
+        &self,
+        engine: &Backend,
+        path: &str,
+        max_bytes: usize,
+    ) -> Option<(StatusCode, Bytes)> {
         let call = async {
-            let response = self.client.get(format!("http://{}{path}", engine.address).parse().ok()?).await;
+            let response = self.client.get(uri(engine, path).ok()?).await;
             if response.as_ref().is_err_and(|error| error.is_connect()) {
                 engine.set_down();
             }
-            axum::body::to_bytes(Body::new(response.ok()?.into_body()), max_bytes).await.ok()
+            let (head, body) = response.ok()?.into_parts();
+            Some((head.status, axum::body::to_bytes(Body::new(body), max_bytes).await.ok()?))
         };
         tokio::time::timeout(self.timeout, call).await.ok()?
     }
@@ -84,9 +93,9 @@ impl Forwarder {
         body: Bytes,
         rank: Option<u32>,
     ) -> Result<Response, ForwardError> {
-        let uri: Uri = format!("http://{}{path}", engine.address).parse().map_err(|error| ForwardError {
+        let uri = uri(engine, path).map_err(|error| ForwardError {
             max_retries: usize::MAX,
-            reason: format!("{} has no usable address ({}): {error}", engine.worker, engine.address),
+            reason: format!("the engine has no usable address: {error}"),
         })?;
         let mut request = Request::new(Body::from(body));
         *request.method_mut() = Method::POST;
@@ -99,21 +108,20 @@ impl Forwarder {
         let answer = tokio::time::timeout(self.timeout, self.client.request(request)).await;
         let answer = answer.map_err(|_| ForwardError {
             max_retries: 1,
-            reason: format!(
-                "{} at {} gave no answer within {} s",
-                engine.worker,
-                engine.address,
-                self.timeout.as_secs_f64()
-            ),
+            reason: format!("the engine gave no answer within {} s", self.timeout.as_secs_f64()),
         })?;
         let answer = answer.map_err(|error| ForwardError {
             max_retries: if error.is_connect() { usize::MAX } else { 0 },
-            reason: format!("{} at {} gave no answer: {error}", engine.worker, engine.address),
+            reason: format!("the engine gave no answer: {error}"),
         })?;
         let (mut head, body) = answer.into_parts();
         head.headers = without_hop_by_hop(&head.headers);
         Ok(Response::from_parts(head, Body::new(body)))
     }
+}
+
+fn uri(engine: &Backend, path: &str) -> Result<Uri, axum::http::Error> {
+    Uri::builder().scheme("http").authority(engine.address.as_str()).path_and_query(path).build()
 }
 
 pub(crate) fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {

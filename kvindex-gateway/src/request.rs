@@ -29,6 +29,10 @@ const RESERVED_FIELDS: [&str; 8] = [
 pub(crate) const MAX_BODY: usize = 64 << 20;
 /// Maximum number of fields. vLLM knows about 80.
 const MAX_FIELDS: usize = 1024;
+/// Maximum length of a field's name. Unlike values, names are copied.
+const MAX_NAME_BYTES: usize = 256;
+/// Memory of a field besides its name and its value.
+const FIELD_OVERHEAD: usize = 128;
 
 /// A JSON object whose values share the memory of its text.
 #[derive(Debug, Clone, Default)]
@@ -103,6 +107,15 @@ impl RequestBody {
         self.fields.iter()
     }
 
+    /// Returns the memory that the fields take besides their values.
+    pub(crate) fn overhead_bytes(&self) -> usize {
+        self.fields.keys().map(|name| name.len() + FIELD_OVERHEAD).sum()
+    }
+
+    pub(crate) fn is_changed(&self) -> bool {
+        self.is_changed
+    }
+
     /// Returns the new text, or `None` if the client's text can be forwarded.
     pub(crate) fn changed_text(&self) -> Option<Bytes> {
         self.is_changed.then(|| self.to_bytes())
@@ -131,6 +144,11 @@ impl<'a> Visitor<'a> for FieldSplitter<'a> {
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<RequestBody, A::Error> {
         let mut body = RequestBody::default();
         while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
+            if name.len() > MAX_NAME_BYTES {
+                return Err(A::Error::custom(format!(
+                    "the limit for a field's name is {MAX_NAME_BYTES} bytes"
+                )));
+            }
             // A repeated field is forwarded once, so that the engine reads the value that was checked.
             body.is_changed |= body.fields.insert(name, self.0.slice_ref(value.get().as_bytes())).is_some();
             if body.fields.len() > MAX_FIELDS {
@@ -139,6 +157,11 @@ impl<'a> Visitor<'a> for FieldSplitter<'a> {
         }
         Ok(body)
     }
+}
+
+/// Returns the error text for a body above [`MAX_BODY`].
+pub(crate) fn body_too_large() -> String {
+    format!("the body exceeds the limit of {MAX_BODY} bytes")
 }
 
 /// Returns an error body in OpenAI's format.

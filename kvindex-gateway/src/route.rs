@@ -1,8 +1,10 @@
 //! The steps that router and picker share: tokenize the prompt, query the index, choose engines, and record the choice.
 
 use axum::http::HeaderMap;
+use bytes::Bytes;
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{Answer, Client, Routed};
+use prost::Message;
 use quick_cache::sync::Cache;
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
@@ -10,18 +12,25 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::address::AddressForm;
+use crate::budget::Budget;
+use crate::caller::{Caller, Callers};
 use crate::choose::{Candidate, Choice, choose, weighted_tokens};
 use crate::fleet::{Backend, Fleet, LoadGuard};
 use crate::request::RequestBody;
-use crate::tokens::EngineTokenizer;
+use crate::tokens::{EngineTokenizer, MAX_PROMPT_BYTES, prompt_bytes};
 use crate::usage::UsageReporter;
 
-/// Why the index cannot be relied on for a request with token ids.
-pub(crate) const NO_MATCHES: [&str; 3] = [INDEX_UNAVAILABLE, NOT_INDEXED, SUSPECT];
+/// Why a request has no reliable matches, other than missing token ids.
+pub(crate) const NO_MATCHES: [&str; 5] = [NEW_CREDENTIAL, DISPLACED, INDEX_UNAVAILABLE, NOT_INDEXED, SUSPECT];
+const NEW_CREDENTIAL: &str = "new_credential";
+const DISPLACED: &str = "displaced";
 const INDEX_UNAVAILABLE: &str = "index_unavailable";
 const NOT_INDEXED: &str = "not_indexed";
 const SUSPECT: &str = "suspect";
 
+/// Limit on the text of all prompts that are being tokenized or matched: eight of the maximum size.
+const MAX_MATCHING_BYTES: usize = 8 * MAX_PROMPT_BYTES;
 /// Number of remembered conversations, and of remembered unknown prefixes.
 const REMEMBERED: usize = 65_536;
 /// Time after which a report is requested again for a prefix that is still unknown.
@@ -30,13 +39,16 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Chooses engines for requests.
 #[derive(Debug)]
 pub(crate) struct Scheduler {
-    client: Client,
+    pub(crate) client: Client,
+    callers: Callers,
+    /// Shared by the prompts that are being tokenized or matched. One that is evicted is routed without matches.
+    matching: Arc<Budget>,
     pub(crate) fleet: Arc<Fleet>,
     tokenizer: Arc<EngineTokenizer>,
     /// The engine and the prompt length of each conversation's last request.
-    conversations: Cache<u64, (String, u64)>,
+    conversations: Cache<(Caller, u64), (String, u64)>,
     /// Prefixes that were sent to a stream that the index knows only in part, with the time of the last report.
-    unknown_prefixes: Cache<u64, Option<Instant>>,
+    unknown_prefixes: Cache<(Caller, u64), Option<Instant>>,
     /// Workers that have returned `cached_tokens`.
     reporting_workers: Arc<Cache<String, ()>>,
 }
@@ -44,9 +56,10 @@ pub(crate) struct Scheduler {
 /// A prompt with its matches. The default is a request without a prompt.
 #[derive(Debug, Default)]
 pub(crate) struct MatchedPrompt {
+    caller: Option<Caller>,
     prompt: Option<v1::Prompt>,
     pub(crate) tokens: u64,
-    conversation: Option<u64>,
+    conversation: Option<(Caller, u64)>,
     /// Matches by worker id, one for each rank.
     matches: HashMap<String, Vec<v1::WorkerMatch>>,
     /// Set if the choice lacks reliable matches.
@@ -102,7 +115,30 @@ fn cached_tokens(row: &v1::WorkerMatch) -> u64 {
     weighted_tokens(row.matched_tokens, has_state(row, TrustState::Suspect))
 }
 
+/// Returns the query for a request's tokens. A model that no engine is registered with counts as a LoRA adapter.
+fn index_prompt(request: &RequestBody, token_ids_le: Bytes, engines: &[Arc<Backend>]) -> Option<v1::Prompt> {
+    let name = request.get::<String>("model");
+    let mut models = engines.iter().map(|engine| &engine.model).filter(|model| !model.is_empty());
+    let model = models.clone().find(|model| Some(*model) == name.as_ref()).or(models.next())?.clone();
+    let (lora_name, cache_salt) = (name.filter(|name| *name != model), request.get("cache_salt"));
+    Some(v1::Prompt { model, lora_name, token_ids_le, cache_salt, ..v1::Prompt::default() })
+}
+
 impl MatchedPrompt {
+    /// Returns the memory of the token ids and the matches.
+    pub(crate) fn held_bytes(&self) -> usize {
+        let rows = self.matches.values().map(Vec::capacity).sum::<usize>();
+        self.prompt.as_ref().map_or(0, Message::encoded_len) + rows * size_of::<v1::WorkerMatch>()
+    }
+
+    /// Returns an error if no engine has a match that can be relied on.
+    fn check_trust(&self, engines: &[Arc<Backend>]) -> Result<(), &'static str> {
+        let rows = engines.iter().filter_map(|engine| self.best_row(engine));
+        let mut rows = rows.filter(|row| !has_state(row, TrustState::Pending)).peekable();
+        rows.peek().ok_or(NOT_INDEXED)?;
+        rows.find(|row| !has_state(row, TrustState::Suspect)).map(drop).ok_or(SUSPECT)
+    }
+
     /// Returns the match of an engine's rank with the lowest cost.
     fn best_row(&self, engine: &Backend) -> Option<&v1::WorkerMatch> {
         let mut rows = self.matches.get(&engine.worker)?.iter().filter(|row| engine.serves_rank(row.dp_rank));
@@ -114,10 +150,12 @@ impl MatchedPrompt {
 }
 
 impl Scheduler {
-    pub(crate) fn new(client: Client, tokenize_timeout: Duration) -> Self {
+    pub(crate) fn new(client: Client, tokenize_timeout: Duration, form: AddressForm) -> Self {
         Self {
-            fleet: Fleet::new(client.clone()),
+            fleet: Fleet::new(client.clone(), form),
             client,
+            callers: Callers::new(),
+            matching: Budget::new(MAX_MATCHING_BYTES),
             tokenizer: EngineTokenizer::new(tokenize_timeout),
             conversations: Cache::new(REMEMBERED),
             unknown_prefixes: Cache::new(REMEMBERED),
@@ -125,68 +163,52 @@ impl Scheduler {
         }
     }
 
-    /// Tokenizes a request's prompt and queries the index. Never fails. A model that no engine is registered with counts
-    /// as a LoRA adapter.
+    /// Tokenizes a request's prompt and queries the index. Never fails. `credentials` are sent to the tokenizer.
     pub(crate) async fn match_prompt(
         &self,
         request: &RequestBody,
-        authorization: Option<&[u8]>,
+        credentials: HeaderMap,
         engines: &[Arc<Backend>],
     ) -> MatchedPrompt {
-        let authorization =
-            authorization.and_then(|value| Some((axum::http::header::AUTHORIZATION, value.try_into().ok()?)));
-        let tokenized = self.tokenizer.tokenize(request, HeaderMap::from_iter(authorization), engines).await;
-        let mut matched = MatchedPrompt {
-            tokens: tokenized.length,
-            conversation: tokenized.conversation,
-            ..MatchedPrompt::default()
+        let caller = self.callers.identify(&credentials, request);
+        let mut matched = MatchedPrompt { caller: Some(caller), ..MatchedPrompt::default() };
+        if self.callers.is_unverified(caller) {
+            return MatchedPrompt { blind: Some(NEW_CREDENTIAL), ..matched };
+        }
+        let lease = self.matching.lease(prompt_bytes(request).min(MAX_PROMPT_BYTES));
+        let find_matches = async {
+            let tokenized = self.tokenizer.tokenize(request, caller, credentials, engines).await;
+            matched.tokens = tokenized.length;
+            matched.conversation = tokenized.conversation.map(|conversation| (caller, conversation));
+            let prompt = index_prompt(request, tokenized.ids?, engines).ok_or(NOT_INDEXED)?;
+            self.query_index(prompt, caller, &mut matched).await?;
+            matched.check_trust(engines)
         };
-        let query = async {
-            let (token_ids_le, name) = (tokenized.ids?, request.get::<String>("model"));
-            let mut models = engines.iter().map(|engine| &engine.model).filter(|model| !model.is_empty());
-            let model = models
-                .clone()
-                .find(|model| Some(*model) == name.as_ref())
-                .or(models.next())
-                .ok_or(NOT_INDEXED)?
-                .clone();
-            let lora_name = name.filter(|name| *name != model);
-            let prompt = Some(v1::Prompt {
-                model,
-                lora_name,
-                token_ids_le,
-                cache_salt: request.get("cache_salt"),
-                ..v1::Prompt::default()
-            });
-            let Answer::Known(answer) = self
-                .client
-                .match_prompt(v1::MatchRequest {
-                    prompt: prompt.clone(),
-                    will_report: true,
-                    ..Default::default()
-                })
-                .await
-            else {
-                return Err(INDEX_UNAVAILABLE);
-            };
-            matched.prompt = prompt;
-            for row in answer.workers {
-                matched.matches.entry(row.worker_id.clone()).or_default().push(row);
-            }
-            if answer.no_match.is_some_and(|why| why.reason != "short_prompt") {
-                return Err(NOT_INDEXED);
-            }
-            let rows = || {
-                engines
-                    .iter()
-                    .filter_map(|engine| matched.best_row(engine))
-                    .filter(|row| !has_state(row, TrustState::Pending))
-            };
-            rows().next().ok_or(NOT_INDEXED)?;
-            rows().find(|row| !has_state(row, TrustState::Suspect)).map(drop).ok_or(SUSPECT)
-        };
-        matched.blind = query.await.err();
+        matched.blind = lease.run(find_matches).await.unwrap_or(Err(DISPLACED)).err();
         matched
+    }
+
+    /// Adds the index's matches to `matched`.
+    async fn query_index(
+        &self,
+        prompt: v1::Prompt,
+        caller: Caller,
+        matched: &mut MatchedPrompt,
+    ) -> Result<(), &'static str> {
+        let query =
+            v1::MatchRequest { prompt: Some(prompt.clone()), will_report: true, ..Default::default() };
+        let Answer::Known(answer) = self.client.scoped(caller.scope).match_prompt(query).await else {
+            return Err(INDEX_UNAVAILABLE);
+        };
+        matched.prompt = Some(prompt);
+        for row in answer.workers {
+            // Most workers have one rank.
+            matched.matches.entry(row.worker_id.clone()).or_insert_with(|| Vec::with_capacity(1)).push(row);
+        }
+        match answer.no_match {
+            Some(why) if why.reason != "short_prompt" => Err(NOT_INDEXED),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the engines with the lowest cost. Without matches, a conversation counts as cached where it went last.
@@ -214,15 +236,13 @@ impl Scheduler {
     /// Counts the prompt as cached at the chosen engines until they announce it. `sends_rank` says whether the engines
     /// get [`RouteTarget::rank`]. Without it, an engine chooses the rank itself.
     pub(crate) fn record(&self, matched: &MatchedPrompt, route: &Route, sends_rank: bool) -> RoutedGuard {
-        if let Some(conversation) = matched.conversation {
-            self.conversations.insert(conversation, (route.prefill.engine.address.clone(), matched.tokens));
-        }
+        let client = self.client.scoped(matched.caller.map_or(0, |caller| caller.scope));
         let knows_rank =
             |target: &&RouteTarget| !target.engine.has_ranks() || sends_rank && target.rank().is_some();
         let routed = route
             .targets()
             .filter(knows_rank)
-            .filter_map(|target| Some(self.client.routed(matched.prompt.as_ref()?, target.row.as_ref()?)));
+            .filter_map(|target| Some(client.routed(matched.prompt.as_ref()?, target.row.as_ref()?)));
         let sampled =
             route.prefill.row.as_ref().filter(|row| row.sample_id != 0 && knows_rank(&&route.prefill));
         let reporter = sampled.map(|row| {
@@ -233,7 +253,35 @@ impl Scheduler {
                 tail: Vec::new(),
             })
         });
-        RoutedGuard { client: self.client.clone(), routed: routed.collect(), reporter }
+        RoutedGuard {
+            routed: routed.collect(),
+            client,
+            reporter,
+            caller: matched.caller,
+            conversation: matched.conversation,
+            engine: Arc::clone(&route.prefill.engine),
+            tokens: matched.tokens,
+            cached: route.prefill.candidate.cached,
+        }
+    }
+
+    /// Records the status of the response. Returns `None` if the engine refused the request; nothing of the prompt is
+    /// remembered then, and the client must learn nothing about the choice.
+    pub(crate) fn check_response(&self, routed: RoutedGuard, status: u16) -> Option<RoutedGuard> {
+        if let Some(caller) = routed.caller {
+            self.callers.record_status(caller, status);
+        }
+        (200..300).contains(&status).then_some(routed)
+    }
+
+    /// Keeps the prompt, because the chosen engine has accepted it. Returns a reporter if the index has sampled it.
+    pub(crate) fn confirm(&self, mut routed: RoutedGuard) -> Option<Box<UsageReporter>> {
+        if let Some(conversation) = routed.conversation {
+            self.conversations.insert(conversation, (routed.engine.address.clone(), routed.tokens));
+        }
+        routed.engine.record_accepted(routed.tokens.saturating_sub(routed.cached));
+        routed.routed.clear();
+        routed.reporter.take()
     }
 
     /// Returns true if the engine should report this request's cache hit.
@@ -246,8 +294,8 @@ impl Scheduler {
             target.engine.accepts_reports
                 && target.row.as_ref().is_some_and(|row| has_state(row, TrustState::Rebuilding))
         };
-        let (true, Some(prompt), Some(row)) =
-            (route.targets().all(accepts), &matched.prompt, &route.prefill.row)
+        let (true, Some(caller), Some(prompt), Some(row)) =
+            (route.targets().all(accepts), matched.caller, &matched.prompt, &route.prefill.row)
         else {
             return false;
         };
@@ -257,8 +305,8 @@ impl Scheduler {
             return false;
         };
         let mut hasher = Xxh3::new();
-        (&row.worker_id, row.dp_rank, &prompt.lora_name, &prompt.cache_salt, prefix).hash(&mut hasher);
-        let (key, now) = (hasher.finish(), Instant::now());
+        (&row.worker_id, row.dp_rank, prefix).hash(&mut hasher);
+        let (key, now) = ((caller, hasher.finish()), Instant::now());
         let seen = self.unknown_prefixes.get(&key);
         let is_due = seen.is_some_and(|reported| reported.is_none_or(|at| now > at + REPORT_INTERVAL));
         if seen.is_none() || is_due {
@@ -274,14 +322,13 @@ pub(crate) struct RoutedGuard {
     client: Client,
     routed: Vec<Routed>,
     reporter: Option<Box<UsageReporter>>,
-}
-
-impl RoutedGuard {
-    /// Keeps the prompts, because the engine has accepted the request. Returns a reporter if the index has sampled it.
-    pub(crate) fn confirm(mut self) -> Option<Box<UsageReporter>> {
-        self.routed.clear();
-        self.reporter.take()
-    }
+    caller: Option<Caller>,
+    conversation: Option<(Caller, u64)>,
+    /// The engine that computes the prompt.
+    engine: Arc<Backend>,
+    /// Length of the prompt, and of its match at that engine.
+    tokens: u64,
+    cached: u64,
 }
 
 impl Drop for RoutedGuard {

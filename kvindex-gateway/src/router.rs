@@ -1,43 +1,67 @@
 //! The reference router and its HTTP routes: OpenAI's completions and models, and a health check.
 
-use axum::extract::{DefaultBodyLimit, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
-use axum::response::{IntoResponse, Response};
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use axum::response::Response;
 use axum::routing::{get, post};
-use axum::{Json, Router as Routes};
+use axum::{Extension, Json, Router as Routes};
 use bytes::Bytes;
+use futures_util::StreamExt;
+use hyper::body::Body as _;
 use kvindex_client::Client;
+use kvindex_server::net::HostPort;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::TcpListener;
 
+use crate::address::AddressForm;
+use crate::block_buffer::BlockBuffer;
+use crate::budget::{Budget, Lease, MAX_HELD_BYTES, Wait};
+use crate::caller::CREDENTIAL_HEADERS;
 use crate::fleet::{Backend, Fleet};
 use crate::forward::{ForwardError, Forwarder, inspect_body, with_load_guards, without_hop_by_hop};
 use crate::headers::{DECODE, MATCHED, PREFILL, UNKNOWN, WORKER, is_reserved};
-use crate::request::{MAX_BODY, RequestBody, TRANSFER, error_body};
-use crate::route::{Route, RouteTarget, Scheduler};
+use crate::large_work;
+use crate::request::{MAX_BODY, RequestBody, TRANSFER, body_too_large};
+use crate::route::{MatchedPrompt, Route, RouteTarget, RoutedGuard, Scheduler};
+use crate::server::{Server, error_response};
+use crate::supervisor::Supervisor;
 use crate::tokens::TOKENIZE_TIMEOUT;
 
+/// Maximum length of a model's name. Error texts repeat it.
+const MAX_MODEL_BYTES: usize = 4096;
 /// Maximum number of engines tried for a request.
 const MAX_ATTEMPTS: usize = 3;
 
 /// Options of the router.
 #[derive(Debug, Clone)]
 pub struct RouterOptions {
-    /// Proxy that calls the pair of a prefill-decode group, as `host:port`; it gets the pair in headers. `None`: the
+    /// Proxy that calls the pair of a prefill-decode group; it gets the pair in headers. `None`: the
     /// router calls both engines.
-    pub proxy: Option<String>,
+    pub proxy: Option<HostPort>,
     /// Maximum time until an engine's response starts; without streaming that is the whole response. After it, the
-    /// engine is excluded for a while and one other is tried.
+    /// engine is excluded for a while and one other is tried. At most [`IDLE_TIMEOUT`](crate::IDLE_TIMEOUT).
     pub answer_timeout: Duration,
     /// Time for which a request waits for its token ids.
     pub tokenize_timeout: Duration,
+    /// Whether accepted requests get headers that explain the choice. They show engines and cached prefixes.
+    pub explain_headers: bool,
+    /// Memory for connections, requests and unread responses.
+    pub max_held_bytes: usize,
 }
 
 impl Default for RouterOptions {
     fn default() -> Self {
-        Self { proxy: None, answer_timeout: Duration::from_secs(600), tokenize_timeout: TOKENIZE_TIMEOUT }
+        Self {
+            proxy: None,
+            answer_timeout: Duration::from_secs(600),
+            tokenize_timeout: TOKENIZE_TIMEOUT,
+            explain_headers: false,
+            max_held_bytes: MAX_HELD_BYTES,
+        }
     }
 }
 
@@ -46,15 +70,17 @@ impl Default for RouterOptions {
 pub struct Router {
     scheduler: Scheduler,
     forward: Forwarder,
+    pub(crate) budget: Arc<Budget>,
     options: RouterOptions,
 }
 
 impl Router {
-    /// Creates a router on the index of `client`. Serve it with [`Self::routes`].
+    /// Creates a router on the index of `client`.
     #[must_use]
     pub fn new(client: Client, options: RouterOptions) -> Arc<Self> {
-        let scheduler = Scheduler::new(client, options.tokenize_timeout);
-        Arc::new(Self { scheduler, forward: Forwarder::new(options.answer_timeout), options })
+        let scheduler = Scheduler::new(client, options.tokenize_timeout, AddressForm::HostPort);
+        let budget = Budget::new(options.max_held_bytes);
+        Arc::new(Self { scheduler, forward: Forwarder::new(options.answer_timeout), budget, options })
     }
 
     /// Returns the list of engines.
@@ -63,17 +89,77 @@ impl Router {
         &self.scheduler.fleet
     }
 
-    /// Returns the HTTP routes. Must be called inside a tokio runtime: starts a task that refreshes the list of
-    /// engines.
-    pub fn routes(self: &Arc<Self>) -> Routes {
-        tokio::spawn(Arc::clone(&self.scheduler.fleet).refresh_loop());
-        Routes::new()
+    /// Serves clients on `listener`. After `shutdown` has resolved, it returns when the last response has ended.
+    ///
+    /// # Errors
+    /// If a background task fails.
+    pub async fn serve(
+        self: Arc<Self>,
+        listener: TcpListener,
+        shutdown: impl Future<Output = ()>,
+    ) -> anyhow::Result<()> {
+        let mut supervisor = Supervisor::default();
+        supervisor.spawn("worker list", Arc::clone(self.fleet()).refresh_loop(|| {}));
+        let routes = Routes::new()
             .route("/v1/chat/completions", post(complete))
             .route("/v1/completions", post(complete))
             .route("/v1/models", get(models))
             .route("/healthz", get(async || "ok\n"))
-            .layer(DefaultBodyLimit::max(MAX_BODY))
-            .with_state(Arc::clone(self))
+            .with_state(Arc::clone(&self));
+        let server = Server { routes, tls: None, budget: Arc::clone(&self.budget) };
+        supervisor.run(&self.scheduler.client, server.serve(listener, shutdown)).await
+    }
+
+    /// Sends a request to the best engine, and to others while that fails.
+    async fn route(&self, call: &Call, model: &str, matched: &MatchedPrompt, lease: &Lease) -> Response {
+        let scheduler = &self.scheduler;
+        let mut failed = format!("no engine serves model {model:?}, or none is reachable");
+        let mut left = MAX_ATTEMPTS;
+        while left > 0
+            && let Some(route) = scheduler.choose(matched, &scheduler.fleet.of_model(model))
+        {
+            let routed =
+                scheduler.record(matched, &route, route.decode.is_none() || self.options.proxy.is_none());
+            let mut call = call.clone();
+            if scheduler.needs_report(matched, &route) {
+                call.request.request_report();
+                call.body = call.request.to_bytes();
+            }
+            lease.hold(call.held_bytes(&route) + matched.held_bytes());
+            lease.wait_for(Wait::Engine);
+            let sent = match &route.decode {
+                None => self.forward_single(&call, &route.prefill).await,
+                Some(decode) => self.forward_pair(&call, &route.prefill, decode).await,
+            };
+            match sent {
+                Ok(answer) => return self.pass_on(answer, routed, &route, matched.blind),
+                Err(failure) => {
+                    let worker = &route.prefill.engine.worker;
+                    let decode = route.decode.as_ref().map(|decode| &decode.engine.worker);
+                    tracing::warn!(worker, decode, error = failure.reason, "forwarding failed");
+                    failed = failure.reason;
+                    left = (left - 1).min(failure.max_retries);
+                }
+            }
+        }
+        error_response(503, &failed)
+    }
+
+    /// Returns an engine's response for the client.
+    fn pass_on(
+        &self,
+        mut answer: Response,
+        routed: RoutedGuard,
+        route: &Route,
+        blind: Option<&str>,
+    ) -> Response {
+        let Some(routed) = self.scheduler.check_response(routed, answer.status().as_u16()) else {
+            return answer;
+        };
+        if let Some(mut reporter) = self.scheduler.confirm(routed) {
+            answer = inspect_body(answer, move |piece| reporter.read(piece));
+        }
+        if self.options.explain_headers { with_route_headers(answer, route, blind) } else { answer }
     }
 
     /// Sends the whole request to one engine.
@@ -112,7 +198,7 @@ impl Router {
             // Return the engine's own error, for example for a prompt that is too long.
             return Ok(computed);
         }
-        let transfer = transfer_of(computed, &first.worker).await?;
+        let transfer = transfer_of(computed).await?;
         drop(guard);
         let mut request = call.request.clone();
         request.set(TRANSFER, transfer.to_string());
@@ -142,8 +228,9 @@ fn prefill_request(mut request: RequestBody) -> Bytes {
 }
 
 /// Reads the `kv_transfer_params` from the prefill engine's response.
-async fn transfer_of(computed: Response, worker: &str) -> Result<Value, ForwardError> {
-    let broken = |reason: String| ForwardError { max_retries: 0, reason: format!("{worker}: {reason}") };
+async fn transfer_of(computed: Response) -> Result<Value, ForwardError> {
+    let broken =
+        |reason: String| ForwardError { max_retries: 0, reason: format!("the prefill engine: {reason}") };
     let bytes = axum::body::to_bytes(computed.into_body(), MAX_BODY).await;
     let bytes = bytes.map_err(|error| broken(error.to_string()))?;
     let mut answer: Value = serde_json::from_slice(&bytes).map_err(|error| broken(error.to_string()))?;
@@ -177,63 +264,81 @@ struct Call {
     headers: HeaderMap,
     body: Bytes,
     request: RequestBody,
+    /// Length of the body that the client sent. `request` keeps it in memory.
+    received_bytes: usize,
     /// Length of the prompt.
     tokens: u64,
 }
 
-fn error_response(status: StatusCode, message: &str) -> Response {
-    (status, Json(error_body(status.as_u16(), message))).into_response()
+impl Call {
+    /// Returns the memory of the request while it is at the engines of `route`.
+    fn held_bytes(&self, route: &Route) -> usize {
+        let copies = usize::from(self.request.is_changed()) + usize::from(route.decode.is_some());
+        self.received_bytes + copies * self.body.len() + 2 * self.request.overhead_bytes()
+    }
 }
 
-async fn complete(State(router): State<Arc<Router>>, uri: Uri, headers: HeaderMap, body: Bytes) -> Response {
-    let request = match RequestBody::parse(&body) {
-        Ok(request) => request,
-        Err(error) => return error_response(StatusCode::BAD_REQUEST, &error),
-    };
-    let Some(model) = request.get::<String>("model") else {
-        return error_response(StatusCode::BAD_REQUEST, "model: is required and must be a string");
+/// Reads a client's body, and counts it in the lease as it arrives. An error is a status and a text.
+async fn read_body(body: Body, lease: &Lease) -> Result<Bytes, (u16, String)> {
+    if body.size_hint().lower() > MAX_BODY as u64 {
+        return Err((413, body_too_large()));
+    }
+    let (mut pieces, mut text) = (body.into_data_stream(), BlockBuffer::default());
+    while let Some(piece) = pieces.next().await {
+        let piece = piece.map_err(|error| (400, format!("the body is incomplete: {error}")))?;
+        if text.len() + piece.len() > MAX_BODY {
+            return Err((413, body_too_large()));
+        }
+        text.push(&piece);
+        lease.hold(text.held_bytes());
+    }
+    Ok(text.take_after(&[]).into())
+}
+
+async fn complete(
+    State(router): State<Arc<Router>>,
+    Extension(lease): Extension<Arc<Lease>>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    let response = handle(&router, &lease, &uri, &headers, body).await;
+    lease.hold(0);
+    lease.wait_for(Wait::Engine);
+    response.unwrap_or_else(|(status, message)| error_response(status, &message))
+}
+
+async fn handle(
+    router: &Router,
+    lease: &Lease,
+    uri: &Uri,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<Response, (u16, String)> {
+    let body = read_body(body, lease).await?;
+    let request =
+        large_work::run(body.len(), || RequestBody::parse(&body)).await.map_err(|error| (400, error))?;
+    let Some(model) = request.get::<String>("model").filter(|model| model.len() <= MAX_MODEL_BYTES) else {
+        return Err((
+            400,
+            format!("model: is required and must be a string of at most {MAX_MODEL_BYTES} bytes"),
+        ));
     };
     // First remove hop-by-hop headers: a `connection` header of the client must not remove the router's own headers
     // later.
-    let mut headers = without_hop_by_hop(&headers);
+    let mut headers = without_hop_by_hop(headers);
     remove_reserved_headers(&mut headers);
-    let (scheduler, authorization) =
-        (&router.scheduler, headers.get("authorization").map(HeaderValue::as_bytes));
-    let matched = scheduler.match_prompt(&request, authorization, &scheduler.fleet.of_model(&model)).await;
-    let body = request.changed_text().unwrap_or(body);
-    let call = Call { path: uri.path().to_owned(), headers, body, request, tokens: matched.tokens };
-    let mut failed = format!("no engine serves model {model:?}, or none is reachable");
-    let mut left = MAX_ATTEMPTS;
-    while left > 0
-        && let Some(route) = scheduler.choose(&matched, &scheduler.fleet.of_model(&model))
-    {
-        let routed =
-            scheduler.record(&matched, &route, route.decode.is_none() || router.options.proxy.is_none());
-        let mut call = call.clone();
-        if scheduler.needs_report(&matched, &route) {
-            call.request.request_report();
-            call.body = call.request.to_bytes();
-        }
-        let sent = match &route.decode {
-            None => router.forward_single(&call, &route.prefill).await,
-            Some(decode) => router.forward_pair(&call, &route.prefill, decode).await,
-        };
-        match sent {
-            Ok(mut answer) => {
-                if answer.status().is_success()
-                    && let Some(mut reporter) = routed.confirm()
-                {
-                    answer = inspect_body(answer, move |piece| reporter.read(piece));
-                }
-                return with_route_headers(answer, &route, matched.blind);
-            }
-            Err(failure) => {
-                failed = failure.reason;
-                left = (left - 1).min(failure.max_retries);
-            }
-        }
-    }
-    error_response(StatusCode::SERVICE_UNAVAILABLE, &failed)
+    let engines = router.fleet().of_model(&model);
+    let matched = router.scheduler.match_prompt(&request, credentials(&headers), &engines).await;
+    let (received_bytes, body) = (body.len(), request.changed_text().unwrap_or(body));
+    let call =
+        Call { path: uri.path().to_owned(), headers, body, request, received_bytes, tokens: matched.tokens };
+    Ok(router.route(&call, &model, &matched, lease).await)
+}
+
+fn credentials(headers: &HeaderMap) -> HeaderMap {
+    let named = headers.iter().filter(|(name, _)| CREDENTIAL_HEADERS.contains(&name.as_str()));
+    named.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 /// Adds the headers that explain the choice.

@@ -103,7 +103,11 @@ impl Testbed {
         Self::with_router(
             specs,
             options,
-            RouterOptions { tokenize_timeout: STEP_TIMEOUT, ..RouterOptions::default() },
+            RouterOptions {
+                tokenize_timeout: STEP_TIMEOUT,
+                explain_headers: true,
+                ..RouterOptions::default()
+            },
         )
         .await
     }
@@ -138,8 +142,7 @@ impl Testbed {
         let router = Router::new(router_client.clone(), router_options);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}", listener.local_addr()?);
-        let routes = router.routes();
-        tokio::spawn(async move { axum::serve(listener, routes).await });
+        tokio::spawn(Arc::clone(&router).serve(listener, std::future::pending()));
         let testbed =
             Self { index: Some(index), client, router_client, engines, router, url, model: options.model };
         testbed.wait_connected(specs.len()).await?;

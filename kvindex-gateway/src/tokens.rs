@@ -3,7 +3,6 @@
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use futures_util::stream::{FuturesUnordered, StreamExt};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use serde::Deserialize;
@@ -13,11 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64, xxh3_64_with_seed};
 
+use crate::caller::Caller;
 use crate::fleet::Backend;
 use crate::forward::Forwarder;
+use crate::large_work;
 use crate::request::RequestBody;
 
 /// Default time for which a request waits for its token ids.
@@ -26,8 +28,11 @@ pub const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum size of a response: a million token ids.
 const MAX_BYTES: usize = 16 << 20;
+/// A healthy engine tokenizes this much in time. Only such a prompt's timeout counts against the engine, so that one
+/// client's long prompts do not affect the others.
+const SHORT_PROMPT_BYTES: usize = 32 << 10;
 /// Larger prompts are not read. Most of them contain images, so their size says little about their tokens.
-const MAX_PROMPT_BYTES: usize = 4 << 20;
+pub(crate) const MAX_PROMPT_BYTES: usize = 4 << 20;
 const LARGE_PROMPT_TOKENS: u64 = 32_768;
 const CACHE_BYTES: u64 = 128 << 20;
 /// Bytes of a text prompt that identify its conversation.
@@ -79,8 +84,11 @@ pub(crate) struct TokenizedPrompt {
 #[derive(Clone)]
 struct ByBytes;
 
-impl Weighter<u128, TokenizedPrompt> for ByBytes {
-    fn weight(&self, _: &u128, prompt: &TokenizedPrompt) -> u64 {
+/// The caller, and a hash of the prompt's fields.
+type PromptKey = (Caller, u128);
+
+impl Weighter<PromptKey, TokenizedPrompt> for ByBytes {
+    fn weight(&self, _: &PromptKey, prompt: &TokenizedPrompt) -> u64 {
         256 + 4 * prompt.length
     }
 }
@@ -89,9 +97,9 @@ impl Weighter<u128, TokenizedPrompt> for ByBytes {
 pub(crate) struct EngineTokenizer {
     forward: Forwarder,
     timeout: Duration,
-    cache: Cache<u128, TokenizedPrompt, ByBytes>,
+    cache: Cache<PromptKey, TokenizedPrompt, ByBytes>,
     cache_seed: u64,
-    /// The circuit breaker. A failed call opens it, and a probe with a short prompt closes it.
+    /// The circuit breaker. A failed call with a short prompt opens it, and a successful probe closes it.
     is_open: AtomicBool,
     probe: Arc<Semaphore>,
 }
@@ -102,6 +110,17 @@ struct TokenizeCall {
     path: &'static str,
     headers: HeaderMap,
     body: Bytes,
+}
+
+impl TokenizeCall {
+    fn is_short(&self) -> bool {
+        self.body.len() <= SHORT_PROMPT_BYTES
+    }
+}
+
+/// Returns the size of the fields that are sent to an engine's tokenizer or to the index.
+pub(crate) fn prompt_bytes(request: &RequestBody) -> usize {
+    PROMPT_FIELDS.iter().chain(&["cache_salt"]).filter_map(|name| request.raw(name)).map(Bytes::len).sum()
 }
 
 impl EngineTokenizer {
@@ -120,13 +139,15 @@ impl EngineTokenizer {
     pub(crate) async fn tokenize(
         self: &Arc<Self>,
         request: &RequestBody,
+        caller: Caller,
         headers: HeaderMap,
         engines: &[Arc<Backend>],
     ) -> TokenizedPrompt {
-        let mut request = request.only(&PROMPT_FIELDS);
-        if request.fields().map(|(_, text)| text.len()).sum::<usize>() > MAX_PROMPT_BYTES {
+        let bytes = prompt_bytes(request);
+        if bytes > MAX_PROMPT_BYTES {
             return TokenizedPrompt { ids: Err(TOO_LARGE), length: LARGE_PROMPT_TOKENS, conversation: None };
         }
+        let mut request = request.only(&PROMPT_FIELDS);
         for name in TEMPLATE_FIELDS {
             if let Some(value) = request.raw(name).cloned() {
                 request.set_within("chat_template_kwargs", name, value);
@@ -135,15 +156,15 @@ impl EngineTokenizer {
         let key = {
             let mut hasher = Xxh3::with_seed(self.cache_seed);
             request.fields().for_each(|field| field.hash(&mut hasher));
-            hasher.digest128()
+            (caller, hasher.digest128())
         };
         if let Some(cached) = self.cache.get(&key) {
             return cached;
         }
-        let outline = Outline::of(&request);
-        let is_list = request.raw("prompt").is_some_and(|prompt| prompt.starts_with(b"["));
-        let ids = match is_list.then(|| request.get::<Vec<u32>>("prompt")).flatten() {
-            Some(ids) => Ok(pack(&ids)),
+        let (outline, given_ids) =
+            large_work::run(bytes, || (Outline::of(&request), given_ids(&request))).await;
+        let ids = match given_ids {
+            Some(ids) => Ok(ids),
             // An engine would download and decode the images twice.
             None if outline.is_multimodal => Err(MULTIMODAL),
             None => {
@@ -170,11 +191,16 @@ impl EngineTokenizer {
         let mut engines = engines.to_vec();
         engines.sort_by_cached_key(|engine| engine.is_excluded());
         let was_open = self.is_open.load(Ordering::Relaxed);
-        let ids = if was_open { Err(SKIPPED) } else { self.call(&engines, call()).await };
+        let call = (!was_open).then(call);
+        let is_short = call.as_ref().is_some_and(TokenizeCall::is_short);
+        let ids = match call {
+            Some(call) => self.call(&engines, call).await,
+            None => Err(SKIPPED),
+        };
         if (was_open || ids == Err(FAILED))
             && let Ok(permit) = Arc::clone(&self.probe).try_acquire_owned()
         {
-            self.is_open.store(true, Ordering::Relaxed);
+            self.is_open.fetch_or(is_short, Ordering::Relaxed);
             let tokenizer = Arc::clone(self);
             tokio::spawn(async move {
                 tokenizer.probe(&engines, was_open).await;
@@ -184,7 +210,7 @@ impl EngineTokenizer {
         ids
     }
 
-    /// Closes the circuit breaker if an engine tokenizes a short prompt. So one long prompt does not affect the others.
+    /// Sets the circuit breaker by whether an engine tokenizes a prompt of one token.
     async fn probe(&self, engines: &[Arc<Backend>], was_open: bool) {
         let call =
             TokenizeCall { path: "/tokenize", headers: HeaderMap::new(), body: r#"{"prompt":"a"}"#.into() };
@@ -200,33 +226,44 @@ impl EngineTokenizer {
         }
     }
 
-    /// Calls the first engine, and also the second if the first has not succeeded after half of the time.
+    /// Calls the first engine, and the second if that fails. A short prompt also goes to the second after half of the time.
     async fn call(&self, engines: &[Arc<Backend>], call: TokenizeCall) -> PackedIds {
         let deadline = Instant::now() + self.timeout;
-        // Tasks, so that an engine that hangs is excluded even if the other one answers.
-        let attempt = |engine: &Arc<Backend>| {
-            let (forward, engine, call, limit) =
-                (self.forward.clone(), Arc::clone(engine), call.clone(), self.timeout);
-            tokio::spawn(async move {
-                let ids = timeout(limit, call_engine(&forward, &engine, call)).await.unwrap_or(Err(FAILED));
-                if ids == Err(FAILED) {
-                    engine.exclude();
-                }
-                ids
-            })
-        };
-        let mut attempts = FuturesUnordered::from_iter([attempt(engines.first().ok_or(SKIPPED)?)]);
-        let mut ids = match timeout(self.timeout / 2, attempts.next()).await {
+        let mut attempts = JoinSet::new();
+        attempts.spawn(self.attempt(engines.first().ok_or(SKIPPED)?, &call));
+        let patience = if call.is_short() { self.timeout / 2 } else { self.timeout };
+        let mut ids = match timeout(patience, attempts.join_next()).await {
             Ok(Some(Ok(ids))) => ids,
             _ => Err(FAILED),
         };
-        attempts.extend(engines.get(1).filter(|_| ids == Err(FAILED)).map(attempt));
+        if let Some(second) =
+            engines.get(1).filter(|_| ids == Err(FAILED) && (call.is_short() || Instant::now() < deadline))
+        {
+            attempts.spawn(self.attempt(second, &call));
+        }
         while ids == Err(FAILED)
-            && let Ok(Some(Ok(next))) = timeout_at(deadline, attempts.next()).await
+            && let Ok(Some(Ok(next))) = timeout_at(deadline, attempts.join_next()).await
         {
             ids = next;
         }
+        if call.is_short() {
+            // So an engine that hangs is excluded even if the other one answers.
+            attempts.detach_all();
+        }
         ids
+    }
+
+    fn attempt(&self, engine: &Arc<Backend>, call: &TokenizeCall) -> impl Future<Output = PackedIds> + use<> {
+        let (forward, engine, call, limit) =
+            (self.forward.clone(), Arc::clone(engine), call.clone(), self.timeout);
+        async move {
+            let is_short = call.is_short();
+            let ids = timeout(limit, call_engine(&forward, &engine, call)).await.unwrap_or(Err(FAILED));
+            if ids == Err(FAILED) && is_short {
+                engine.exclude();
+            }
+            ids
+        }
     }
 }
 
@@ -236,10 +273,18 @@ async fn call_engine(forward: &Forwarder, engine: &Backend, call: TokenizeCall) 
         #[serde(alias = "token_ids")]
         tokens: Vec<u32>,
     }
-    let answer = forward.send(engine, call.path, &call.headers, call.body, None).await.map_err(|_| FAILED)?;
-    let bytes = axum::body::to_bytes(answer.into_body(), MAX_BYTES).await.map_err(|_| FAILED)?;
-    // An error response may depend on the prompt. It costs no time, so it does not open the circuit breaker.
-    Ok(pack(&serde_json::from_slice::<Tokenized>(&bytes).map_err(|_| REJECTED)?.tokens))
+    // An error response or a broken connection may depend on the prompt. It costs no time, so it counts against no engine.
+    let answer = forward.send(engine, call.path, &call.headers, call.body, None).await;
+    let answer = answer.map_err(|error| if error.max_retries == 0 { REJECTED } else { FAILED })?;
+    let bytes = axum::body::to_bytes(answer.into_body(), MAX_BYTES).await.map_err(|_| REJECTED)?;
+    let read_ids = || Ok(pack(&serde_json::from_slice::<Tokenized>(&bytes).map_err(|_| REJECTED)?.tokens));
+    large_work::run(bytes.len(), read_ids).await
+}
+
+/// Returns the prompt if it consists of token ids.
+fn given_ids(request: &RequestBody) -> Option<Bytes> {
+    request.raw("prompt").filter(|prompt| prompt.starts_with(b"["))?;
+    Some(pack(&request.get::<Vec<u32>>("prompt")?))
 }
 
 fn pack(ids: &[u32]) -> Bytes {

@@ -54,15 +54,8 @@ pub async fn gateway(envoy: &Path) -> anyhow::Result<String> {
         .replace(" 10100}", &format!(" {}}}", gateway.port()))
         .replace(" 9002}", &format!(" {}}}", listener.local_addr()?.port()));
     let index = ClientConfig::new(testbed.index_url().unwrap_or_default()).routing_timeout(STEP_TIMEOUT);
-    let options = PickerOptions {
-        pool: None,
-        tls: None,
-        tokenize_timeout: STEP_TIMEOUT,
-        fallbacks: 0,
-        sheddable: Vec::new(),
-        test_headers: false,
-        drain_delay: Duration::ZERO,
-    };
+    let options =
+        PickerOptions { tokenize_timeout: STEP_TIMEOUT, explain_headers: true, ..PickerOptions::default() };
     let picker = picker::serve(Client::connect(index)?, options, listener, admin, std::future::pending());
     let mut envoy = Command::new(envoy)
         .args([

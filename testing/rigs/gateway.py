@@ -48,7 +48,7 @@ class Picker:
     def __init__(self, pool, index_port, *flags):
         self.port, self.admin, self.tls = next(ports), next(ports), "--plaintext" not in flags
         self.log = Path(f"{self.port}.log")
-        self.process = start(KVINDEX, "picker", "serve", "--inference-pool", "pool", "--server", f"127.0.0.1:{index_port}",
+        self.process = start(KVINDEX, "picker", "serve", "--explain-headers", "--inference-pool", "pool", "--server", f"127.0.0.1:{index_port}",
                              "--listen", f"127.0.0.1:{self.port}", "--admin-listen", f"127.0.0.1:{self.admin}", *flags,
                              env=dict(os.environ, KUBECONFIG=pool.kubeconfig), stderr=self.log.open("w"))
         self.wait("endpoints", len(pool.engines))

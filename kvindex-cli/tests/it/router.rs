@@ -1,4 +1,4 @@
-//! The router as a process, and its shutdown on SIGTERM.
+//! The router as a process: its index, and its shutdown on SIGTERM.
 
 use kvindex_gateway::engine::EngineOptions;
 use kvindex_gateway::testbed::{EngineSpec, Reply, Testbed, post};
@@ -19,17 +19,12 @@ struct Program {
 
 impl Program {
     fn start(stage: &Testbed, drain: &str) -> Self {
+        Self::with_index(&stage.index_url().unwrap(), drain)
+    }
+
+    fn with_index(index: &str, drain: &str) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvindex"));
-        command.args([
-            "router",
-            "serve",
-            "--listen",
-            "127.0.0.1:0",
-            "--index",
-            &stage.index_url().unwrap(),
-            "--drain",
-            drain,
-        ]);
+        command.args(["router", "serve", "--listen", "127.0.0.1:0", "--index", index, "--drain", drain]);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
@@ -91,6 +86,13 @@ impl Drop for Program {
 async fn stage() -> Testbed {
     let options = EngineOptions { step: Duration::from_millis(100), ..EngineOptions::default() };
     Testbed::start(&ONE_AND_TWO[..1], options).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_node_of_a_list_is_enough() {
+    let (stage, dead) = (stage().await, kvindex_recording::ReservedPort::new().unwrap());
+    let index = format!("{},{}", dead.address(), stage.index_url().unwrap());
+    Program::with_index(&index, "1").is_up(&stage).await;
 }
 
 /// Regression test: SIGTERM, which Kubernetes sends to stop a pod, cut every response.

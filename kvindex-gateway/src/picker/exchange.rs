@@ -4,6 +4,7 @@
 //! those of the response return at once. Source: the endpoint picker protocol of the Gateway API Inference Extension.
 
 use bytes::Bytes;
+use prost::Message;
 use prost_types::value::Kind;
 use prost_types::{Struct, Value};
 use std::collections::VecDeque;
@@ -12,7 +13,7 @@ use super::wire::processing_request::Request as Incoming;
 use super::wire::processing_response::Response as Outgoing;
 use super::wire::{self, ProcessingRequest, ProcessingResponse};
 use crate::headers::{DESTINATION, is_reserved};
-use crate::request::{MAX_BODY, error_body};
+use crate::request::{MAX_BODY, body_too_large, error_body};
 
 /// Values of Envoy's `BodySendMode`.
 const NONE: i32 = 0;
@@ -23,6 +24,9 @@ const OVERWRITE_IF_EXISTS_OR_ADD: i32 = 2;
 const MAX_PIECE: usize = 62_000;
 /// Added to the size of each piece, for the memory that it takes besides its bytes.
 const PIECE_OVERHEAD: usize = 64;
+/// The same for a header, and for a message in the output, whose queue may be twice as large as needed.
+const HEADER_OVERHEAD: usize = 2 * size_of::<wire::HeaderValue>();
+const MESSAGE_OVERHEAD: usize = 2 * size_of::<ProcessingResponse>();
 
 /// Header names with their values.
 pub(super) type HeaderList = Vec<(&'static str, String)>;
@@ -35,7 +39,7 @@ pub(super) enum ExchangeEvent {
     /// The request cannot be handled. Call [`Exchange::refuse`].
     Invalid(PickRefusal),
     /// The response has begun. Call [`Exchange::respond`].
-    Response { is_success: bool, served: Option<String> },
+    Response { status: u16, served: Option<String> },
     /// A piece of the response has passed.
     ResponsePiece(Bytes),
 }
@@ -53,6 +57,10 @@ impl PickRefusal {
     pub(super) fn new(status: u16, reason: &'static str, message: impl Into<String>) -> Self {
         Self { status, reason, message: message.into() }
     }
+
+    pub(super) fn body_too_large() -> Self {
+        Self::new(413, "body_too_large", body_too_large())
+    }
 }
 
 /// A client's request, as far as it has arrived.
@@ -64,12 +72,20 @@ pub(super) struct GatewayRequest {
     pieces: Vec<Bytes>,
     /// Memory of the pieces.
     pub(super) bytes: usize,
+    /// Memory of the headers, and of the subset.
+    header_bytes: usize,
+    subset_bytes: usize,
     has_trailers: bool,
 }
 
 impl GatewayRequest {
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         header(&self.headers, name)
+    }
+
+    /// Returns all values of a header.
+    pub(super) fn header_values(&self, name: &'static str) -> impl Iterator<Item = &Bytes> {
+        header_values(&self.headers, name)
     }
 
     /// Returns the body in one piece, for parsing.
@@ -86,6 +102,8 @@ pub(super) struct Exchange {
     pub(super) request: GatewayRequest,
     /// Messages for the gateway.
     pub(super) output: VecDeque<ProcessingResponse>,
+    /// Memory of all output since [`Exchange::release_output`]. Pieces of one body are freed together.
+    output_bytes: usize,
     request_has_ended: bool,
     /// Whether the picker will hear nothing more of the response.
     pub(super) response_has_ended: bool,
@@ -96,6 +114,21 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
+    /// Returns the memory of the request and the output.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.request.bytes + self.request.header_bytes + self.request.subset_bytes + self.output_bytes
+    }
+
+    /// Returns true from new output until [`Exchange::release_output`].
+    pub(super) fn has_output(&self) -> bool {
+        self.output_bytes > 0
+    }
+
+    /// Frees the queue. Call it when all output has been passed on.
+    pub(super) fn release_output(&mut self) {
+        (self.output, self.output_bytes) = (VecDeque::new(), 0);
+    }
+
     pub(super) fn receive(&mut self, message: ProcessingRequest) -> Option<ExchangeEvent> {
         let metadata = |namespace: &str, key: &str| {
             message.metadata_context.as_ref()?.filter_metadata.get(namespace)?.fields.get(key).map(strings)
@@ -110,10 +143,18 @@ impl Exchange {
                 return Some(ExchangeEvent::Invalid(PickRefusal::new(500, "gateway_mode", message)));
             }
         }
+        if let Some(
+            Incoming::ResponseHeaders(_) | Incoming::ResponseBody(_) | Incoming::ResponseTrailers(_),
+        ) = message.request
+        {
+            // The gateway may answer by itself before the request is complete.
+            (self.request, self.request_has_ended) = (GatewayRequest::default(), true);
+        }
         let request = &mut self.request;
         if !self.request_has_ended
             && let Some(subset) = metadata("envoy.lb.subset_hint", "x-gateway-destination-endpoint-subset")
         {
+            request.subset_bytes = subset.iter().map(|name| name.len() + PIECE_OVERHEAD).sum();
             request.subset = Some(subset);
         }
         self.request_has_ended = match message.request? {
@@ -125,14 +166,15 @@ impl Exchange {
             }
             Incoming::ResponseBody(_) if self.response_has_ended => return None,
             Incoming::RequestHeaders(headers) => {
+                let count = headers.headers.as_ref().map_or(0, |map| map.headers.len());
+                request.header_bytes = headers.encoded_len() + count * HEADER_OVERHEAD;
                 request.headers = headers;
                 request.headers.end_of_stream
             }
             Incoming::RequestBody(piece) => {
                 request.bytes += piece.body.len() + PIECE_OVERHEAD;
                 if request.bytes > MAX_BODY {
-                    let message = format!("the body exceeds the limit of {MAX_BODY} bytes");
-                    return Some(ExchangeEvent::Invalid(PickRefusal::new(413, "body_too_large", message)));
+                    return Some(ExchangeEvent::Invalid(PickRefusal::body_too_large()));
                 }
                 request.pieces.extend(Some(piece.body).filter(|body| !body.is_empty()));
                 piece.end_of_stream
@@ -143,10 +185,10 @@ impl Exchange {
             }
             Incoming::ResponseHeaders(headers) => {
                 self.response_has_ended = headers.end_of_stream || self.skips_response_body;
-                let is_success = header(&headers, ":status").is_some_and(|status| status.starts_with('2'));
+                let status = header(&headers, ":status").and_then(|status| status.parse().ok()).unwrap_or(0);
                 let served = metadata("envoy.lb", "x-gateway-destination-endpoint-served")
                     .and_then(|mut list| list.pop());
-                return Some(ExchangeEvent::Response { is_success, served });
+                return Some(ExchangeEvent::Response { status, served });
             }
             Incoming::ResponseBody(piece) => {
                 self.response_has_ended = piece.end_of_stream;
@@ -180,8 +222,7 @@ impl Exchange {
         let metadata =
             object("envoy.lb", Kind::StructValue(object(DESTINATION, Kind::StringValue(destination.into()))));
         let response = Outgoing::RequestHeaders(headers_response(headers, removed));
-        self.output
-            .push_back(ProcessingResponse { response: Some(response), dynamic_metadata: Some(metadata) });
+        self.push(ProcessingResponse { response: Some(response), dynamic_metadata: Some(metadata) });
         if let Some(body) = body {
             request.pieces = vec![body];
         }
@@ -236,14 +277,23 @@ impl Exchange {
     }
 
     fn send(&mut self, response: Outgoing) {
-        self.output.push_back(ProcessingResponse { response: Some(response), dynamic_metadata: None });
+        self.push(ProcessingResponse { response: Some(response), dynamic_metadata: None });
+    }
+
+    fn push(&mut self, message: ProcessingResponse) {
+        self.output_bytes += message.encoded_len() + MESSAGE_OVERHEAD;
+        self.output.push_back(message);
     }
 }
 
+fn header_values<'a>(headers: &'a wire::HttpHeaders, name: &str) -> impl Iterator<Item = &'a Bytes> {
+    let all = headers.headers.iter().flat_map(|map| &map.headers);
+    let named = all.filter(move |header| header.key.eq_ignore_ascii_case(name));
+    named.map(|header| if header.raw_value.is_empty() { &header.value } else { &header.raw_value })
+}
+
 fn header<'a>(headers: &'a wire::HttpHeaders, name: &str) -> Option<&'a str> {
-    let header =
-        headers.headers.as_ref()?.headers.iter().find(|header| header.key.eq_ignore_ascii_case(name))?;
-    std::str::from_utf8(if header.raw_value.is_empty() { &header.value } else { &header.raw_value }).ok()
+    std::str::from_utf8(header_values(headers, name).next()?).ok()
 }
 
 /// Reads a list of strings, or one string with commas.

@@ -5,13 +5,15 @@
 
 mod exchange;
 mod inference_pool;
+mod messages;
 mod pick;
 mod scrape;
 mod service;
 mod status;
+mod tls;
 
 #[allow(clippy::all, clippy::semicolon_if_nothing_returned, unreachable_pub)]
-mod wire {
+pub(crate) mod wire {
     tonic::include_proto!("envoy.service.ext_proc.v3");
 }
 
@@ -19,27 +21,36 @@ use anyhow::Context;
 use axum::Extension;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Html;
-use axum::routing::get;
+use axum::routing::{get, post};
 use kvindex_client::Client;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinSet;
-use tonic::transport::server::TcpIncoming;
-use tonic::transport::{Identity, Server, ServerTlsConfig};
 use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::{Health, HealthServer};
+use tonic_health::server::HealthReporter;
 
-use crate::request::MAX_BODY;
+use crate::address::AddressForm;
+use crate::budget::{Budget, MAX_HELD_BYTES};
 use crate::route::Scheduler;
+use crate::server::Server;
+use crate::supervisor::Supervisor;
+use crate::tokens::TOKENIZE_TIMEOUT;
 pub use scrape::SCRAPE_INTERVAL;
+pub(crate) use service::PROCESS_PATH;
+use service::SERVICE_NAME;
 use status::PickerStatus;
-use wire::external_processor_server::{ExternalProcessorServer, SERVICE_NAME};
+pub use tls::TlsIdentity;
 
 /// Names under which the gRPC health service reports readiness. `liveness` is always `SERVING`.
 const READINESS: [&str; 3] = ["", "readiness", SERVICE_NAME];
+
+/// Maximum size of a health check's request, which has only one of those names.
+const MAX_HEALTH_BYTES: usize = 1024;
+/// Budget of the admin port. It is separate, so that a full budget for requests does not affect probes.
+const ADMIN_BYTES: usize = 16 << 20;
 
 /// Options of a picker.
 #[derive(Debug, Clone)]
@@ -47,7 +58,7 @@ pub struct PickerOptions {
     /// The `InferencePool`, as `NAME` or `NAMESPACE/NAME`. `None`: all workers of the index that have an address.
     pub pool: Option<String>,
     /// Certificate and key for the gateway's connections; `None` for plain text.
-    pub tls: Option<Identity>,
+    pub tls: Option<TlsIdentity>,
     /// Time for which a request waits for its token ids.
     pub tokenize_timeout: Duration,
     /// Number of further addresses in a pick. Some gateways accept none.
@@ -58,33 +69,44 @@ pub struct PickerOptions {
     pub test_headers: bool,
     /// Time that gateways need to notice that a picker is not ready.
     pub drain_delay: Duration,
+    /// Whether a request may ask for headers that explain its pick. They show engines' addresses and cached prefixes.
+    pub explain_headers: bool,
+    /// Memory for connections, requests and unread responses.
+    pub max_held_bytes: usize,
+}
+
+impl Default for PickerOptions {
+    fn default() -> Self {
+        Self {
+            pool: None,
+            tls: None,
+            tokenize_timeout: TOKENIZE_TIMEOUT,
+            fallbacks: 0,
+            sheddable: Vec::new(),
+            test_headers: false,
+            drain_delay: Duration::ZERO,
+            explain_headers: false,
+            max_held_bytes: MAX_HELD_BYTES,
+        }
+    }
 }
 
 #[derive(Debug)]
-struct Picker {
+pub(crate) struct Picker {
     options: PickerOptions,
-    scheduler: Scheduler,
+    pub(crate) scheduler: Scheduler,
     status: PickerStatus,
     /// Each stream holds a receiver.
     open_streams: Mutex<watch::Sender<()>>,
-    /// Bytes of the request bodies in memory.
-    held_bytes: AtomicUsize,
-}
-
-/// Creates a certificate for gateways that use TLS without checking the picker's identity.
-///
-/// # Errors
-/// If no key can be generated.
-pub fn self_signed() -> anyhow::Result<Identity> {
-    let made = rcgen::generate_simple_self_signed(["kvindex-picker".to_owned()])?;
-    Ok(Identity::from_pem(made.cert.pem(), made.signing_key.serialize_pem()))
+    pub(crate) budget: Arc<Budget>,
 }
 
 /// Serves gateways on `listener`, and health, metrics and the status page on `admin`. After `shutdown` has resolved, it
 /// returns when the last response has ended.
 ///
 /// # Errors
-/// If the certificate is invalid, or a pool is given and no Kubernetes API server is configured.
+/// If the certificate is invalid, a pool is given and no Kubernetes API server is configured, or a background task
+/// fails.
 pub async fn serve(
     client: Client,
     options: PickerOptions,
@@ -92,88 +114,86 @@ pub async fn serve(
     admin: TcpListener,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    // A gateway resets a stream whenever a client leaves. By default, 20 such resets at once close the connection.
-    let mut server = Server::builder()
-        .max_frame_size(1 << 20)
-        .initial_connection_window_size(64 << 20)
-        .http2_max_pending_accept_reset_streams(Some(65_536));
-    if let Some(identity) = options.tls.clone() {
-        server = server
-            .tls_config(ServerTlsConfig::new().identity(identity))
-            .context("invalid certificate or key")?;
-    }
-    let scheduler = Scheduler::new(client, options.tokenize_timeout);
-    let picker = Arc::new(Picker {
-        options,
-        scheduler,
-        status: PickerStatus::new(),
-        open_streams: Mutex::default(),
-        held_bytes: AtomicUsize::new(0),
-    });
-    let (health, health_service) = tonic_health::server::health_reporter();
-    health.set_service_status("liveness", ServingStatus::Serving).await;
-    let set_readiness = async |status| {
-        for name in READINESS {
-            health.set_service_status(name, status).await;
-        }
-    };
-    set_readiness(ServingStatus::NotServing).await;
-    let synced = Arc::new(Notify::new());
-    let mut tasks = picker.follow_engines(Arc::clone(&synced)).await?;
-    let admin_routes = tonic::service::Routes::new(health_service.clone())
-        .into_axum_router()
-        .route("/", get(page))
-        .route("/metrics", get(metrics))
-        .layer(Extension(Arc::clone(&picker)));
-    tasks.spawn(async { drop(axum::serve(admin, admin_routes).await) });
-    let lifetime = async {
-        let become_ready = async {
-            synced.notified().await;
-            set_readiness(ServingStatus::Serving).await;
-            std::future::pending::<()>().await;
-        };
-        tokio::select! {
-            () = become_ready => {}
-            () = shutdown => {}
-        }
-        set_readiness(ServingStatus::NotServing).await;
-        picker.drain().await;
-    };
-    let service = ExternalProcessorServer::new(Arc::clone(&picker)).max_decoding_message_size(MAX_BODY);
-    let incoming =
-        TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(Duration::from_secs(30)));
-    Ok(server
-        .add_service(service)
-        .add_service(health_service)
-        .serve_with_incoming_shutdown(incoming, lifetime)
-        .await?)
+    Picker::new(client, options).serve(listener, admin, shutdown).await
 }
 
 impl Picker {
+    pub(crate) fn new(client: Client, options: PickerOptions) -> Arc<Self> {
+        // With a pool, the addresses come from its pods.
+        let form = if options.pool.is_some() { AddressForm::HostPort } else { AddressForm::IpPort };
+        Arc::new(Self {
+            scheduler: Scheduler::new(client, options.tokenize_timeout, form),
+            status: PickerStatus::new(),
+            open_streams: Mutex::default(),
+            budget: Budget::new(options.max_held_bytes),
+            options,
+        })
+    }
+
+    /// See [`serve`].
+    pub(crate) async fn serve(
+        self: Arc<Self>,
+        listener: TcpListener,
+        admin: TcpListener,
+        shutdown: impl Future<Output = ()>,
+    ) -> anyhow::Result<()> {
+        let tls = self.options.tls.as_ref().map(TlsIdentity::acceptor).transpose()?;
+        let (health, health_service) = tonic_health::server::health_reporter();
+        health.set_service_status("liveness", ServingStatus::Serving).await;
+        set_readiness(&health, ServingStatus::NotServing).await;
+        let synced = Arc::new(Notify::new());
+        let mut supervisor = self.follow_engines(Arc::clone(&synced)).await?;
+        let (routes, admin_routes) = self.routes(health_service);
+        let admin_server = Server { routes: admin_routes, tls: None, budget: Budget::new(ADMIN_BYTES) };
+        supervisor.spawn("admin port", admin_server.serve(admin, std::future::pending()));
+        let lifetime = async {
+            let become_ready = async {
+                synced.notified().await;
+                set_readiness(&health, ServingStatus::Serving).await;
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                () = become_ready => {}
+                () = shutdown => {}
+            }
+            set_readiness(&health, ServingStatus::NotServing).await;
+            self.drain().await;
+        };
+        let server = Server { routes, tls, budget: Arc::clone(&self.budget) };
+        supervisor.run(&self.scheduler.client, server.serve(listener, lifetime)).await
+    }
+
+    /// Returns the routes for gateways, and those of the admin port.
+    fn routes(self: &Arc<Self>, health: HealthServer<impl Health>) -> (axum::Router, axum::Router) {
+        let health = health.max_decoding_message_size(MAX_HEALTH_BYTES);
+        let health = tonic::service::Routes::new(health).into_axum_router();
+        let gateway = health.clone().route(PROCESS_PATH, post(service::process));
+        let admin = health.route("/", get(page)).route("/metrics", get(metrics));
+        (gateway.layer(Extension(Arc::clone(self))), admin.layer(Extension(Arc::clone(self))))
+    }
+
     /// Starts the tasks that keep the fleet current. Notifies `synced` once the engines are known.
-    async fn follow_engines(&self, synced: Arc<Notify>) -> anyhow::Result<JoinSet<()>> {
-        let (mut tasks, fleet) = (JoinSet::new(), Arc::clone(&self.scheduler.fleet));
+    async fn follow_engines(&self, synced: Arc<Notify>) -> anyhow::Result<Supervisor> {
+        let (mut supervisor, fleet) = (Supervisor::default(), &self.scheduler.fleet);
         if let Some(pool) = self.options.pool.clone() {
             let kube = kube::Client::try_default()
                 .await
                 .context("no Kubernetes API server is configured; set KUBECONFIG")?;
             fleet.set_pods(Vec::new());
+            supervisor.spawn("worker list", Arc::clone(fleet).refresh_loop(|| {}));
+            let fleet = Arc::clone(fleet);
             let update = move |pods| {
                 fleet.set_pods(pods);
                 synced.notify_one();
             };
-            tasks.spawn(async move { inference_pool::watch(kube, &pool, update).await });
-        } else {
-            tasks.spawn(async move {
-                while fleet.refresh().await.is_err() {
-                    tokio::time::sleep(Duration::from_secs(1)).await;
-                }
-                synced.notify_one();
+            supervisor.spawn("InferencePool watch", async move {
+                inference_pool::watch(kube, &pool, update).await
             });
+        } else {
+            supervisor.spawn("worker list", Arc::clone(fleet).refresh_loop(move || synced.notify_one()));
         }
-        tasks.spawn(Arc::clone(&self.scheduler.fleet).refresh_loop());
-        tasks.spawn(scrape::scrape_loop(Arc::clone(&self.scheduler.fleet)));
-        Ok(tasks)
+        supervisor.spawn("engine metrics", scrape::scrape_loop(Arc::clone(fleet)));
+        Ok(supervisor)
     }
 
     /// Keeps serving until gateways know that the picker is not ready, and the responses begun until then have ended.
@@ -186,12 +206,18 @@ impl Picker {
     }
 }
 
+async fn set_readiness(health: &HealthReporter, status: ServingStatus) {
+    for name in READINESS {
+        health.set_service_status(name, status).await;
+    }
+}
+
 async fn page(Extension(picker): Extension<Arc<Picker>>) -> Html<String> {
     Html(picker.status.page(picker.scheduler.fleet.all()))
 }
 
 async fn metrics(Extension(picker): Extension<Arc<Picker>>) -> impl axum::response::IntoResponse {
     let open_streams = picker.open_streams.lock().receiver_count();
-    let text = picker.status.metrics(&picker.scheduler.fleet.all(), open_streams);
+    let text = picker.status.metrics(&picker.scheduler.fleet.all(), open_streams, picker.budget.held_bytes());
     ([(CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
 }

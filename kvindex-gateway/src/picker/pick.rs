@@ -1,14 +1,17 @@
 //! Picks the endpoint for one request, and follows the request until its response has ended.
 
+use axum::http::{HeaderMap, HeaderValue};
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::Picker;
 use super::exchange::{Exchange, GatewayRequest, HeaderList, PickRefusal};
 use super::status::PickRecord;
+use crate::caller::CREDENTIAL_HEADERS;
 use crate::choose::EngineRole;
 use crate::fleet::{Backend, LoadGuard};
 use crate::headers::{DECODE, LLMD_PREFILL, MATCHED, PREFILL, RANK, UNKNOWN, WORKER};
+use crate::large_work;
 use crate::request::RequestBody;
 use crate::route::{MatchedPrompt, Route, RoutedGuard};
 use crate::usage::UsageReporter;
@@ -17,7 +20,7 @@ use crate::usage::UsageReporter;
 const BUSY_QUEUE: u64 = 5;
 /// Headers that name a request's `InferenceObjective`.
 const OBJECTIVE: [&str; 2] = ["x-llm-d-inference-objective", "x-gateway-inference-objective"];
-/// Request header that asks for the reasons of the pick.
+/// Request header that asks for the reasons of the pick, if [`PickerOptions::explain_headers`](super::PickerOptions) allows it.
 const EXPLAIN: &str = "x-kvindex-explain";
 /// Headers of the Gateway API's conformance tests.
 const TEST_SELECTION: &str = "test-epp-endpoint-selection";
@@ -50,16 +53,10 @@ impl Picker {
     pub(super) async fn pick(&self, exchange: &mut Exchange) -> Result<OpenPick, PickRefusal> {
         let (began, request, scheduler) = (Instant::now(), &exchange.request, &self.scheduler);
         let has_prompt = has_prompt(request);
-        let mut body = json_body(request, has_prompt)?;
+        let mut body = large_work::run(request.bytes, || json_body(request, has_prompt)).await?;
         let matched = match body.as_ref().filter(|_| has_prompt) {
             Some(body) => {
-                scheduler
-                    .match_prompt(
-                        body,
-                        request.header("authorization").map(str::as_bytes),
-                        &self.candidates(request)?,
-                    )
-                    .await
+                scheduler.match_prompt(body, credentials(request), &self.candidates(request)?).await
             }
             None => MatchedPrompt::default(),
         };
@@ -81,8 +78,8 @@ impl Picker {
             self.status.record_report();
         }
         let record = PickRecord::new(&matched, &route, began.elapsed());
-        let explanation =
-            if request.header(EXPLAIN).is_some() { explanation(&route, &record) } else { Vec::new() };
+        let explains = self.options.explain_headers && request.header(EXPLAIN).is_some();
+        let explanation = if explains { explanation(&route, &record) } else { Vec::new() };
         self.status.record_pick(record, &destinations[0], request.header("x-request-id"));
         exchange.forward(
             &destinations.join(","),
@@ -136,14 +133,14 @@ impl Picker {
     }
 
     /// Compares the endpoint that served a request with the pick. Returns the headers to add to the response.
-    pub(super) fn on_response(
-        &self,
-        pick: &mut OpenPick,
-        is_success: bool,
-        served: Option<String>,
-    ) -> HeaderList {
-        let routed = pick.routed.take();
+    pub(super) fn on_response(&self, pick: &mut OpenPick, status: u16, served: Option<String>) -> HeaderList {
+        let routed = pick.routed.take().and_then(|routed| self.scheduler.check_response(routed, status));
         self.status.record_served(&pick.destinations, served.as_ref());
+        let Some(routed) = routed else {
+            // A refused request is no load, and its client learns nothing about the pick.
+            (pick.load, pick.prefill_load) = (None, None);
+            return Vec::new();
+        };
         if let Some(other) = served.as_ref().filter(|served| **served != pick.destinations[0]) {
             pick.load = self
                 .scheduler
@@ -152,8 +149,8 @@ impl Picker {
                 .iter()
                 .find(|engine| engine.address == *other)
                 .map(|engine| engine.add_request(0, None));
-        } else if let Some(routed) = routed.filter(|_| is_success) {
-            pick.reporter = routed.confirm();
+        } else {
+            pick.reporter = self.scheduler.confirm(routed);
         }
         let mut headers = std::mem::take(&mut pick.explanation);
         headers.extend(served.filter(|_| self.options.test_headers).map(|served| (TEST_SERVED, served)));
@@ -168,6 +165,16 @@ fn are_busy(engines: &[Arc<Backend>]) -> bool {
             engines.iter().filter(|engine| engine.role != other_role).map(|engine| engine.waiting_requests());
         queues.min() >= Some(BUSY_QUEUE)
     })
+}
+
+fn credentials(request: &GatewayRequest) -> HeaderMap {
+    let mut credentials = HeaderMap::new();
+    for name in CREDENTIAL_HEADERS {
+        for value in request.header_values(name).filter_map(|value| HeaderValue::from_bytes(value).ok()) {
+            credentials.append(name, value);
+        }
+    }
+    credentials
 }
 
 fn has_prompt(request: &GatewayRequest) -> bool {

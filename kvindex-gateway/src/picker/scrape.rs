@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::{JoinError, JoinSet};
 
 use crate::fleet::Fleet;
 use crate::forward::Forwarder;
@@ -18,7 +19,13 @@ const RUNNING: [&str; 2] = ["vllm:num_requests_running", "sglang:num_running_req
 /// Scrapes all engines without end. An engine without metrics has only the load that this replica has sent.
 pub(super) async fn scrape_loop(fleet: Arc<Fleet>) {
     let forward = Forwarder::new(SCRAPE_INTERVAL);
+    let mut scrapes = JoinSet::new();
     loop {
+        while let Some(ended) = scrapes.try_join_next() {
+            if let Err(Ok(panic)) = ended.map_err(JoinError::try_into_panic) {
+                std::panic::resume_unwind(panic);
+            }
+        }
         let (mut engines, began) = (fleet.all(), tokio::time::Instant::now());
         engines.sort_by(|one, other| one.address.cmp(&other.address));
         // Spread over the interval, so that no burst delays a pick.
@@ -26,9 +33,9 @@ pub(super) async fn scrape_loop(fleet: Arc<Fleet>) {
         for (i, engine) in (0..).zip(engines) {
             tokio::time::sleep_until(began + pause * i).await;
             let forward = forward.clone();
-            tokio::spawn(async move {
+            scrapes.spawn(async move {
                 // An overloaded engine answers late. It keeps its last numbers.
-                if let Some(page) = forward.get(&engine, "/metrics", MAX_BYTES).await {
+                if let Some((_, page)) = forward.get(&engine, "/metrics", MAX_BYTES).await {
                     let page = std::str::from_utf8(&page).unwrap_or_default();
                     engine.set_reported_load(sum(page, WAITING), sum(page, RUNNING));
                 }

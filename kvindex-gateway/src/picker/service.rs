@@ -1,104 +1,113 @@
 //! The `ext_proc` service: connects each gRPC stream to an [`Exchange`].
+//!
+//! A stream has a task that reads all the time, also while the gateway does not read. So its input counts in its lease,
+//! and never fills the flow-control window that all streams of the gateway's connection share.
 
-use futures_util::StreamExt;
-use futures_util::stream::{self, BoxStream};
+use axum::Extension;
+use axum::body::{Body, Bytes};
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::response::IntoResponse;
+use hyper::body::Frame;
+use std::convert::Infallible;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use tokio::sync::watch;
-use tokio::time::{Duration, Instant, sleep_until};
-use tonic::{Request, Response, Status, Streaming};
+use std::task::{Context, Poll, ready};
+use tokio::sync::mpsc;
 
 use super::Picker;
 use super::exchange::{Exchange, ExchangeEvent, PickRefusal};
+use super::messages::{self, MessageReader};
 use super::pick::OpenPick;
-use super::wire::external_processor_server::ExternalProcessor;
-use super::wire::{ProcessingRequest, ProcessingResponse};
+use super::wire::ProcessingRequest;
+use crate::budget::Lease;
 
-/// Limit on the bodies of all requests that have not been sent back yet. Small bodies may use twice as much, so
-/// that slow uploads cannot stop all requests.
-const MAX_HELD_BYTES: usize = 256 << 20;
-const SMALL_BODY_BYTES: usize = 256 << 10;
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Name of the gRPC service.
+pub(super) const SERVICE_NAME: &str = "envoy.service.ext_proc.v3.ExternalProcessor";
+/// Path of its only method, which has one stream for each HTTP request.
+pub(crate) const PROCESS_PATH: &str = "/envoy.service.ext_proc.v3.ExternalProcessor/Process";
+/// Messages are sent together up to this size.
+const BATCH_BYTES: usize = 32 << 10;
 
-#[tonic::async_trait]
-impl ExternalProcessor for Arc<Picker> {
-    type ProcessStream = BoxStream<'static, Result<ProcessingResponse, Status>>;
-
-    async fn process(
-        &self,
-        input: Request<Streaming<ProcessingRequest>>,
-    ) -> Result<Response<Self::ProcessStream>, Status> {
-        let _open = self.open_streams.lock().subscribe();
-        let stream = Box::new(GatewayStream {
-            picker: Arc::clone(self),
-            input: input.into_inner(),
-            exchange: Exchange::default(),
-            pick: None,
-            held_bytes: 0,
-            upload_deadline: Instant::now() + UPLOAD_TIMEOUT,
-            _open,
-        });
-        // No task of its own: when the client leaves, the gateway resets the stream, and that drops the pick.
-        let output =
-            stream::unfold(stream, |mut stream| async { Some((stream.next().await.transpose()?, stream)) });
-        Ok(Response::new(output.boxed()))
-    }
+pub(super) async fn process(
+    Extension(picker): Extension<Arc<Picker>>,
+    Extension(lease): Extension<Arc<Lease>>,
+    body: Body,
+) -> impl IntoResponse {
+    let (sender, batches) = mpsc::channel(1);
+    let open = picker.open_streams.lock().subscribe();
+    let mut stream = GatewayStream {
+        picker,
+        lease: Arc::clone(&lease),
+        input: MessageReader::new(body),
+        exchange: Exchange::default(),
+        pick: None,
+    };
+    tokio::spawn(async move {
+        // When the client leaves, the gateway resets the stream. That closes the channel, and drops the pick.
+        tokio::select! {
+            biased;
+            () = sender.closed() => {}
+            () = stream.run(&sender) => {}
+        }
+        if let Some(end) = stream.lease.end() {
+            stream.picker.status.count_refusal(end.reason());
+        }
+        drop((stream, open));
+    });
+    ([(CONTENT_TYPE, "application/grpc")], Body::new(Replies { batches: Some(batches), lease }))
 }
 
 struct GatewayStream {
     picker: Arc<Picker>,
-    input: Streaming<ProcessingRequest>,
+    lease: Arc<Lease>,
+    input: MessageReader,
     exchange: Exchange,
     pick: Option<OpenPick>,
-    /// This stream's part of [`Picker::held_bytes`].
-    held_bytes: usize,
-    upload_deadline: Instant,
-    _open: watch::Receiver<()>,
 }
 
 impl GatewayStream {
-    /// Returns the next message for the gateway.
-    async fn next(&mut self) -> Result<Option<ProcessingResponse>, Status> {
-        while self.exchange.output.is_empty() && !self.exchange.may_close {
-            self.hold(self.exchange.request.bytes);
-            let handled = tokio::select! {
-                biased;
-                message = self.input.message() => match message? {
-                    Some(message) => self.handle(message).await,
-                    None => break,
-                },
-                () = sleep_until(self.upload_deadline), if self.held_bytes > 0 => {
-                    Err(PickRefusal::new(408, "slow_upload", format!("the body did not arrive within {UPLOAD_TIMEOUT:?}")))
-                }
-            };
-            if let Err(refusal) = handled {
+    async fn run(&mut self, batches: &mpsc::Sender<Bytes>) {
+        loop {
+            if let Err(refusal) = self.handle_messages().await {
                 self.picker.status.record_refusal(&refusal);
                 self.exchange.refuse(&refusal);
             }
+            self.update_lease();
+            let has_output = self.exchange.has_output();
+            if !has_output && (self.exchange.may_close || self.input.has_ended()) {
+                return;
+            }
+            tokio::select! {
+                biased;
+                Ok(permit) = batches.reserve(), if has_output => match next_batch(&mut self.exchange) {
+                    Some(batch) => permit.send(batch),
+                    // The channel is empty, so the last batch has passed too.
+                    None => self.exchange.release_output(),
+                },
+                () = self.input.read() => {}
+            }
         }
-        Ok(self.exchange.output.pop_front())
+    }
+
+    async fn handle_messages(&mut self) -> Result<(), PickRefusal> {
+        while !self.exchange.may_close
+            && let Some(message) = self.input.next_message()?
+        {
+            self.handle(message).await?;
+            self.update_lease();
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok(())
     }
 
     async fn handle(&mut self, message: ProcessingRequest) -> Result<(), PickRefusal> {
-        let event = self.exchange.receive(message);
-        self.hold(self.exchange.request.bytes);
-        let limit = MAX_HELD_BYTES * if self.held_bytes > SMALL_BODY_BYTES { 1 } else { 2 };
-        if self.held_bytes > 0 && self.picker.held_bytes.load(Ordering::Relaxed) > limit {
-            return Err(PickRefusal::new(
-                429,
-                "picker_memory",
-                "the endpoint picker holds too many large requests; retry later",
-            ));
-        }
-        match event {
+        match self.exchange.receive(message) {
             None => {}
             Some(ExchangeEvent::Invalid(refusal)) => return Err(refusal),
-            Some(ExchangeEvent::Request) => {
-                self.pick = Some(Box::pin(self.picker.pick(&mut self.exchange)).await?);
-            }
-            Some(ExchangeEvent::Response { is_success, served }) => {
-                let headers =
-                    self.pick.as_mut().map(|pick| self.picker.on_response(pick, is_success, served));
+            Some(ExchangeEvent::Request) => self.pick = Some(Box::pin(self.pick_endpoint()).await?),
+            Some(ExchangeEvent::Response { status, served }) => {
+                let headers = self.pick.as_mut().map(|pick| self.picker.on_response(pick, status, served));
                 self.exchange.respond(headers.unwrap_or_default());
             }
             Some(ExchangeEvent::ResponsePiece(piece)) => {
@@ -111,16 +120,66 @@ impl GatewayStream {
         Ok(())
     }
 
-    fn hold(&mut self, bytes: usize) {
-        let before = std::mem::replace(&mut self.held_bytes, bytes);
-        if bytes != before {
-            self.picker.held_bytes.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+    async fn pick_endpoint(&mut self) -> Result<OpenPick, PickRefusal> {
+        // A pick parses a copy of the body.
+        let held_bytes = 2 * self.exchange.held_bytes();
+        let keep_reading = async {
+            loop {
+                self.lease.hold(held_bytes + self.input.held_bytes());
+                self.input.read().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            never = keep_reading => never,
+            pick = self.picker.pick(&mut self.exchange) => pick,
         }
+    }
+
+    fn update_lease(&self) {
+        self.lease.hold(self.input.held_bytes() + self.exchange.held_bytes());
     }
 }
 
-impl Drop for GatewayStream {
-    fn drop(&mut self) {
-        self.hold(0);
+fn next_batch(exchange: &mut Exchange) -> Option<Bytes> {
+    let mut batch = Vec::new();
+    while batch.len() < BATCH_BYTES
+        && let Some(message) = exchange.output.pop_front()
+    {
+        messages::write(&message, &mut batch);
+    }
+    (!batch.is_empty()).then(|| batch.into())
+}
+
+/// The response of the gRPC call: the stream's messages, a refusal if its lease is ended, and the status.
+struct Replies {
+    /// `None` when only the status is left.
+    batches: Option<mpsc::Receiver<Bytes>>,
+    lease: Arc<Lease>,
+}
+
+impl hyper::body::Body for Replies {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let batch = match (self.lease.end(), &mut self.batches) {
+            (_, None) => None,
+            (None, Some(batches)) => ready!(batches.poll_recv(context)),
+            (Some(end), Some(_)) => {
+                self.batches = None;
+                let mut exchange = Exchange::default();
+                exchange.refuse(&PickRefusal::new(end.status(), end.reason(), end.message()));
+                next_batch(&mut exchange)
+            }
+        };
+        // hyper does not poll a body after its trailers.
+        let status = [(HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"))];
+        Poll::Ready(Some(
+            Ok(batch.map_or_else(|| Frame::trailers(HeaderMap::from_iter(status)), Frame::data)),
+        ))
     }
 }

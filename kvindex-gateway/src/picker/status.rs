@@ -124,7 +124,11 @@ impl PickerStatus {
 
     pub(super) fn record_refusal(&self, refusal: &PickRefusal) {
         tracing::info!(status = refusal.status, reason = refusal.reason, "refused");
-        self.refused.get_or_create(&[("reason", refusal.reason)]).inc();
+        self.count_refusal(refusal.reason);
+    }
+
+    pub(super) fn count_refusal(&self, reason: &'static str) {
+        self.refused.get_or_create(&[("reason", reason)]).inc();
     }
 
     pub(super) fn record_report(&self) {
@@ -150,7 +154,7 @@ impl PickerStatus {
     }
 
     /// Returns the metrics in the OpenMetrics text format.
-    pub(super) fn metrics(&self, engines: &[Arc<Backend>], open_streams: usize) -> String {
+    pub(super) fn metrics(&self, engines: &[Arc<Backend>], open_streams: usize, held_bytes: usize) -> String {
         let gauge = |value: u64| {
             let gauge: Gauge = Gauge::default();
             gauge.set(value.cast_signed());
@@ -195,6 +199,11 @@ impl PickerStatus {
             sum(Backend::waiting_requests),
         );
         registry.register("open_streams", "Open streams from gateways", gauge(open_streams as u64));
+        registry.register(
+            "held_bytes",
+            "Memory of connections and requests, up to --max-held",
+            gauge(held_bytes as u64),
+        );
         let mut text = String::new();
         // Writing to a string cannot fail.
         let _ = prometheus_client::encoding::text::encode(&mut text, &registry);

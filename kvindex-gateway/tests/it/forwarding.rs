@@ -6,6 +6,7 @@ use axum::{Json, Router};
 use kvindex_gateway::RouterOptions;
 use kvindex_gateway::engine::EngineOptions;
 use kvindex_gateway::testbed::Testbed;
+use kvindex_server::net::HostPort;
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -81,7 +82,11 @@ async fn client_cannot_select_engines_or_ranks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn proxy_receives_the_pair_chosen_by_the_router() {
     let (address, requests) = recording_server().await;
-    let how = RouterOptions { proxy: Some(address), ..RouterOptions::default() };
+    let how = RouterOptions {
+        proxy: HostPort::parse(&address).ok(),
+        explain_headers: true,
+        ..RouterOptions::default()
+    };
     let stage = Testbed::with_router(&GROUPS, EngineOptions::default(), how).await.unwrap();
     let reply =
         stage.post_with("/v1/chat/completions", &FORGED, &stage.chat(&story("Hans"), false)).await.unwrap();
@@ -136,7 +141,8 @@ async fn request_leaves_a_hanging_engine_after_the_timeout() {
     // The timeout applies to the working engine too. If a stall exceeds it, the status is 503.
     'attempts: for attempt in 1.. {
         let (address, held) = hangs().await;
-        let how = RouterOptions { answer_timeout: TIMEOUT, ..RouterOptions::default() };
+        let how =
+            RouterOptions { answer_timeout: TIMEOUT, explain_headers: true, ..RouterOptions::default() };
         let stage = Testbed::with_router(&ONE_AND_TWO[..1], EngineOptions::default(), how).await.unwrap();
         // Listed before the other engine, and so tried first.
         stage.add("hangs", &address).await.unwrap();

@@ -1,0 +1,114 @@
+//! Turns the registered addresses of workers into addresses that requests can be sent to.
+
+use futures_util::{StreamExt, stream};
+use kvindex_server::net::{Host, HostPort};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
+
+/// Time after which a host name is resolved again. Kubernetes DNS answers are valid for 5 to 30 s.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Time limit for a DNS lookup, and for a connection to one of its results.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of concurrent lookups. Each uses a thread.
+const MAX_LOOKUPS: usize = 16;
+
+/// The form of address that a sender needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AddressForm {
+    HostPort,
+    /// Envoy does not resolve the address of a pick.
+    IpPort,
+}
+
+/// The usable form of each registered address.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AddressTable {
+    entries: HashMap<String, CheckedAddress>,
+}
+
+#[derive(Debug, Clone)]
+struct CheckedAddress {
+    usable: Option<HostPort>,
+    at: Instant,
+}
+
+impl AddressTable {
+    /// Returns `None` if the address is invalid, or its name has never been resolved.
+    pub(crate) fn get(&self, registered: &str) -> Option<&HostPort> {
+        self.entries.get(registered)?.usable.as_ref()
+    }
+
+    /// Returns the table for these addresses. Logs each unusable one once.
+    pub(crate) async fn updated(&self, addresses: Vec<String>, form: AddressForm) -> Self {
+        let entry = |address: String| async move {
+            let checked = self.check(&address, form).await;
+            (address, checked)
+        };
+        Self { entries: stream::iter(addresses).map(entry).buffer_unordered(MAX_LOOKUPS).collect().await }
+    }
+
+    async fn check(&self, address: &str, form: AddressForm) -> CheckedAddress {
+        let known = self.entries.get(address);
+        if let Some(recent) = known.filter(|known| known.at.elapsed() < RESOLVE_INTERVAL) {
+            return recent.clone();
+        }
+        let usable = usable_address(address, form).await;
+        if let (Err(error), None) = (&usable, known) {
+            tracing::warn!(address, error, "a worker's address is not usable; it gets no requests");
+        }
+        // The last result stays in use while DNS fails.
+        CheckedAddress { usable: usable.ok().or_else(|| known?.usable.clone()), at: Instant::now() }
+    }
+}
+
+async fn usable_address(text: &str, form: AddressForm) -> Result<HostPort, String> {
+    let address = HostPort::parse(text).map_err(|error| format!("the address {error}"))?;
+    match (&address.host, form) {
+        (Host::Zoned(..), _) => Err("an address with an interface cannot be used in a URL".into()),
+        (Host::Name(name), AddressForm::IpPort) => resolve(name, address.port).await.map(HostPort::from),
+        _ => Ok(address),
+    }
+}
+
+/// Returns the address of a name. Of several, returns the first that accepts a connection: engines often listen on only
+/// one address family.
+async fn resolve(name: &str, port: u16) -> Result<SocketAddr, String> {
+    let found = timeout(TIMEOUT, lookup_host((name, port))).await.map_err(|_| "DNS lookup timed out")?;
+    let mut found: Vec<_> = found.map_err(|error| format!("DNS lookup failed: {error}"))?.collect();
+    found.sort();
+    if found.len() > 1 {
+        for address in &found {
+            if let Ok(Ok(_)) = timeout(TIMEOUT, TcpStream::connect(address)).await {
+                return Ok(*address);
+            }
+        }
+    }
+    found.first().copied().ok_or_else(|| "DNS lookup returned no address".into())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn only_host_and_port_are_used_and_a_picker_gets_ip_addresses() {
+        let engine = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let ip = engine.local_addr().unwrap().to_string();
+        let name = ip.replace("127.0.0.1", "localhost");
+        let invalid =
+            ["a:1/admin?x=", "a:1#", "user@a:1", "a:1,b:2", "http://a:1", "a", "a :1", "[fe80::1%a?]:1"];
+        let all = Vec::from_iter(invalid.into_iter().chain([&*ip, &*name]).map(str::to_owned));
+        for (form, of_name) in [(AddressForm::HostPort, &name), (AddressForm::IpPort, &ip)] {
+            let table = AddressTable::default().updated(all.clone(), form).await;
+            assert_eq!(invalid.map(|address| table.get(address)), [None; 8]);
+            assert_eq!(
+                [&ip, &name].map(|address| table.get(address).unwrap().to_string()),
+                [ip.clone(), of_name.clone()]
+            );
+        }
+    }
+}

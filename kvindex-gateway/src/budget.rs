@@ -1,0 +1,403 @@
+//! Bounds the memory and the time that requests take, without knowing their clients.
+//!
+//! Each connection and request has a [`Lease`] on the bytes that it holds. A full budget refuses no newcomer: it ends the
+//! lease with the largest product of bytes and waiting time. A request that passes quickly has a small product, however
+//! many uploads another client leaves open. See docs/decisions/0032-gateway-budget.md.
+
+use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::task::Poll;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Default size of the budget for connections and requests: four bodies of the maximum size.
+pub const MAX_HELD_BYTES: usize = 256 << 20;
+/// Time for a client to send a whole request, or to read the next piece of a response.
+pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which a response may be silent, or a connection unused. Longer than any response that is not streamed.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Waiting for an engine counts only this long. It is not the client's fault, so the size decides from then on.
+const MAX_ENGINE_WAIT: Duration = Duration::from_secs(1);
+
+/// What the holder of a lease waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wait {
+    /// The rest of a request, or a client that reads its response.
+    Client,
+    /// The next piece of a response.
+    Engine,
+    /// The next request of a connection.
+    NextRequest,
+}
+
+/// Why a lease was ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaseEnd {
+    /// The budget was full.
+    Evicted,
+    /// [`CLIENT_TIMEOUT`] has passed.
+    SlowClient,
+    /// [`IDLE_TIMEOUT`] has passed.
+    Idle,
+}
+
+impl LeaseEnd {
+    /// Returns the HTTP status for the client.
+    pub(crate) fn status(self) -> u16 {
+        match self {
+            Self::Evicted => 429,
+            Self::SlowClient => 408,
+            Self::Idle => 504,
+        }
+    }
+
+    /// Returns one word for logs, headers and metrics.
+    pub(crate) fn reason(self) -> &'static str {
+        match self {
+            Self::Evicted => "memory_full",
+            Self::SlowClient => "slow_client",
+            Self::Idle => "idle",
+        }
+    }
+
+    /// Returns the error text for the client.
+    pub(crate) fn message(self) -> String {
+        match self {
+            Self::Evicted => {
+                "the gateway's memory for requests is full (--max-held), and this one held the most; retry later".into()
+            }
+            Self::SlowClient => format!("the request did not arrive within {CLIENT_TIMEOUT:?}"),
+            Self::Idle => format!("the engine sent nothing for {IDLE_TIMEOUT:?}"),
+        }
+    }
+}
+
+/// A number of bytes that leases share.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    max_bytes: usize,
+    table: Mutex<LeaseTable>,
+}
+
+#[derive(Debug, Default)]
+struct LeaseTable {
+    entries: HashMap<u64, LeaseEntry>,
+    /// Sum over all entries.
+    bytes: usize,
+    next_id: u64,
+}
+
+#[derive(Debug)]
+struct LeaseEntry {
+    /// Bytes that the holder needs for as long as it exists.
+    base: usize,
+    /// Bytes of its request.
+    held: usize,
+    /// Bytes of its response that the client has not accepted yet.
+    unread: usize,
+    wait: Wait,
+    since: Instant,
+    /// The connection of an HTTP/2 stream.
+    connection: Option<u64>,
+    /// Number of open streams. A connection with streams is never ended, because it may carry many clients.
+    streams: usize,
+    signal: Arc<EndSignal>,
+}
+
+#[derive(Debug, Default)]
+struct EndSignal {
+    end: OnceLock<LeaseEnd>,
+    waker: AtomicWaker,
+}
+
+/// A share of a [`Budget`]. Released when dropped.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    budget: Arc<Budget>,
+    id: u64,
+    signal: Arc<EndSignal>,
+}
+
+impl Budget {
+    pub(crate) fn new(max_bytes: usize) -> Arc<Self> {
+        Arc::new(Self { max_bytes, table: Mutex::default() })
+    }
+
+    pub(crate) fn max_bytes(&self) -> usize {
+        self.max_bytes
+    }
+
+    /// Returns the bytes of all leases.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.table.lock().bytes
+    }
+
+    /// Creates a lease on `base` bytes that waits for its client. O(leases) for each lease that this ends.
+    pub(crate) fn lease(self: &Arc<Self>, base: usize) -> Lease {
+        self.insert(base, None)
+    }
+
+    fn insert(self: &Arc<Self>, base: usize, connection: Option<u64>) -> Lease {
+        let signal = Arc::<EndSignal>::default();
+        let entry = LeaseEntry {
+            base,
+            held: 0,
+            unread: 0,
+            wait: Wait::Client,
+            since: Instant::now(),
+            connection,
+            streams: 0,
+            signal: Arc::clone(&signal),
+        };
+        let mut table = self.table.lock();
+        let id = table.insert(entry);
+        table.evict_down_to(self.max_bytes);
+        Lease { budget: Arc::clone(self), id, signal }
+    }
+
+    /// Ends the leases that have waited too long at `now`. O(leases).
+    pub(crate) fn expire(&self, now: Instant) {
+        let mut table = self.table.lock();
+        let expired: Vec<_> =
+            table.endable().filter_map(|(id, entry)| Some((id, entry.expiry(now)?))).collect();
+        for (id, end) in expired {
+            table.end(id, end);
+        }
+    }
+}
+
+#[cfg(test)]
+impl Budget {
+    /// Makes all leases older, in place of a long sleep.
+    pub(crate) fn age(&self, time: Duration) {
+        self.table.lock().entries.values_mut().for_each(|entry| entry.since -= time);
+    }
+}
+
+impl LeaseTable {
+    fn insert(&mut self, entry: LeaseEntry) -> u64 {
+        if let Some(connection) = entry.connection.and_then(|id| self.entries.get_mut(&id)) {
+            connection.streams += 1;
+        }
+        self.next_id += 1;
+        self.bytes += entry.bytes();
+        self.entries.insert(self.next_id, entry);
+        self.next_id
+    }
+
+    fn remove(&mut self, id: u64) -> Option<LeaseEntry> {
+        let entry = self.entries.remove(&id)?;
+        self.bytes -= entry.bytes();
+        if let Some(connection) = entry.connection.and_then(|id| self.entries.get_mut(&id)) {
+            connection.streams -= 1;
+            (connection.wait, connection.since) = (Wait::NextRequest, Instant::now());
+        }
+        Some(entry)
+    }
+
+    fn end(&mut self, id: u64, end: LeaseEnd) {
+        if let Some(entry) = self.remove(id) {
+            entry.signal.end.get_or_init(|| end);
+            entry.signal.waker.wake();
+        }
+    }
+
+    fn endable(&self) -> impl Iterator<Item = (u64, &LeaseEntry)> {
+        self.entries.iter().filter(|(_, entry)| entry.streams == 0).map(|(id, entry)| (*id, entry))
+    }
+
+    fn evict_down_to(&mut self, max_bytes: usize) {
+        while self.bytes > max_bytes
+            && let Some(id) = self.most_costly(Instant::now())
+        {
+            self.end(id, LeaseEnd::Evicted);
+        }
+    }
+
+    /// Returns the lease to evict. Leases that wait for engines are one group and all others another; the larger group
+    /// gives way. So uploads cannot end the responses in progress, nor the reverse.
+    fn most_costly(&self, now: Instant) -> Option<u64> {
+        let group = |at_engine| self.endable().filter(move |(_, entry)| entry.is_at_engine() == at_engine);
+        let bytes = |at_engine| group(at_engine).map(|(_, entry)| entry.bytes()).sum::<usize>();
+        let larger = group(bytes(true) > bytes(false));
+        larger.max_by_key(|(_, entry)| (entry.cost(now), now - entry.since)).map(|(id, _)| id)
+    }
+}
+
+impl LeaseEntry {
+    fn bytes(&self) -> usize {
+        self.base + self.held + self.unread
+    }
+
+    fn waits_for(&self) -> Wait {
+        if self.unread > 0 { Wait::Client } else { self.wait }
+    }
+
+    fn is_at_engine(&self) -> bool {
+        self.waits_for() == Wait::Engine
+    }
+
+    /// Returns bytes times milliseconds of waiting.
+    fn cost(&self, now: Instant) -> u128 {
+        let waited = now - self.since;
+        let waited = if self.is_at_engine() { waited.min(MAX_ENGINE_WAIT) } else { waited };
+        self.bytes() as u128 * (waited.as_millis() + 1)
+    }
+
+    fn expiry(&self, now: Instant) -> Option<LeaseEnd> {
+        let (timeout, end) = match self.waits_for() {
+            Wait::Client => (CLIENT_TIMEOUT, LeaseEnd::SlowClient),
+            Wait::Engine | Wait::NextRequest => (IDLE_TIMEOUT, LeaseEnd::Idle),
+        };
+        (now - self.since > timeout).then_some(end)
+    }
+}
+
+impl Lease {
+    /// Creates the lease of a stream on this connection.
+    pub(crate) fn stream(&self, base: usize) -> Self {
+        self.budget.insert(base, Some(self.id))
+    }
+
+    /// Sets the bytes of the request that are in memory. May end this lease or others.
+    pub(crate) fn hold(&self, bytes: usize) {
+        self.update(|entry| entry.held = bytes);
+    }
+
+    /// Starts a new waiting time.
+    pub(crate) fn wait_for(&self, wait: Wait) {
+        self.update(|entry| (entry.wait, entry.since) = (wait, Instant::now()));
+    }
+
+    /// Adds a piece of the response. The lease waits for the client until [`Lease::remove_unread`], then for the engine.
+    pub(crate) fn add_unread(&self, bytes: usize) {
+        self.update(|entry| {
+            if entry.unread == 0 {
+                entry.since = Instant::now();
+            }
+            (entry.wait, entry.unread) = (Wait::Engine, entry.unread + bytes);
+        });
+    }
+
+    pub(crate) fn remove_unread(&self, bytes: usize) {
+        self.update(|entry| (entry.unread, entry.since) = (entry.unread - bytes, Instant::now()));
+    }
+
+    /// Returns why the lease was ended; `None` while it is valid.
+    pub(crate) fn end(&self) -> Option<LeaseEnd> {
+        self.signal.end.get().copied()
+    }
+
+    /// Runs `work` until the lease is ended. Then polls it once more, so that it can tell its client, and drops it.
+    /// Call it once for each lease.
+    pub(crate) async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, LeaseEnd> {
+        let mut work = pin!(work);
+        poll_fn(|context| {
+            self.signal.waker.register(context.waker());
+            let end = self.end();
+            match (work.as_mut().poll(context), end) {
+                (Poll::Ready(output), _) => Poll::Ready(Ok(output)),
+                (Poll::Pending, Some(end)) => Poll::Ready(Err(end)),
+                (Poll::Pending, None) => Poll::Pending,
+            }
+        })
+        .await
+    }
+
+    fn update(&self, change: impl FnOnce(&mut LeaseEntry)) {
+        let table = &mut *self.budget.table.lock();
+        let Some(entry) = table.entries.get_mut(&self.id) else { return };
+        table.bytes -= entry.bytes();
+        change(entry);
+        table.bytes += entry.bytes();
+        table.evict_down_to(self.budget.max_bytes);
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.budget.table.lock().remove(self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::advance;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn ended(leases: &[Lease]) -> usize {
+        leases.iter().filter(|lease| lease.end().is_some()).count()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn newcomer_displaces_open_uploads_of_any_size() {
+        for size in [10, 1000, 50_000] {
+            let budget = Budget::new(100_000);
+            let uploads: Vec<_> = (0..100_000 / size).map(|_| budget.lease(size)).collect();
+            advance(10 * SECOND).await;
+            // Sending a little does not make an upload new.
+            uploads.iter().for_each(|upload| upload.hold(0));
+            let newcomer = budget.lease(10);
+            newcomer.hold(4990);
+            assert_eq!((newcomer.end(), ended(&uploads)), (None, 5000_usize.div_ceil(size)), "{size}");
+            drop((uploads, newcomer));
+            assert_eq!(budget.held_bytes(), 0);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn uploads_and_unread_responses_do_not_displace_requests_at_engines() {
+        let budget = Budget::new(1000);
+        let connection = budget.lease(100);
+        let running = connection.stream(400);
+        running.wait_for(Wait::Engine);
+        let mut others = Vec::new();
+        for i in 0..100 {
+            advance(SECOND).await;
+            let other = budget.lease(10);
+            if i % 2 == 0 {
+                other.hold(40)
+            } else {
+                other.add_unread(40)
+            }
+            others.push(other);
+        }
+        assert_eq!((connection.end(), running.end(), ended(&others[..90])), (None, None, 90));
+        assert_eq!(budget.held_bytes(), 1000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn at_engines_the_largest_request_gives_way_not_the_oldest() {
+        let budget = Budget::new(1000);
+        let [small, large] = [10, 990].map(|bytes| budget.lease(bytes));
+        small.wait_for(Wait::Engine);
+        advance(600 * SECOND).await;
+        large.wait_for(Wait::Engine);
+        advance(SECOND).await;
+        let newcomer = budget.lease(10);
+        assert_eq!([small.end(), large.end(), newcomer.end()], [None, Some(LeaseEnd::Evicted), None]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn every_wait_has_a_deadline() {
+        let budget = Budget::new(1000);
+        let [upload, unread, running, connection] = [1; 4].map(|bytes| budget.lease(bytes));
+        unread.add_unread(1);
+        running.wait_for(Wait::Engine);
+        drop(connection.stream(1));
+        let ends = || [&upload, &unread, &running, &connection].map(Lease::end);
+        let (slow, idle) = (Some(LeaseEnd::SlowClient), Some(LeaseEnd::Idle));
+        budget.expire(Instant::now() + CLIENT_TIMEOUT);
+        assert_eq!(ends(), [None; 4]);
+        budget.expire(Instant::now() + CLIENT_TIMEOUT + SECOND);
+        assert_eq!(ends(), [slow, slow, None, None]);
+        budget.expire(Instant::now() + IDLE_TIMEOUT + SECOND);
+        assert_eq!((ends(), budget.held_bytes()), ([slow, slow, idle, idle], 0));
+    }
+}

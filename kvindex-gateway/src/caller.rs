@@ -1,0 +1,70 @@
+//! Separates callers. The gateway does not authenticate; it learns from the engines' responses which credentials they
+//! accept. SECURITY.md says what a caller can still find out.
+
+use axum::http::HeaderMap;
+use quick_cache::sync::Cache;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::request::RequestBody;
+
+/// Headers that carry a credential.
+pub(crate) const CREDENTIAL_HEADERS: [&str; 3] = ["authorization", "x-api-key", "api-key"];
+/// Fields that separate an engine's cache besides `model`, which names the adapter in vLLM. The last two are SGLang's.
+const SEPARATING_FIELDS: [&str; 3] = ["cache_salt", "extra_key", "lora_path"];
+/// Number of remembered credentials. One that is forgotten costs a blind pick.
+const REMEMBERED: usize = 65_536;
+
+/// The sender of a request, as hashes with a secret key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Caller {
+    /// Credential and model name: engines of different models may accept different credentials.
+    credential: u64,
+    /// Credential, model name, adapter and salt. Part of the key of everything that is remembered about a prompt.
+    pub(crate) scope: u64,
+}
+
+/// The credentials that engines have accepted.
+#[derive(Debug)]
+pub(crate) struct Callers {
+    hasher: RandomState,
+    accepted: Cache<u64, ()>,
+    /// Whether an engine has ever refused a credential.
+    are_checked: AtomicBool,
+}
+
+impl Callers {
+    pub(crate) fn new() -> Self {
+        Self { hasher: RandomState::new(), accepted: Cache::new(REMEMBERED), are_checked: false.into() }
+    }
+
+    /// Returns the caller of a request. `credentials` are its [`CREDENTIAL_HEADERS`].
+    pub(crate) fn identify(&self, credentials: &HeaderMap, request: &RequestBody) -> Caller {
+        let values = CREDENTIAL_HEADERS.map(|name| Vec::from_iter(credentials.get_all(name)));
+        let credential = self.hasher.hash_one((values, request.raw("model")));
+        let scope = self.hasher.hash_one((credential, SEPARATING_FIELDS.map(|name| request.raw(name))));
+        Caller { credential, scope }
+    }
+
+    /// Returns true if the engines check credentials and have not accepted this one yet. Nothing that is cached may
+    /// then affect the request: neither its engine nor its latency.
+    pub(crate) fn is_unverified(&self, caller: Caller) -> bool {
+        self.are_checked.load(Ordering::Relaxed) && self.accepted.get(&caller.credential).is_none()
+    }
+
+    /// Records the status of an engine's response to a prompt.
+    pub(crate) fn record_status(&self, caller: Caller, status: u16) {
+        match status {
+            200..300 => self.accepted.insert(caller.credential, ()),
+            401 | 403 => {
+                self.accepted.remove(&caller.credential);
+                if !self.are_checked.swap(true, Ordering::Relaxed) {
+                    tracing::info!(
+                        "an engine refused a credential; new credentials are routed by load until accepted"
+                    );
+                }
+            }
+            _ => {}
+        }
+    }
+}

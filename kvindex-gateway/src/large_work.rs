@@ -1,0 +1,19 @@
+//! Keeps the parsing of huge prompts from delaying other requests.
+
+use tokio::sync::Semaphore;
+
+/// Parsing this much JSON takes a few milliseconds at most.
+const MAX_INLINE_BYTES: usize = 1 << 20;
+
+/// One at a time: this bounds the cores that huge prompts use, and their temporary memory.
+static PERMITS: Semaphore = Semaphore::const_new(1);
+
+/// Runs `work`, which reads `bytes` of input. Large work waits for other large work, and lets the runtime's other tasks
+/// move to another thread. Panics if the runtime is not multi-threaded.
+pub(crate) async fn run<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+    if bytes <= MAX_INLINE_BYTES {
+        return work();
+    }
+    let _permit = PERMITS.acquire().await;
+    tokio::task::block_in_place(work)
+}

@@ -1,0 +1,122 @@
+//! Reads and writes the gRPC messages of an `ext_proc` stream.
+//!
+//! tonic is not used for this: it neither shows the memory of a message that is still arriving, nor allows a check before
+//! a message is decoded. Source: gRPC's PROTOCOL-HTTP2.md.
+
+use axum::body::{Body, BodyDataStream};
+use bytes::BufMut;
+use futures_util::StreamExt;
+use prost::Message;
+
+use super::exchange::PickRefusal;
+use super::wire::{BodyFields, ProcessingRequest, ProcessingResponse};
+use crate::block_buffer::BlockBuffer;
+use crate::request::MAX_BODY;
+
+/// A flag for compression, and the length of the message.
+const PREFIX_BYTES: usize = 5;
+/// Limit on all that a message has besides a piece of a body. Decoding can multiply this part by a hundred. Envoy allows
+/// 60 KiB of headers by default, and a subset of 5,000 endpoints takes 125 KiB.
+const MAX_STRUCTURE_BYTES: usize = 256 << 10;
+
+/// The messages from the gateway.
+pub(super) struct MessageReader {
+    /// `None` after its end or its first error.
+    body: Option<BodyDataStream>,
+    /// The bytes that follow those in `buffer`.
+    arriving: BlockBuffer,
+    buffer: Vec<u8>,
+    /// Bytes at the start of the buffer that have been decoded.
+    decoded: usize,
+}
+
+impl MessageReader {
+    pub(super) fn new(body: Body) -> Self {
+        Self {
+            body: Some(body.into_data_stream()),
+            arriving: BlockBuffer::default(),
+            buffer: Vec::new(),
+            decoded: 0,
+        }
+    }
+
+    /// Returns true if no more bytes will arrive.
+    pub(super) fn has_ended(&self) -> bool {
+        self.body.is_none()
+    }
+
+    pub(super) fn held_bytes(&self) -> usize {
+        self.buffer.capacity() + self.arriving.held_bytes()
+    }
+
+    /// Waits for more bytes, or for the end. Never returns after the end. Cancel safe.
+    pub(super) async fn read(&mut self) {
+        let Some(body) = &mut self.body else { return std::future::pending().await };
+        // A sender that never pauses must not keep the task from noticing its end.
+        tokio::task::coop::consume_budget().await;
+        match body.next().await {
+            Some(Ok(data)) => self.arriving.push(&data),
+            Some(Err(_)) | None => self.body = None,
+        }
+    }
+
+    /// Returns the next message, if all of it has been read. The message shares no memory with the buffer.
+    pub(super) fn next_message(&mut self) -> Result<Option<ProcessingRequest>, PickRefusal> {
+        let Some(length) = self.buffer_next_message()? else { return Ok(None) };
+        let message = decode(&self.buffer[self.decoded..][PREFIX_BYTES..length]);
+        self.decoded += length;
+        if 2 * self.decoded >= self.buffer.len() {
+            // A new buffer, because the old one may have grown for a large message.
+            (self.buffer, self.decoded) = (self.buffer[self.decoded..].to_vec(), 0);
+        }
+        message.map(Some)
+    }
+
+    /// Returns the length of the next message with its prefix, once all of it is in `buffer`.
+    fn buffer_next_message(&mut self) -> Result<Option<usize>, PickRefusal> {
+        loop {
+            let rest = &self.buffer[self.decoded..];
+            let needed = PREFIX_BYTES + rest.first_chunk().map_or(Ok(0), announced_length)?;
+            if rest.len() >= needed {
+                return Ok(Some(needed));
+            }
+            if rest.len() + self.arriving.len() < needed {
+                return Ok(None);
+            }
+            (self.buffer, self.decoded) = (self.arriving.take_after(rest), 0);
+        }
+    }
+}
+
+fn announced_length(&[is_compressed, length @ ..]: &[u8; PREFIX_BYTES]) -> Result<usize, PickRefusal> {
+    if is_compressed != 0 {
+        return Err(invalid("compression is not supported"));
+    }
+    let length = u32::from_be_bytes(length) as usize;
+    if length > MAX_BODY + MAX_STRUCTURE_BYTES { Err(PickRefusal::body_too_large()) } else { Ok(length) }
+}
+
+fn decode(encoded: &[u8]) -> Result<ProcessingRequest, PickRefusal> {
+    if encoded.len() > MAX_STRUCTURE_BYTES {
+        let BodyFields { request_body, response_body } = BodyFields::decode(encoded).map_err(invalid)?;
+        if encoded.len() - request_body.len() - response_body.len() > MAX_STRUCTURE_BYTES {
+            let message = format!("headers and metadata exceed the limit of {MAX_STRUCTURE_BYTES} bytes");
+            return Err(PickRefusal::new(431, "headers_too_large", message));
+        }
+    }
+    ProcessingRequest::decode(encoded).map_err(invalid)
+}
+
+fn invalid(cause: impl std::fmt::Display) -> PickRefusal {
+    PickRefusal::new(500, "gateway_message", format!("the gateway sent an invalid ext_proc message: {cause}"))
+}
+
+/// Appends a message for the gateway to `buffer`.
+pub(super) fn write(message: &ProcessingResponse, buffer: &mut Vec<u8>) {
+    let length = message.encoded_len();
+    buffer.reserve(PREFIX_BYTES + length);
+    buffer.put_u8(0);
+    buffer.put_u32(length as u32);
+    // Cannot fail: a vector grows.
+    let _ = message.encode(buffer);
+}

@@ -1,0 +1,195 @@
+//! The HTTP server of picker and router. Each connection and each HTTP/2 stream is a task with a [`Lease`], and is dropped
+//! when the lease is ended. A handler finds its lease in the request's extensions, as `Arc<Lease>`.
+
+mod response_body;
+
+use axum::http::{Request, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::{Json, Router as Routes};
+use hyper::body::Incoming;
+use hyper::service::{Service, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use hyper_util::service::TowerToHyperService;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{Instant, interval, sleep};
+use tokio_rustls::TlsAcceptor;
+
+use crate::budget::{Budget, CLIENT_TIMEOUT, Lease, Wait};
+use crate::request::error_body;
+use response_body::LeasedBody;
+
+/// Memory of a connection: its buffers, TLS, and those of the router's connection to the engine.
+pub(crate) const CONNECTION_BYTES: usize = 64 << 10;
+/// Memory of an HTTP/2 stream: its tasks and its headers.
+const STREAM_BYTES: usize = 16 << 10;
+/// Size of the buffers of HTTP/1, and so the maximum size of a message's headers.
+pub(crate) const BUFFER_BYTES: usize = 32 << 10;
+/// Bytes in transit on one HTTP/2 connection. They do not pile up, because all handlers read without pause.
+const CONNECTION_WINDOW: u32 = 64 << 20;
+/// A gateway resets a stream whenever a client leaves. By default, 20 such resets at once close the connection.
+const MAX_PENDING_RESETS: usize = 65_536;
+/// Idle time before an HTTP/2 ping, which finds peers that vanished, and the time for its reply.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval at which deadlines are checked.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after a failed accept. The usual cause, a lack of file descriptors, does not pass at once.
+const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    /// The lease of the connection or stream that this task serves.
+    static LEASE: Arc<Lease>;
+}
+
+/// Serves HTTP/1 and HTTP/2 within a budget.
+#[derive(Clone)]
+pub(crate) struct Server {
+    pub(crate) routes: Routes,
+    pub(crate) tls: Option<TlsAcceptor>,
+    pub(crate) budget: Arc<Budget>,
+}
+
+impl Server {
+    /// Serves until `shutdown` has resolved and the last response has ended.
+    pub(crate) async fn serve(self, listener: TcpListener, shutdown: impl Future<Output = ()>) {
+        let stopping = watch::Sender::new(());
+        let serve = async {
+            tokio::select! {
+                () = self.accept(listener, &stopping) => {}
+                () = shutdown => {}
+            }
+            stopping.send_replace(());
+            stopping.closed().await;
+        };
+        tokio::select! {
+            () = serve => {}
+            () = self.expire_leases() => {}
+        }
+    }
+
+    async fn expire_leases(&self) {
+        let mut ticks = interval(EXPIRY_INTERVAL);
+        loop {
+            ticks.tick().await;
+            self.budget.expire(Instant::now());
+        }
+    }
+
+    async fn accept(&self, listener: TcpListener, stopping: &watch::Sender<()>) {
+        loop {
+            match listener.accept().await {
+                Ok((socket, _)) => {
+                    let connection = self.clone().serve_socket(socket, stopping.subscribe());
+                    spawn_leased(self.budget.lease(CONNECTION_BYTES), connection);
+                }
+                Err(error) if error.kind() == std::io::ErrorKind::ConnectionAborted => {}
+                Err(error) => {
+                    tracing::warn!(%error, "accepting connections failed; retrying in 1 s");
+                    sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    async fn serve_socket(self, socket: TcpStream, mut stopping: watch::Receiver<()>) {
+        if socket.set_nodelay(true).is_err() {
+            return; // already closed
+        }
+        let Some(tls) = &self.tls else { return self.serve_http(socket, stopping).await };
+        let accepted = tokio::select! {
+            accepted = tls.accept(socket) => accepted,
+            _ = stopping.changed() => return,
+        };
+        match accepted {
+            Ok(socket) => self.serve_http(socket, stopping).await,
+            Err(error) => tracing::debug!(%error, "TLS handshake failed"),
+        }
+    }
+
+    async fn serve_http<S>(&self, socket: S, mut stopping: watch::Receiver<()>)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let (http, routes) = (self.http_settings(), self.routes.clone());
+        let service = service_fn(move |request| respond(routes.clone(), request));
+        let mut connection = pin!(http.serve_connection(TokioIo::new(socket), service));
+        let served = tokio::select! {
+            served = &mut connection => served,
+            _ = stopping.changed() => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        };
+        if let Err(error) = served {
+            tracing::debug!(%error, "client connection failed");
+        }
+    }
+
+    fn http_settings(&self) -> auto::Builder<StreamSpawner> {
+        // The empty streams of one connection get a quarter of the budget. A gateway opens further connections.
+        let max_streams = u32::try_from(self.budget.max_bytes() / 4 / STREAM_BYTES).unwrap_or(u32::MAX);
+        let mut http = auto::Builder::new(StreamSpawner { connection: LEASE.with(Arc::clone) });
+        http.http1().timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).max_buf_size(BUFFER_BYTES);
+        http.http2()
+            .timer(TokioTimer::new())
+            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_INTERVAL)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_concurrent_streams(max_streams)
+            .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
+            // Late data of refused requests counts as errors. One client must not close the gateway's connection so.
+            .max_local_error_reset_streams(None);
+        http
+    }
+}
+
+/// Starts the tasks of a connection's HTTP/2 streams. Dropping such a task resets its stream.
+#[derive(Clone)]
+struct StreamSpawner {
+    connection: Arc<Lease>,
+}
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamSpawner {
+    fn execute(&self, stream: F) {
+        spawn_leased(self.connection.stream(STREAM_BYTES), stream);
+    }
+}
+
+fn spawn_leased(lease: Lease, work: impl Future<Output = ()> + Send + 'static) {
+    // Boxed, because each enclosing future would reserve its size again.
+    let (lease, work) = (Arc::new(lease), Box::pin(work));
+    tokio::spawn(LEASE.scope(Arc::clone(&lease), async move {
+        let _ = lease.run(work).await;
+        if let Some(end) = lease.end() {
+            tracing::info!(reason = end.reason(), "closed a connection or stream");
+        }
+    }));
+}
+
+/// Calls the handler. If the lease is ended first, the client gets the reason.
+async fn respond(routes: Routes, mut request: Request<Incoming>) -> Result<Response<LeasedBody>, Infallible> {
+    let lease = LEASE.with(Arc::clone);
+    lease.wait_for(Wait::Client);
+    request.extensions_mut().insert(Arc::clone(&lease));
+    let mut handler = pin!(TowerToHyperService::new(routes).call(request));
+    let response = poll_fn(|context| match lease.end() {
+        Some(end) => Poll::Ready(Ok(error_response(end.status(), &end.message()))),
+        None => handler.as_mut().poll(context),
+    });
+    let response = response.await?;
+    Ok(response.map(|body| LeasedBody::new(body, lease)))
+}
+
+/// Returns a response with an error in OpenAI's format.
+pub(crate) fn error_response(status: u16, message: &str) -> Response {
+    let code = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    (code, Json(error_body(status, message))).into_response()
+}

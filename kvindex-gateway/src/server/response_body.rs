@@ -1,0 +1,118 @@
+//! Counts the pieces of a response in its lease until they are written to the socket.
+//!
+//! hyper owns a piece until then, and drops it afterwards. The body ends only when all pieces are dropped, so a stream's
+//! task outlives its data, and ending the lease frees that data too.
+
+use axum::body::{Body, Bytes};
+use futures_util::task::AtomicWaker;
+use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+
+use crate::budget::{Lease, Wait};
+
+/// No further piece is taken while this much is unread.
+const MAX_UNREAD_BYTES: usize = 128 << 10;
+/// Memory of a piece besides its bytes.
+const PIECE_OVERHEAD: usize = 256;
+
+type BodyItem = Option<Result<Frame<Bytes>, axum::Error>>;
+
+/// The body of a response.
+pub(super) struct LeasedBody {
+    body: Body,
+    unread: Arc<UnreadBytes>,
+    /// The trailers, the error or the end, while it waits for earlier pieces.
+    last: Option<BodyItem>,
+}
+
+struct UnreadBytes {
+    lease: Arc<Lease>,
+    bytes: AtomicUsize,
+    waker: AtomicWaker,
+}
+
+struct UnreadPiece {
+    data: Bytes,
+    unread: Arc<UnreadBytes>,
+}
+
+impl UnreadPiece {
+    fn wrap(data: Bytes, unread: &Arc<UnreadBytes>) -> Bytes {
+        let bytes = data.len() + PIECE_OVERHEAD;
+        unread.lease.add_unread(bytes);
+        unread.bytes.fetch_add(bytes, Ordering::AcqRel);
+        Bytes::from_owner(Self { data, unread: Arc::clone(unread) })
+    }
+}
+
+impl AsRef<[u8]> for UnreadPiece {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl Drop for UnreadPiece {
+    fn drop(&mut self) {
+        let bytes = self.data.len() + PIECE_OVERHEAD;
+        self.unread.lease.remove_unread(bytes);
+        self.unread.bytes.fetch_sub(bytes, Ordering::AcqRel);
+        self.unread.waker.wake();
+    }
+}
+
+impl LeasedBody {
+    pub(super) fn new(body: Body, lease: Arc<Lease>) -> Self {
+        let unread = UnreadBytes { lease, bytes: AtomicUsize::new(0), waker: AtomicWaker::new() };
+        Self { body, unread: Arc::new(unread), last: None }
+    }
+
+    /// Waits until at most `max_bytes` are unread.
+    fn poll_read(&self, context: &Context<'_>, max_bytes: usize) -> Poll<()> {
+        let is_read = || self.unread.bytes.load(Ordering::Acquire) <= max_bytes;
+        if !is_read() {
+            self.unread.waker.register(context.waker());
+        }
+        if is_read() { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
+
+impl HttpBody for LeasedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<BodyItem> {
+        ready!(self.poll_read(context, MAX_UNREAD_BYTES));
+        if self.last.is_none() {
+            match ready!(Pin::new(&mut self.body).poll_frame(context)) {
+                Some(Ok(frame)) if frame.is_data() => {
+                    return Poll::Ready(Some(Ok(
+                        frame.map_data(|data| UnreadPiece::wrap(data, &self.unread))
+                    )));
+                }
+                last => self.last = Some(last),
+            }
+        }
+        // A task whose lease was ended is not polled again. It must finish its error message now.
+        if self.unread.lease.end().is_none() {
+            ready!(self.poll_read(context, 0));
+        }
+        Poll::Ready(self.last.take().flatten())
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.last.is_none() && self.body.is_end_stream() && self.unread.bytes.load(Ordering::Acquire) == 0
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for LeasedBody {
+    fn drop(&mut self) {
+        self.unread.lease.wait_for(Wait::NextRequest);
+    }
+}

@@ -1,0 +1,194 @@
+//! A gateway's side of `ext_proc`, on plain HTTP/2 so that it can stop anywhere; and the limits on its messages.
+
+use axum::http::{HeaderName, Request};
+use bytes::{Buf, Bytes, BytesMut};
+use h2::client::SendRequest;
+use h2::{RecvStream, SendStream};
+use prost::Message;
+use serde_json::Value;
+use std::net::SocketAddr;
+use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
+
+use super::rig::{Front, PATH, Rig, RigOptions, prompt, with};
+use crate::headers::DESTINATION;
+use crate::picker::PROCESS_PATH;
+use crate::picker::wire::processing_request::Request as ToPicker;
+use crate::picker::wire::processing_response::Response as FromPicker;
+use crate::picker::wire::{self, ProcessingRequest, ProcessingResponse};
+use crate::testbed::{self, Reply};
+
+/// Closes the connection when dropped.
+pub(super) struct GatewayConnection {
+    requests: SendRequest<Bytes>,
+    driver: JoinHandle<Result<(), h2::Error>>,
+}
+
+pub(super) struct ProcessCall {
+    pub(super) output: SendStream<Bytes>,
+    input: RecvStream,
+    buffer: BytesMut,
+}
+
+impl GatewayConnection {
+    pub(super) async fn open(picker: SocketAddr) -> Self {
+        let socket = TcpStream::connect(picker).await.unwrap();
+        socket.set_nodelay(true).unwrap();
+        // As in Envoy, streams that are not read do not block the others.
+        let handshake = h2::client::Builder::new().initial_connection_window_size(1 << 30).handshake(socket);
+        let (requests, connection) = handshake.await.unwrap();
+        Self { requests, driver: tokio::spawn(connection) }
+    }
+
+    pub(super) async fn call(&self) -> ProcessCall {
+        let request = Request::post(format!("http://picker{PROCESS_PATH}")).body(()).unwrap();
+        let mut requests = self.requests.clone().ready().await.unwrap();
+        let (response, output) = requests.send_request(request, false).unwrap();
+        ProcessCall { output, input: response.await.unwrap().into_body(), buffer: BytesMut::new() }
+    }
+
+    /// Does what Envoy does: asks the picker, calls the engine, and passes the response's headers through the picker.
+    pub(super) async fn post(&self, headers: &[(&str, &str)], body: &Value) -> Reply {
+        let mut call = self.call().await;
+        call.send(request_headers(headers));
+        call.send(request_piece(body.to_string(), true));
+        let picked = match call.next().await {
+            Some(FromPicker::RequestHeaders(picked)) => set_headers(picked),
+            other => panic!("{other:?}"),
+        };
+        let (_, engine) = picked.iter().find(|(name, _)| name == DESTINATION).unwrap();
+        let mut reply = testbed::post(&format!("http://{engine}{PATH}"), headers, body).await.unwrap();
+        call.send(response_headers(reply.status, true));
+        loop {
+            if let FromPicker::ResponseHeaders(added) = call.next().await.unwrap() {
+                let header = |(name, value): (String, String)| {
+                    (HeaderName::try_from(name).unwrap(), value.parse().unwrap())
+                };
+                reply.headers.extend(set_headers(added).into_iter().map(header));
+                return reply;
+            }
+        }
+    }
+}
+
+impl Drop for GatewayConnection {
+    fn drop(&mut self) {
+        self.driver.abort();
+    }
+}
+
+impl ProcessCall {
+    /// Sends bytes, unless the picker has closed the stream.
+    pub(super) fn send(&mut self, bytes: Bytes) {
+        let _ = self.output.send_data(bytes, false);
+    }
+
+    /// Returns the next message; `None` at the end of the stream.
+    pub(super) async fn next(&mut self) -> Option<FromPicker> {
+        loop {
+            if let Some(length) = self.buffer.get(1..5).map(|mut length| length.get_u32() as usize)
+                && self.buffer.len() >= 5 + length
+            {
+                return ProcessingResponse::decode(&self.buffer.split_to(5 + length)[5..]).unwrap().response;
+            }
+            let data = self.input.data().await?.ok()?;
+            self.input.flow_control().release_capacity(data.len()).unwrap();
+            self.buffer.extend_from_slice(&data);
+        }
+    }
+
+    /// Returns the status of the next message, which must be a refusal.
+    pub(super) async fn refusal(&mut self) -> i32 {
+        match self.next().await {
+            Some(FromPicker::ImmediateResponse(refusal)) => refusal.status.unwrap().code,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn set_headers(part: wire::PartResponse) -> Vec<(String, String)> {
+    let set = part.response.unwrap().header_mutation.unwrap().set_headers;
+    let pair = |header: wire::HeaderValue| (header.key, String::from_utf8(header.raw_value.into()).unwrap());
+    set.into_iter().map(|option| pair(option.header.unwrap())).collect()
+}
+
+fn framed(message: &[u8]) -> Bytes {
+    [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat().into()
+}
+
+fn encode(request: ToPicker) -> Bytes {
+    framed(&ProcessingRequest { request: Some(request), ..Default::default() }.encode_to_vec())
+}
+
+fn http_headers(headers: &[(&str, &str)], end_of_stream: bool) -> wire::HttpHeaders {
+    let header = |&(key, value): &(&str, &str)| wire::HeaderValue {
+        key: key.into(),
+        raw_value: value.to_owned().into(),
+        ..Default::default()
+    };
+    wire::HttpHeaders {
+        headers: Some(wire::HeaderMap { headers: headers.iter().map(header).collect() }),
+        end_of_stream,
+    }
+}
+
+pub(super) fn request_headers(headers: &[(&str, &str)]) -> Bytes {
+    encode(ToPicker::RequestHeaders(http_headers(
+        &[&[(":method", "POST"), (":path", PATH)], headers].concat(),
+        false,
+    )))
+}
+
+pub(super) fn request_piece(body: impl Into<Bytes>, end_of_stream: bool) -> Bytes {
+    encode(ToPicker::RequestBody(wire::HttpBody { body: body.into(), end_of_stream }))
+}
+
+pub(super) fn response_headers(status: u16, end_of_stream: bool) -> Bytes {
+    encode(ToPicker::ResponseHeaders(http_headers(&[(":status", &status.to_string())], end_of_stream)))
+}
+
+pub(super) fn response_piece(bytes: usize) -> Bytes {
+    encode(ToPicker::ResponseBody(wire::HttpBody { body: vec![b'.'; bytes].into(), end_of_stream: false }))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_may_be_split_anywhere() {
+    let rig = Rig::start(Front::Picker, RigOptions::default()).await;
+    let gateway = GatewayConnection::open(rig.address).await;
+    let body = prompt("a").to_string();
+    let request = Bytes::from([request_headers(&[]), request_piece(body.clone(), true)].concat());
+    for size in 1..=request.len() {
+        let mut call = gateway.call().await;
+        request.chunks(size).for_each(|piece| call.send(request.slice_ref(piece)));
+        assert!(matches!(call.next().await, Some(FromPicker::RequestHeaders(_))), "{size}");
+        let Some(FromPicker::RequestBody(part)) = call.next().await else { panic!("{size}") };
+        assert_eq!(part.response.unwrap().body_mutation.unwrap().streamed_response.unwrap().body, body);
+    }
+}
+
+/// Regression test: 16 MiB of empty headers were decoded to 1 GiB.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_bodies_may_make_a_message_large() {
+    let rig = Rig::start(Front::Picker, RigOptions::default()).await;
+    let gateway = GatewayConnection::open(rig.address).await;
+    let filter_metadata = (0..50_000).map(|key| (key.to_string(), Default::default())).collect();
+    let metadata = ProcessingRequest {
+        metadata_context: Some(wire::Metadata { filter_metadata }),
+        ..Default::default()
+    };
+    let with_body = [&metadata.encode_to_vec(), &request_piece(vec![b' '; 1 << 20], true)[5..]].concat();
+    for (message, status) in [
+        (request_headers(&vec![("", ""); 200_000]), 431),
+        (request_headers(&[("a", &"b".repeat(1 << 20))]), 431),
+        (framed(&with_body), 431),
+        (Bytes::from_static(&[0, 255, 255, 255, 255]), 413),
+        (Bytes::from_static(&[1, 0, 0, 0, 0]), 500),
+        (framed(&[255; 9]), 500),
+    ] {
+        let mut call = gateway.call().await;
+        call.send(message);
+        assert_eq!((call.refusal().await, call.next().await), (status, None));
+    }
+    let large = with(prompt("a"), "user", &"x".repeat(2 << 20));
+    assert_eq!(gateway.post(&[], &large).await.status, 200);
+}

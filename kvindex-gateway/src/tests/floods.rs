@@ -1,0 +1,131 @@
+//! One client fills the memory for requests, or sends huge prompts. The others are served as before.
+
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::ext_proc::{GatewayConnection, request_headers, request_piece, response_headers, response_piece};
+use super::rig::{FRONTS, Front, PATH, Rig, RigOptions, prompt, until, wait_until_idle, with};
+use crate::budget::CLIENT_TIMEOUT;
+
+const BUDGET: usize = 4 << 20;
+
+async fn small_rig(front: Front) -> Rig {
+    Rig::start(front, RigOptions { max_held_bytes: BUDGET, ..RigOptions::default() }).await
+}
+
+/// Makes the open calls older than any request of this test can get, without reaching their deadline.
+async fn expect_others_served(rig: &Rig, case: &str) {
+    until(case, || rig.budget.held_bytes() > BUDGET / 2).await;
+    for bytes in [0, 300_000] {
+        wait_until_idle();
+        rig.budget.age(CLIENT_TIMEOUT / 4);
+        let reply = rig.post("Bearer key", &with(prompt("a"), "user", &"x".repeat(bytes))).await;
+        assert_eq!(reply.status, 200, "{case}, {bytes} bytes");
+        assert!(rig.budget.held_bytes() <= BUDGET, "{case}");
+    }
+}
+
+async fn send_to_router(rig: &Rig, length: usize, body: &[u8]) -> TcpStream {
+    let mut socket = TcpStream::connect(rig.address).await.unwrap();
+    let head = format!("POST {PATH} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n");
+    // Fails if the router has ended this upload.
+    let _ = socket.write_all(&[head.as_bytes(), body].concat()).await;
+    socket
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn open_uploads_at_the_router_give_way() {
+    for (count, bytes) in [(20, 400_000), (100, 10)] {
+        let rig = small_rig(Front::Router).await;
+        let running = with(prompt("a"), "answer", "never").to_string();
+        let _running = send_to_router(&rig, running.len(), running.as_bytes()).await;
+        until("a request at an engine", || rig.load() == 1).await;
+        let mut uploads = Vec::new();
+        for _ in 0..count {
+            uploads.push(send_to_router(&rig, bytes + 1, &vec![b' '; bytes]).await);
+        }
+        expect_others_served(&rig, &format!("{count} uploads")).await;
+        until("the request at the engine goes on", || rig.load() == 1).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_responses_at_the_router_give_way() {
+    let rig = small_rig(Front::Router).await;
+    let (request, mut unread) = (with(prompt("a"), "answer", "endless").to_string(), Vec::new());
+    for _ in 0..70 {
+        unread.push(send_to_router(&rig, request.len(), request.as_bytes()).await);
+    }
+    until("some responses are ended", || (1..70).contains(&rig.load())).await;
+    expect_others_served(&rig, "unread responses").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn router_tells_an_ended_upload_why() {
+    let rig = small_rig(Front::Router).await;
+    let mut upload = send_to_router(&rig, 100_001, &[b' '; 100_000]).await;
+    until("the body is read", || rig.budget.held_bytes() >= crate::server::CONNECTION_BYTES + 100_000).await;
+    rig.budget.age(CLIENT_TIMEOUT / 2);
+    let _other = rig.budget.lease(BUDGET);
+    let mut status = [0; 12];
+    upload.read_exact(&mut status).await.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 429");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn open_streams_at_the_picker_give_way() {
+    let head = request_headers(&[]);
+    let piece = request_piece(vec![b' '; 200_000], false);
+    let answered =
+        [head.clone(), request_piece(prompt("a").to_string(), true), response_headers(200, false)].concat();
+    for (case, count, bytes) in [
+        ("silent streams", 300, Vec::new()),
+        ("large uploads", 40, [head.clone(), piece.clone()].concat()),
+        ("small uploads", 300, [head.clone(), request_piece("{", false)].concat()),
+        ("unfinished messages", 40, [head.clone(), piece.slice(..190_000)].concat()),
+        ("many headers", 40, request_headers(&[("", ""); 1000]).into()),
+        ("unread responses", 20, [&answered, &*response_piece(400_000)].concat()),
+    ] {
+        let rig = small_rig(Front::Picker).await;
+        let (mut gateways, mut calls) = (Vec::new(), Vec::new());
+        for _ in 0..count / 20 {
+            let gateway = GatewayConnection::open(rig.address).await;
+            for _ in 0..20 {
+                calls.push(gateway.call().await);
+            }
+            gateways.push(gateway);
+        }
+        calls.iter_mut().for_each(|call| call.send(bytes.clone().into()));
+        expect_others_served(&rig, case).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn picker_tells_an_ended_upload_why_and_keeps_the_connection() {
+    let rig = small_rig(Front::Picker).await;
+    let gateway = GatewayConnection::open(rig.address).await;
+    let mut upload = gateway.call().await;
+    upload.send(request_piece(vec![b' '; 2 * BUDGET], false));
+    assert_eq!((upload.refusal().await, upload.next().await), (429, None));
+    let mut silent = gateway.call().await;
+    rig.budget.age(2 * CLIENT_TIMEOUT);
+    assert_eq!(silent.refusal().await, 408);
+    assert_eq!(gateway.post(&[], &prompt("a")).await.status, 200);
+}
+
+/// Regression test: a prompt that missed the deadline excluded two engines, and opened the circuit breaker for all.
+#[tokio::test(flavor = "multi_thread")]
+async fn long_prompt_that_is_not_tokenized_in_time_affects_no_other() {
+    for front in FRONTS {
+        let rig = Rig::start(
+            front,
+            RigOptions { tokenize_timeout: Duration::from_secs(2), ..RigOptions::default() },
+        )
+        .await;
+        let long = rig.post("Bearer other", &prompt(&"slow".repeat(50_000))).await;
+        assert_eq!(long.header("x-kvindex-unknown"), "tokenizer_failed", "{front:?}");
+        assert!(rig.fleet.all().iter().all(|engine| !engine.is_excluded()), "{front:?}");
+        assert_eq!(rig.post("Bearer key", &prompt("a")).await.header("x-kvindex-unknown"), "", "{front:?}");
+    }
+}

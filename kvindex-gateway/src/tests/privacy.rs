@@ -1,0 +1,100 @@
+//! A caller with another salt or credential, or one that the engine refuses, learns nothing about cached prompts.
+
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+use super::rig::{ENGINE, FRONTS, Rig, RigOptions, WRONG_KEY, prompt, with};
+use crate::testbed::Reply;
+
+const KEY: &str = "Bearer key";
+/// Four blocks.
+const SECRET: &str = "The security code of my card is 123. Please check the last paym.";
+
+fn matched(reply: &Reply) -> u64 {
+    reply.header("x-kvindex-matched-tokens").parse().unwrap()
+}
+
+fn has_explanation(reply: &Reply) -> bool {
+    reply.headers.keys().any(|name| name.as_str().starts_with("x-kvindex-"))
+}
+
+/// Returns a chat that is routed by its conversation, because it has an image.
+fn conversation() -> Value {
+    let image = json!([{"type": "image_url", "image_url": {"url": "data:,"}}]);
+    json!({"model": "m", "messages": [{"role": "user", "content": SECRET.repeat(2)}, {"role": "user", "content": image}]})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn remembered_prompts_are_separate_for_each_salt_adapter_and_credential() {
+    for front in FRONTS {
+        let rig = Rig::start(front, RigOptions::default()).await;
+        // No engine announces these, so a match comes from the gateway's own records.
+        for (request, tokenize_calls) in [(prompt(SECRET), 1), (conversation(), 0)] {
+            let request = with(request, "cache_salt", "mine");
+            rig.post(KEY, &request).await;
+            let calls = rig.tokenize_calls();
+            assert!(matched(&rig.post(KEY, &request).await) > 0, "{front:?}");
+            assert_eq!(rig.tokenize_calls(), calls, "{front:?}");
+            let others = ["cache_salt", "extra_key", "lora_path"]
+                .map(|name| (KEY, with(request.clone(), name, "other")));
+            for (key, guess) in others.into_iter().chain([("Bearer other", request.clone())]) {
+                let calls = rig.tokenize_calls();
+                assert_eq!(matched(&rig.post(key, &guess).await), 0, "{front:?}, {key}, {guess}");
+                assert_eq!(
+                    rig.tokenize_calls() - calls,
+                    tokenize_calls,
+                    "{front:?}: a cache hit shows in the latency"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_accepted_requests_are_explained_and_only_with_the_option() {
+    for (front, explain_headers) in FRONTS.into_iter().flat_map(|front| [(front, false), (front, true)]) {
+        let rig = Rig::start(front, RigOptions { explain_headers, ..RigOptions::default() }).await;
+        let invalid = with(prompt(SECRET), "answer", "invalid");
+        for (key, request, status) in
+            [(KEY, prompt(SECRET), 200), (KEY, invalid, 400), (WRONG_KEY, prompt(SECRET), 401)]
+        {
+            let reply = rig.post(key, &request).await;
+            assert_eq!(
+                (reply.status, has_explanation(&reply)),
+                (status, explain_headers && status == 200),
+                "{front:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_request_is_not_remembered() {
+    for front in FRONTS {
+        let rig = Rig::start(front, RigOptions::default()).await;
+        for request in [prompt(SECRET), conversation()] {
+            assert_eq!(rig.post(KEY, &with(request.clone(), "answer", "invalid")).await.status, 400);
+            assert_eq!(matched(&rig.post(KEY, &request).await), 0, "{front:?}, {request}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cache_does_not_steer_a_refused_credential() {
+    for front in FRONTS {
+        let rig = Rig::start(front, RigOptions::default()).await;
+        rig.announce(&rig.engines[1], 1, SECRET).await;
+        assert_eq!(rig.post(WRONG_KEY, &prompt("a")).await.status, 401);
+        assert_eq!(rig.post(KEY, &prompt("a")).await.header("x-kvindex-unknown"), "new_credential");
+        let engines_for = async |key| {
+            let mut engines = BTreeSet::new();
+            for _ in 0..4 {
+                engines.insert(rig.post(key, &prompt(SECRET)).await.header(ENGINE).to_owned());
+            }
+            Vec::from_iter(engines)
+        };
+        let calls = rig.tokenize_calls();
+        assert_eq!((engines_for(WRONG_KEY).await.len(), rig.tokenize_calls()), (2, calls), "{front:?}");
+        assert_eq!(engines_for(KEY).await, [rig.engines[1].address.clone()], "{front:?}");
+    }
+}
