@@ -131,7 +131,7 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
     };
     // Sends the request once the router has sent the prompt to this many engines.
     let after = async |engines| {
-        while holders(&stage.router_client).await < engines {
+        while stage.router_client.stats().speculative_prompts < engines {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert_eq!(holders(&stage.client).await, 0, "no engine has announced the prompt yet");
