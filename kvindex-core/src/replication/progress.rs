@@ -1,8 +1,14 @@
 //! How far a shard is applied on this node, and how stale reads can be.
 
 use parking_lot::Mutex;
+use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// Minimum time between two pending commits. Skipping one in between overstates the age by at most this.
+const RESOLUTION: Duration = Duration::from_millis(10);
+/// Maximum number of pending commits: ten seconds or more. Beyond that, the age is overstated further.
+const MAX_PENDING: usize = 1024;
 
 /// How far a node's applied entries are behind the committed ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,8 +17,8 @@ pub struct ShardLag {
     pub applied: Option<u64>,
     /// Number of entries known to be committed but not applied yet.
     pub entries: u64,
-    /// Upper bound on the staleness of reads on this node: the time since every committed entry was last known to be
-    /// applied here. `None` if that has not happened since the start.
+    /// Upper bound on the staleness of reads on this node: every entry that was known to be committed this long ago is
+    /// applied here. `None` until a commit index that was received since the start is applied.
     pub age: Option<Duration>,
 }
 
@@ -25,16 +31,28 @@ pub(crate) struct LagTracker {
 struct ProgressState {
     applied: Option<u64>,
     committed: Option<u64>,
-    /// When the leader's commit index was last received.
-    commit_received_at: Option<Instant>,
-    /// The latest value of `commit_received_at` for which all committed entries have been applied.
+    /// Commit indexes that are not applied yet, each with the time at which it was received. Oldest first. Under steady
+    /// load a follower never reaches the newest one, so the age must follow the older ones.
+    pending: VecDeque<(Option<u64>, Instant)>,
+    /// The latest time at which a commit index was received that is now applied.
     caught_up_at: Option<Instant>,
 }
 
 impl ProgressState {
     fn update_caught_up(&mut self) {
-        if self.commit_received_at > self.caught_up_at && self.applied >= self.committed {
-            self.caught_up_at = self.commit_received_at;
+        while let Some((_, at)) = self.pending.front().filter(|(commit, _)| *commit <= self.applied) {
+            self.caught_up_at = Some(*at);
+            self.pending.pop_front();
+        }
+    }
+
+    /// Records that `committed` is the leader's commit index at this moment.
+    fn add_pending(&mut self, now: Instant) {
+        let is_full = self.pending.len() >= MAX_PENDING;
+        match self.pending.back_mut() {
+            Some((commit, at)) if *commit == self.committed => *at = now,
+            Some((_, at)) if is_full || now.duration_since(*at) < RESOLUTION => {}
+            _ => self.pending.push_back((self.committed, now)),
         }
     }
 }
@@ -50,7 +68,7 @@ impl LagTracker {
     pub(crate) fn record_commit(&self, committed: Option<u64>) {
         let mut state = self.state.lock();
         state.committed = state.committed.max(committed);
-        state.commit_received_at = Some(Instant::now());
+        state.add_pending(Instant::now());
         state.update_caught_up();
     }
 
@@ -65,5 +83,68 @@ impl LagTracker {
         };
         let age = quorum.or_else(|| state.caught_up_at.map(|at| at.elapsed()));
         ShardLag { applied: state.applied, entries: if quorum.is_some() { 0 } else { behind }, age }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::advance;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn age(tracker: &LagTracker) -> Option<Duration> {
+        tracker.lag(None).age
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn steady_lag_is_reported_as_that_lag() {
+        // Time between two commits, and the number of entries by which the follower is behind.
+        for (interval, behind) in [(MS, 1), (MS, 25), (MS, 2500), (7 * MS, 3), (100 * MS, 1), (100 * MS, 40)]
+        {
+            let (tracker, lag) = (LagTracker::default(), interval * behind);
+            for commit in 0..6000 {
+                tracker.record_commit(Some(commit));
+                if let Some(applied) = commit.checked_sub(behind.into()) {
+                    tracker.record_applied(applied);
+                    let is_close = age(&tracker).is_some_and(|age| (lag..=lag + RESOLUTION).contains(&age));
+                    assert!(is_close, "{:?} at entry {commit}, expected {lag:?}", age(&tracker));
+                } else {
+                    assert_eq!(age(&tracker), None, "nothing is applied yet");
+                }
+                advance(interval).await;
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn growing_lag_is_never_understated_and_takes_bounded_memory() {
+        let tracker = LagTracker::default();
+        for commit in 0..10_000u32 {
+            tracker.record_commit(Some(commit.into()));
+            tracker.record_applied((commit / 2).into());
+            assert!(age(&tracker) >= Some(RESOLUTION * (commit - commit / 2)), "at entry {commit}");
+            assert!(tracker.state.lock().pending.len() <= MAX_PENDING);
+            advance(RESOLUTION).await;
+        }
+        tracker.record_applied(9_999);
+        tracker.record_commit(Some(9_999));
+        assert_eq!(age(&tracker), Some(Duration::ZERO), "the next heartbeat after catching up");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn age_grows_without_a_leader_and_without_progress() {
+        let tracker = LagTracker::default();
+        tracker.record_commit(Some(5));
+        advance(4000 * MS).await;
+        tracker.record_applied(5);
+        assert_eq!(age(&tracker), Some(4000 * MS), "applying old entries is no contact with the leader");
+        for _ in 0..10 {
+            advance(100 * MS).await;
+            tracker.record_commit(Some(6));
+        }
+        assert_eq!(age(&tracker), Some(5000 * MS), "heartbeats are no progress");
+        tracker.record_applied(6);
+        assert_eq!(age(&tracker), Some(Duration::ZERO));
     }
 }

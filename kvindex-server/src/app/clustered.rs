@@ -143,14 +143,14 @@ fn cluster_deps(
 }
 
 impl ClusterRuntime {
-    /// Resolves once the cluster is founded and this node has applied everything that was committed before it started.
+    /// Resolves once the cluster is founded, and this node has applied everything that was committed before it started
+    /// and is not so far behind that it counts as cut off.
     pub(crate) fn ready(&self) -> impl Future<Output = ()> + Send + use<> {
         let cluster = Arc::clone(&self.cluster);
         async move {
             cluster.until_joined().await;
-            let fresh = || cluster.status().iter().all(|shard| shard.lag.age.is_some());
             // No node can join before the directory lists the founding nodes.
-            while cluster.directory().is_empty() || !fresh() {
+            while cluster.directory().is_empty() || !cluster.is_up_to_date() {
                 tokio::time::sleep(READY_CHECK_INTERVAL).await;
             }
         }

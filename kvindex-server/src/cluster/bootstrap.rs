@@ -78,11 +78,14 @@ impl Cluster {
             shards: identity
                 .map_or(self.settings.shards.unwrap_or(DEFAULT_SHARDS), |identity| identity.shards),
             size: self.settings.size,
-            led: self.replica().is_some_and(|replica| {
-                let recent = |age: Option<Duration>| age.is_some_and(|age| age <= super::CUT_OFF_AFTER);
-                replica.lags().all(|lag| recent(lag.age))
-            }),
+            led: self.is_up_to_date(),
         }
+    }
+
+    /// Returns true if this node is a member, and is not cut off from any shard.
+    pub(crate) fn is_up_to_date(&self) -> bool {
+        let recent = |age: Option<Duration>| age.is_some_and(|age| age <= super::CUT_OFF_AFTER);
+        self.replica().is_some_and(|replica| replica.lags().all(|lag| recent(lag.age)))
     }
 
     pub(super) async fn call_peer(
