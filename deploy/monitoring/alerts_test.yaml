@@ -401,16 +401,16 @@ tests:
         values: '0+600x60'
     alert_rule_test:
       - eval_time: 45m
-        alertname: KvindexIndexFull
+        alertname: KvindexBlocksRefused
         exp_alerts:
           - exp_labels:
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The limit max_entries is reached.'
-              runbook_url: 'docs/runbook.md#kvindexindexfull'
-              summary: 'New blocks are rejected because the index is full'
+              description: 'An engine exceeds a fixed limit of the index.'
+              runbook_url: 'docs/runbook.md#kvindexblocksrefused'
+              summary: 'New blocks are refused, so matches are too short'
   - name: watchers lose changes continuously
     interval: 1m
     input_series:
@@ -977,7 +977,7 @@ tests:
       - {eval_time: 140m, alertname: KvindexDiscoveryProblem, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexIndexSizesDiffer, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexEvicting, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexIndexFull, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexBlocksRefused, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexWatchersLoseChanges, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexSnapshotFails, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexCertificateExpires, exp_alerts: []}

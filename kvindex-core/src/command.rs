@@ -115,7 +115,7 @@ pub struct ForgottenBlocks {
     pub tier: Tier,
     /// KV-cache group of the blocks.
     pub group: Group,
-    /// Engine hashes of the blocks, deepest first. Unknown hashes are ignored.
+    /// Engine hashes of the blocks, each one before its prefix. Unknown hashes are ignored.
     #[serde(with = "crate::columns")]
     pub hashes: Vec<EngineBlockHash>,
     /// Milliseconds since the Unix epoch. Only reported by `explain`.

@@ -104,6 +104,9 @@ pub use ids::{
     BatchSeq, DpRank, Generation, Group, NameError, Registration, StreamId, StreamRef, Tier, WorkerId,
     check_name,
 };
+#[cfg(debug_assertions)]
+#[doc(hidden)]
+pub use index::inject_panics;
 #[doc(hidden)]
 pub use index::visits;
 pub use index::{

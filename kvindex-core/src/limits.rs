@@ -39,13 +39,14 @@ pub const MAX_NAMESPACES: usize = 1 << 18;
 /// be the same on every replica.
 pub const MAX_NAMESPACES_PER_TENANT: usize = MAX_NAMESPACES / 16;
 
+/// Number of panics after which a stream's events are ignored until its next generation. Each recovery copies the whole
+/// index, so an engine that keeps causing panics would otherwise stop the ingest of all others.
+pub const MAX_PANICS_PER_GENERATION: u8 = 3;
+
 /// Size limits of an [`Index`](crate::Index). They decide which commands take effect, so every replica must use the
-/// same values.
+/// same values. The number of entries has no limit: [evict](crate::IndexReader::plan_eviction) to bound the memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexLimits {
-    /// Maximum number of (block, owner) entries. Stores beyond it are rejected and counted, and the stream is reported
-    /// as [`Coverage::Incomplete`](crate::Coverage::Incomplete). The default fits 3,000 engines of 20,000 blocks.
-    pub max_entries: usize,
     /// Maximum number of blocks per owner that wait for an unknown parent. Blocks beyond it keep their engine hash, but
     /// are not linked when the parent arrives.
     pub max_orphans_per_owner: usize,
@@ -57,11 +58,6 @@ pub struct IndexLimits {
 
 impl Default for IndexLimits {
     fn default() -> Self {
-        Self {
-            max_entries: 64_000_000,
-            max_orphans_per_owner: 65_536,
-            journal_removals: 65_536,
-            journal_incidents_per_stream: 64,
-        }
+        Self { max_orphans_per_owner: 65_536, journal_removals: 65_536, journal_incidents_per_stream: 64 }
     }
 }

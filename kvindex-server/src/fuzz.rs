@@ -246,7 +246,7 @@ pub fn snapshot(input: &[u8]) -> bool {
         let sum = xxh3_64(&bytes[..HEADER + body]);
         bytes[HEADER + body..].copy_from_slice(&sum.to_le_bytes());
     }
-    let limits = IndexLimits { max_entries: 1 << 20, ..IndexLimits::default() };
+    let limits = IndexLimits::default();
     let Ok(index) = Index::restore(&bytes, limits) else { return false };
     let again = Index::restore(&index.snapshot(), limits).expect("a restored index has a valid snapshot");
     assert_eq!(again.digest(), index.digest());

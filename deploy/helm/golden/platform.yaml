@@ -129,7 +129,6 @@ data:
     
     [limits]
     max_connections = 4096
-    max_entries = 256000000
     
     [server]
     data_dir = "/var/lib/kvindex/node"
@@ -737,15 +736,15 @@ spec:
             summary: "Blocks are evicted to keep the index below its cap"
             description: "Matches for evicted blocks are too short."
             runbook_url: https://runbooks.example/kvindex#kvindexevicting
-        - alert: KvindexIndexFull
+        - alert: KvindexBlocksRefused
           expr: 'max by (namespace, job) (rate(kvindex_index_effects_total{effect="refused"}[15m])) > 0'
           for: 5m
           labels:
             severity: warning
           annotations:
-            summary: "New blocks are rejected because the index is full"
-            description: "The limit max_entries is reached."
-            runbook_url: https://runbooks.example/kvindex#kvindexindexfull
+            summary: "New blocks are refused, so matches are too short"
+            description: "An engine exceeds a fixed limit of the index."
+            runbook_url: https://runbooks.example/kvindex#kvindexblocksrefused
         - alert: KvindexWatchersLoseChanges
           expr: 'sum by (namespace, job) (increase(kvindex_watch_dropped_events_total[10m])) > 0'
           for: 10m

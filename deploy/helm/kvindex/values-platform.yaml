@@ -6,7 +6,6 @@ config:
     drain: 30s
   limits:
     max_connections: 4096
-    max_entries: 256000000
   discovery:
     namespace: "*"
     service_selector: openfuyao.com/engine=vllm

@@ -1,6 +1,6 @@
 //! Checks the limits of the machine: open files, memory, disk space and disk speed.
 
-use kvindex_server::config::{Config, memory_limit};
+use kvindex_server::config::{Config, MemoryLimit};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -68,10 +68,8 @@ fn files(config: &Config, findings: &mut Findings) {
 }
 
 fn memory(config: &Config, findings: &mut Findings) {
-    let machine = machine_memory();
-    let granted = memory_limit();
-    let available = granted.as_ref().map_or(machine, |(bytes, _)| (*bytes).min(machine));
-    let source = granted.map_or_else(|| "the machine".into(), |(_, file)| file.display().to_string());
+    let limit = MemoryLimit::of_this_process();
+    let (available, source) = (limit.bytes, limit.source());
     let cap = config.limits.index_bytes as u64;
     let what = format!("{available} bytes ({source}); limits.max_index is {cap} bytes");
     let next =
@@ -83,13 +81,6 @@ fn memory(config: &Config, findings: &mut Findings) {
         }
         _ => Finding::ok("memory", what),
     });
-}
-
-fn machine_memory() -> u64 {
-    let info = rustix::system::sysinfo();
-    // The types of the fields differ between systems.
-    #[allow(clippy::unnecessary_cast)]
-    (info.totalram as u64).saturating_mul(u64::from(info.mem_unit))
 }
 
 /// Writes a small file to the folder, and reports the duration of flushes and the free space.

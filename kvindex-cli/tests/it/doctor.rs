@@ -104,7 +104,7 @@ fn correct_setup_has_no_failed_checks() {
         let well = |finding: &&Value| finding["check"] == check && finding["verdict"] == "ok";
         assert!(found.iter().any(|finding| well(&finding)), "{check}: {found:#?}");
     }
-    let (code, out, _) = node.run(&["doctor", "--listen", "127.0.0.1:0"]);
+    let (code, out, _) = node.run(&["doctor", "--listen", "127.0.0.1:0", "--max-index", "0"]);
     assert!(code == 0 && out.contains("0 failed") && out.contains("memory"), "{out}");
 }
 

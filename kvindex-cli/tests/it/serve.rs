@@ -96,7 +96,13 @@ fn config_show_lists_changes_and_config_check_finds_errors() {
     std::fs::write(&path, "limits.max_batch = 7\n").unwrap();
     let (code, out, _) = run(&["config", "show", "--changed", "--config", &path, "--drain", "4s"]);
     assert_eq!(code, 0);
-    let rows: Vec<Vec<&str>> = out.lines().skip(1).map(|line| line.split_whitespace().collect()).collect();
+    let has_cap = |line: &str| line.contains("limits.max_index") && line.contains("1/4 of the memory");
+    assert!(out.lines().any(has_cap), "{out}");
+    // Whether the other two follow from the memory depends on the machine.
+    let derived = ["limits.max_index", "limits.max_workers", "limits.max_backlog"];
+    let mut rows: Vec<Vec<&str>> =
+        out.lines().skip(1).map(|line| line.split_whitespace().collect()).collect();
+    rows.retain(|row| !derived.contains(&row[0]));
     assert_eq!(rows.len(), 2, "{out}");
     assert_eq!(rows[0], ["server.drain", "\"4s\"", "--drain"]);
     assert!(rows[1][..2] == ["limits.max_batch", "7"] && rows[1][2].ends_with("kvindex.toml"), "{out}");

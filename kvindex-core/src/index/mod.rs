@@ -21,7 +21,8 @@
 //! `matches.rs` builds the result.
 //!
 //! `memory/` counts bytes and selects blocks to evict, `snapshot/` serializes the index, `containers/` has its
-//! collections, and `lock.rs` lets other threads read while a command is applied.
+//! collections, `lock.rs` lets other threads read while a command is applied, and `recovery.rs` replaces the index
+//! after a panic.
 
 mod apply;
 mod containers;
@@ -31,6 +32,7 @@ mod lock;
 mod memory;
 mod outcome;
 mod reader;
+mod recovery;
 mod snapshot;
 mod tree;
 mod view;
@@ -51,6 +53,8 @@ pub(crate) use tree::namespaces::NamespaceKey;
 pub(crate) use tree::owner_set::{OwnerSet, OwnerSlot, bits};
 pub(crate) use tree::{NamespaceId, Position};
 pub(crate) use view::View;
+#[cfg(debug_assertions)]
+pub use visits::inject_panics;
 pub use visits::visits;
 pub(crate) use workers::groups::{GroupShape, Need};
 pub use workers::models::WorkerRef;
@@ -69,6 +73,7 @@ use engine_hashes::shared::SharedHashes;
 use journal::Journal;
 use lock::WriteHandle;
 use memory::ages::Ages;
+use memory::ancestors::AncestorTable;
 use workers::Registry;
 
 /// Prefix index: the KV-cache blocks that each worker holds.
@@ -89,6 +94,7 @@ pub struct Index {
     shared_hashes: SharedHashes,
     journal: Journal,
     ages: Ages,
+    ancestors: AncestorTable,
     entries: usize,
     /// Whether the current command reports its changes to a callback.
     has_listeners: bool,
@@ -120,6 +126,7 @@ impl Index {
             shared_hashes: SharedHashes::default(),
             journal: Journal::new(&limits),
             ages: Ages::default(),
+            ancestors: AncestorTable::default(),
             entries: 0,
             has_listeners: false,
             chain_buffer: Vec::new(),

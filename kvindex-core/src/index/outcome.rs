@@ -34,7 +34,7 @@ pub struct Outcome {
     pub joined: u64,
     /// Blocks that will not get a position, because the owner has too many such blocks.
     pub unjoinable: u64,
-    /// Blocks not stored because the index is full or a limit is exceeded.
+    /// Blocks not stored because a limit is exceeded: of namespaces, owners, the block size, or panics of the stream.
     pub refused: u64,
     /// Blocks dropped by cleared caches, new generations, lost batches and unregistered workers.
     pub dropped: u64,

@@ -8,6 +8,7 @@ use crate::ids::{DpRank, Group, Registration, StreamId, Tier, WorkerId};
 use crate::index::engine_hashes::{HeldBlock, HeldBlocks};
 use crate::index::journal::Journal;
 use crate::index::memory::ages::Ages;
+use crate::index::memory::ancestors::AncestorTable;
 use crate::index::tree::RunTree;
 use crate::index::tree::namespaces::Namespaces;
 use crate::index::view::View;
@@ -88,6 +89,10 @@ impl<'a> IndexReader<'a> {
 
     pub(crate) fn ages(&self) -> &'a Ages {
         &self.index.ages
+    }
+
+    pub(crate) fn ancestors(&self) -> &'a AncestorTable {
+        &self.index.ancestors
     }
 
     pub(crate) fn journal(&self) -> &'a Journal {

@@ -7,6 +7,7 @@ mod bounded_steps;
 #[cfg(feature = "replication")]
 mod entry_codec;
 mod eviction;
+mod eviction_order;
 mod exactness;
 mod fleets;
 mod formats;
@@ -25,6 +26,8 @@ mod oracle;
 mod places;
 mod prepared;
 mod reasons;
+#[cfg(debug_assertions)]
+mod recovery;
 mod registrations;
 mod regressions;
 mod rig;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kvindex_core::{
-    Batch, BatchSeq, BlockStored, Change, ChangeEvent, Command, Coverage, Doubt, EngineBlockHash, EngineKind,
+    Batch, BatchSeq, BlockStored, Change, ChangeEvent, Command, Doubt, EngineBlockHash, EngineKind,
     EngineProfile, ExtraKey, Generation, Group, GroupKind, GroupSpec, HashScheme, HiddenIdentity, Index,
     IndexLimits, KvEvent, LocalBlockHash, Outcome, Prompt, Query, Reason, Registration, Scratch, StoredRun,
     StreamEvents, Tier, Tokens, WorkerId, WorkerMatch, WorkerSpec, explain, find_matches,
@@ -243,19 +243,6 @@ fn copies_counted_before_a_removal_are_not_subtracted() {
     assert_eq!((found.matched_blocks, doubts(&found)), (2, vec![Doubt::RepeatedReports]));
     rig.send("a", vec![evict(b"x")]);
     assert_eq!(rig.hit("a", "xy"), 0, "there was one copy");
-}
-
-#[test]
-fn refused_repeats_are_not_subtracted() {
-    let mut index = Index::new(IndexLimits { max_entries: 3, ..IndexLimits::default() });
-    index.apply(&spec(|_| {}));
-    let mut rig = Rig { index, now_ms: 1 };
-    rig.send("a", vec![store(b"xyz", 0)]);
-    assert_eq!(rig.send("a", vec![store(b"xy", 0), store(b"xyw", 2)]).refused, 3);
-    rig.send("a", vec![evict(b"xyz")]);
-    rig.send("a", vec![store(b"xy", 0), store(b"xyv", 2)]);
-    let found = by_tokens(&rig.index, b"xy");
-    assert_eq!((found.matched_blocks, found.stream.coverage), (2, Coverage::Incomplete));
 }
 
 #[test]

@@ -166,17 +166,6 @@ fn device_clear_after_a_gap_leaves_coverage_incomplete() {
 }
 
 #[test]
-fn full_index_refuses_blocks_and_reports_incomplete_coverage() {
-    let limits = IndexLimits { max_entries: 3, ..IndexLimits::default() };
-    let mut rig = Rig { index: Index::new(limits), now_ms: 0 };
-    rig.index.apply(&Command::register(WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL)));
-    rig.store("a", "xyz", 0);
-    assert_eq!(rig.store("a", "xyzw", 3).refused, 1);
-    assert_eq!(rig.ask("xyz")[0].stream.coverage, Coverage::Incomplete);
-    assert_eq!(rig.hit("a", "xyzw"), 3);
-}
-
-#[test]
 fn excess_orphans_are_stored_but_not_joined() {
     let limits = IndexLimits { max_orphans_per_owner: 2, ..IndexLimits::default() };
     let mut rig = Rig { index: Index::new(limits), now_ms: 0 };

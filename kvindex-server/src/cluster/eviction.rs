@@ -37,7 +37,7 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     cluster.until_joined().await;
     loop {
         sleep(PERIOD).await;
-        let Some(keep) = cluster.node.max_entries() else { continue };
+        let Some(keep) = cluster.node.entries_to_keep() else { continue };
         if let Err(reason) = cluster.request_eviction(keep).await {
             tracing::debug!(%reason, "eviction failed; retrying");
         }

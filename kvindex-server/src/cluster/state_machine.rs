@@ -131,3 +131,7 @@ impl StateMachine for NodeStateMachine {
         Ok(())
     }
 }
+
+#[cfg(all(test, debug_assertions))]
+#[path = "state_machine_test.rs"]
+mod tests;

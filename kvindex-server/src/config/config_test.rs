@@ -1,7 +1,6 @@
 //! Tests of loading and checking a configuration.
 #![allow(clippy::unwrap_used, clippy::result_large_err)]
 
-use super::cgroup::MemoryLimit;
 use super::*;
 use clap::{Args, FromArgMatches};
 use figment::Jail;
@@ -15,8 +14,12 @@ fn flags(given: &[&str]) -> Flags {
 /// Loads a file with this text, and environment variables.
 fn load(text: &str, flags: &Flags) -> Result<LoadedConfig, String> {
     std::fs::write("kvindex.toml", text).unwrap();
-    Config::load_with_memory_limit(Some(Path::new("kvindex.toml")), flags, None)
-        .map_err(|error| error.to_string())
+    Config::load_with_memory_limit(
+        Some(Path::new("kvindex.toml")),
+        flags,
+        &MemoryLimit { bytes: 1 << 30, file: None },
+    )
+    .map_err(|error| error.to_string())
 }
 
 fn value<'a>(loaded: &'a LoadedConfig, key: &str) -> (&'a str, &'a str) {
@@ -103,26 +106,27 @@ fn empty_variable_is_unset_and_unknown_one_is_reported() {
 }
 
 #[test]
-fn sizes_default_to_shares_of_cgroup_memory() {
+fn sizes_default_to_shares_of_the_memory() {
     Jail::expect_with(|_| {
-        let memory = |mib: u64| Some(MemoryLimit { bytes: mib << 20, file: "memory.max".into() });
-        let load = |flags: &Flags, memory| {
-            Config::load_with_memory_limit(None, flags, Option::as_ref(&memory)).unwrap()
-        };
+        let memory = |mib: u64| MemoryLimit { bytes: mib << 20, file: Some("memory.max".into()) };
+        let load = |flags: &Flags, memory| Config::load_with_memory_limit(None, flags, &memory).unwrap();
         let none = Flags::default();
         let loaded = load(&none, memory(2048));
         assert_eq!(value(&loaded, "limits.max_backlog"), ("\"256MiB\"", "1/8 of memory.max, 2GiB"));
         let origin = "1/4 of the memory above 320MiB; memory.max is 2GiB";
         assert_eq!(value(&loaded, "limits.max_index"), ("\"432MiB\"", origin));
         assert_eq!(value(&loaded, "limits.max_workers"), ("6912", "follows from limits.max_index"));
-        assert_eq!(value(&loaded, "limits.max_entries"), ("4294967296", "follows from limits.max_index"));
         let small = load(&none, memory(64));
         assert_eq!(value(&small, "limits.max_backlog").0, "\"16MiB\"", "the minimum applies");
         assert_eq!(value(&small, "limits.max_index").0, "\"16MiB\"", "the minimum applies");
         assert_eq!(value(&small, "limits.max_workers"), ("4096", "default"));
-        let unlimited = load(&none, None);
-        assert_eq!(value(&unlimited, "limits.max_backlog"), ("\"512MiB\"", "default"));
-        assert_eq!(value(&unlimited, "limits.max_index"), ("0", "default"));
+        let cluster = flags(&["--cluster-listen", "127.0.0.1:9591", "--data-dir", "data"]);
+        for flags in [&none, &cluster] {
+            let machine = load(flags, MemoryLimit { bytes: 2 << 30, file: None });
+            assert_eq!(value(&machine, "limits.max_backlog"), ("\"512MiB\"", "default"));
+            let origin = "1/4 of the memory above 320MiB; the physical memory is 2GiB";
+            assert_eq!(value(&machine, "limits.max_index"), ("\"432MiB\"", origin));
+        }
         let given = flags(&["--max-backlog", "100MB", "--max-index", "1GiB", "--max-workers", "5"]);
         let given = load(&given, memory(2048));
         assert_eq!(value(&given, "limits.max_backlog"), ("\"100MB\"", "--max-backlog"));

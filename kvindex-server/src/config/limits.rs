@@ -5,17 +5,18 @@ use std::path::PathBuf;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
+use super::ConfigError;
 use super::forms::{ByteSize, Count, FilePath, Optional, OrZero, Switch, TIMEOUT, ValueSyntax};
-use super::keys::{FromKeys, Key, Section, Shown, section};
+use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
-use super::{Config, ConfigError};
 use crate::net::Host;
 
 /// Key whose default depends on the memory limit of the process.
 pub(super) const INDEX_CAP: &str = "limits.max_index";
+/// Key whose default depends on [`INDEX_CAP`].
+pub(super) const WORKER_LIMIT: &str = "limits.max_workers";
 
 const MAX_WORKERS: u64 = 65_536;
-const MAX_ENTRIES: u64 = 1 << 32;
 
 /// Minimum. In a smaller index the journal and empty tables would use most of the memory.
 const MIN_INDEX_BYTES: u64 = 16 << 20;
@@ -43,29 +44,21 @@ section! {
         /// Maximum registered workers. The default is higher if max_index is above 256 MiB: one worker for every
         /// 64 KiB.
         pub workers: usize = "limits.max_workers", "4096", Count(1..=MAX_WORKERS);
-        /// Maximum memory of the index; above it blocks are evicted, 0 for no limit. If a control group limits the
-        /// memory, the default is a quarter of what it has above 320 MiB.
+        /// Maximum memory of the index; above it blocks are evicted, 0 for no limit. Unless it is set, it is a
+        /// quarter of the memory above 320 MiB: of the machine, or of the control group if that has less.
         pub index_bytes: usize = "limits.max_index", "0", OrZero(ByteSize(MIN_INDEX_BYTES..=1 << 44)), essential;
     }
 }
 
-section! {
-    pub(super) struct EntryLimit {
-        /// Maximum (block, owner) entries in the index. With max_index, the default is no limit.
-        max_entries: usize = "limits.max_entries", "64000000", Count(1000..=MAX_ENTRIES);
-    }
-}
-
-impl FromKeys for IndexLimits {
-    type Keys = EntryLimit;
-
-    fn from_keys(keys: EntryLimit, _: &Reader) -> Result<Self, ConfigError> {
-        Ok(Self { max_entries: keys.max_entries, ..Self::default() })
+/// The limits inside the index have no keys, because all replicas must use the same ones.
+impl Section for IndexLimits {
+    fn read(_: &Reader) -> Result<Self, ConfigError> {
+        Ok(Self::default())
     }
 
-    fn to_keys(&self) -> EntryLimit {
-        EntryLimit { max_entries: self.max_entries }
-    }
+    fn show(&self, _: &mut Shown) {}
+
+    fn keys(_: &mut Vec<Key>) {}
 }
 
 section! {
@@ -149,26 +142,17 @@ fn cores() -> usize {
     available_parallelism().map_or(1, usize::from)
 }
 
-impl Config {
-    /// Sets the limits that follow from the maximum size of the index, unless they are set. Returns their keys.
-    pub(super) fn derive_limits(&mut self, from: &Reader) -> Vec<&'static str> {
-        const ENTRIES: &str = "limits.max_entries";
-        const WORKERS: &str = "limits.max_workers";
-        let (bytes, mut keys) = (self.limits.index_bytes, Vec::new());
-        if bytes > 0 && !from.is_set(ENTRIES) {
-            // Evictions keep the index small enough.
-            self.index.max_entries = MAX_ENTRIES as usize;
-            keys.push(ENTRIES);
-        }
-        if bytes / BYTES_PER_WORKER > self.limits.workers && !from.is_set(WORKERS) {
-            self.limits.workers = (bytes / BYTES_PER_WORKER).min(MAX_WORKERS as usize);
-            keys.push(WORKERS);
-        }
-        keys
-    }
-}
-
 impl ApiLimits {
+    /// Raises the maximum number of workers with the maximum size of the index, unless it is set. Returns true if so.
+    pub(super) fn derive_workers(&mut self, from: &Reader) -> bool {
+        let workers = (self.index_bytes / BYTES_PER_WORKER).min(MAX_WORKERS as usize);
+        let is_raised = workers > self.workers && !from.is_set(WORKER_LIMIT);
+        if is_raised {
+            self.workers = workers;
+        }
+        is_raised
+    }
+
     /// Sets the maximum memory of the index, but at least [`MIN_INDEX_BYTES`].
     pub(super) fn cap_index(&mut self, bytes: u64) {
         self.index_bytes = usize::try_from(bytes.max(MIN_INDEX_BYTES)).unwrap_or(usize::MAX);

@@ -7,11 +7,11 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::cgroup::MemoryLimit;
 use super::forms::ValueSyntax;
 use super::ingest::BACKLOG;
 use super::keys::{Flags, Key, Section, Shown};
-use super::limits::INDEX_CAP;
+use super::limits::{INDEX_CAP, WORKER_LIMIT};
+use super::memory::MemoryLimit;
 use super::pools::RawPool;
 use super::{Config, ConfigError, DiscoveryConfig, LoadedConfig, Setting};
 use crate::workers::RawWorker;
@@ -151,35 +151,35 @@ impl Reader {
 
 impl Config {
     /// Reads `file`, then `KVINDEX_*` variables, then `flags`; later ones win. Empty variables are ignored. Unless they
-    /// are set, the maximum sizes of index and backlog follow from the control group's memory limit.
+    /// are set, the maximum sizes of index and backlog follow from the [`MemoryLimit`].
     ///
     /// # Errors
     /// Returns an error if the file cannot be read, a key is unknown, or a value is not accepted.
     pub fn load(file: Option<&Path>, flags: &Flags) -> Result<LoadedConfig, ConfigError> {
-        Self::load_with_memory_limit(file, flags, MemoryLimit::of_this_process().as_ref())
+        Self::load_with_memory_limit(file, flags, &MemoryLimit::of_this_process())
     }
 
     /// Like [`Config::load`], with the given memory limit.
     pub(super) fn load_with_memory_limit(
         file: Option<&Path>,
         flags: &Flags,
-        memory: Option<&MemoryLimit>,
+        memory: &MemoryLimit,
     ) -> Result<LoadedConfig, ConfigError> {
         let reader = Reader::gather(file, flags)?;
         let mut config = Self::checked(&reader)?;
-        let index = memory.filter(|_| !reader.is_set(INDEX_CAP));
-        let backlog = memory.filter(|_| !reader.is_set(BACKLOG));
-        if let Some(limit) = index {
-            config.limits.cap_index(limit.index_bytes());
+        let derives_index = !reader.is_set(INDEX_CAP);
+        if derives_index {
+            config.limits.cap_index(memory.index_bytes());
         }
-        let derived = config.derive_limits(&reader);
-        if let Some(limit) = backlog {
-            config.ingest.limit_backlog(limit.backlog_bytes());
+        let derives_workers = config.limits.derive_workers(&reader);
+        let derives_backlog = memory.file.is_some() && !reader.is_set(BACKLOG);
+        if derives_backlog {
+            config.ingest.limit_backlog(memory.backlog_bytes());
         }
-        let settings = config.settings_from(|key| match (index, backlog) {
-            (Some(limit), _) if key == INDEX_CAP => limit.index_origin(),
-            (_, Some(limit)) if key == BACKLOG => limit.backlog_origin(),
-            _ if derived.contains(&key) => format!("follows from {INDEX_CAP}"),
+        let settings = config.settings_from(|key| match key {
+            INDEX_CAP if derives_index => memory.index_origin(),
+            WORKER_LIMIT if derives_workers => format!("follows from {INDEX_CAP}"),
+            BACKLOG if derives_backlog => memory.backlog_origin(),
             _ => reader.origin(key),
         });
         Ok(LoadedConfig { config, unknown_variables: unknown_variables(), settings })

@@ -5,7 +5,6 @@
 //!
 //! Every key is a field of a struct in this module, defined once with `keys::section`.
 
-mod cgroup;
 mod cluster;
 mod dialects;
 mod discovery;
@@ -15,6 +14,7 @@ mod keys;
 mod limits;
 mod live;
 mod load;
+mod memory;
 mod pools;
 pub mod selector;
 mod server;
@@ -39,6 +39,7 @@ use keys::{Section, Shown, section};
 pub use limits::{AccessConfig, ApiLimits};
 pub use live::{ConfigChanges, LiveConfig};
 use load::Reader;
+pub use memory::MemoryLimit;
 pub use pools::PoolConfig;
 pub(crate) use pools::{HASH_PLACEHOLDER, PoolKeyForm, PoolKeys};
 pub use server::{LogConfig, LogFormat, NetConfig, SnapshotConfig, TraceConfig};
@@ -131,13 +132,6 @@ impl Section for Vec<WorkerDefinition> {
     fn show(&self, _: &mut Shown) {}
 
     fn keys(_: &mut Vec<Key>) {}
-}
-
-/// Returns the memory limit of this process in bytes, and the control group's file that contains it, or `None` if there
-/// is no limit.
-#[must_use]
-pub fn memory_limit() -> Option<(u64, PathBuf)> {
-    cgroup::MemoryLimit::of_this_process().map(|limit| (limit.bytes, limit.file))
 }
 
 /// A configuration that cannot be used.

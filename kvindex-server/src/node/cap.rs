@@ -63,7 +63,7 @@ impl Node {
             return;
         }
         for _ in 0..MAX_EVICTION_ROUNDS {
-            let Some(keep) = self.max_entries() else { break };
+            let Some(keep) = self.entries_to_keep() else { break };
             if keep == 0 {
                 let (bytes, cap) = (self.stats().bytes, self.cap.bytes);
                 tracing::warn!(
@@ -85,7 +85,7 @@ impl Node {
 
     /// Returns the number of entries that fit below this node's cap; `None` if it does not hold more. Computed from the
     /// current memory use per entry.
-    pub(crate) fn max_entries(&self) -> Option<u64> {
+    pub(crate) fn entries_to_keep(&self) -> Option<u64> {
         if self.cap.bytes == 0 {
             return None;
         }

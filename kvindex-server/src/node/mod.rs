@@ -13,6 +13,7 @@ mod hot;
 pub(crate) mod metrics;
 mod publish;
 mod query;
+mod recovery;
 mod registry;
 mod snapshot;
 pub(crate) mod snapshot_file;
@@ -24,8 +25,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use kvindex_core::{
-    ChangeEvent, Command, Index, IndexLimits, IndexStats, Outcome, Progress, StreamId, StreamRef,
-    StreamStamp, Usage, WorkerId,
+    ChangeEvent, Command, Index, IndexStats, Outcome, Progress, StreamId, StreamRef, StreamStamp, Usage,
+    WorkerId,
 };
 
 use crate::config::Config;
@@ -45,6 +46,7 @@ use cap::MemoryCap;
 use engines::IngestBridge;
 use feed::Feed;
 use hot::HotPrefixTracker;
+use recovery::catch_panic;
 use registry::Registry;
 use trust::StreamHealth;
 
@@ -84,7 +86,7 @@ impl Node {
     #[must_use]
     pub fn new(config: &Config, metrics: Metrics) -> Self {
         Self {
-            index: RwLock::new(Index::new(index_limits(config))),
+            index: RwLock::new(Index::new(config.index)),
             changes: Mutex::default(),
             registry: RwLock::default(),
             registration_lock: Mutex::default(),
@@ -112,9 +114,8 @@ impl Node {
         total
     }
 
-    /// Applies one command. Call it with `changes` locked.
+    /// Applies one command. Call it with `changes` locked. A panic costs the blocks of the command's worker.
     fn apply_one(&self, command: &Command) -> Outcome {
-        let mut progress = Progress::new(command);
         let mut index = self.index.write();
         let mut watched = self.feed.is_watched().then(|| self.feed.collector(&index, command));
         let mut counted = index.reader().worker(command.worker()).and_then(|worker| {
@@ -129,8 +130,17 @@ impl Node {
                 changes.record(event);
             }
         };
-        while !index.step(&mut progress, Some(&mut on_change)) {
-            RwLockWriteGuard::bump(&mut index);
+        let mut progress = Progress::new(command);
+        let applied = catch_panic(|| {
+            while !index.step(&mut progress, Some(&mut on_change)) {
+                RwLockWriteGuard::bump(&mut index);
+            }
+        });
+        if let Err(panic) = applied {
+            if let Some(changes) = watched {
+                self.feed.send(changes);
+            }
+            return in_place(|| self.recover(index, command, &panic));
         }
         if let (Some((changes, _)), Command::Events(_)) = (&mut counted, command) {
             changes.read_capacity(&index.reader());
@@ -148,8 +158,11 @@ impl Node {
             // Sent while `changes` is locked, so that watchers get the changes in order.
             self.feed.send(changes);
         }
-        if let Some((changes, hits)) = counted {
-            hits.apply(&changes, unix_ms());
+        if let Some((changes, hits)) = counted
+            && let Err(panic) = catch_panic(|| hits.apply(&changes, unix_ms()))
+        {
+            self.metrics.record_panic();
+            tracing::error!(worker = %command.worker(), panic, "hit statistics panicked; they may be wrong");
         }
         outcome
     }
@@ -252,15 +265,6 @@ impl Node {
     pub(crate) fn attach_cluster(&self, cluster: Box<dyn ClusterHealth>) {
         // A node belongs to at most one cluster.
         let _ = self.cluster.set(cluster);
-    }
-}
-
-/// Returns the limits of the index. In a cluster the number of entries is not limited: nodes would reach the limit at
-/// different times, and their indexes would differ.
-fn index_limits(config: &Config) -> IndexLimits {
-    match config.cluster {
-        Some(_) => IndexLimits { max_entries: usize::MAX, ..config.index },
-        None => config.index,
     }
 }
 

@@ -197,15 +197,3 @@ async fn index_bytes_are_limited() {
     assert_eq!(evicted + entries, 60_000, "all other blocks were evicted");
     assert!(value("kvindex_index_tenant_bytes{tenant=\"default\"}") > bytes / 2);
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn index_entries_are_limited() {
-    let mut server = with(|c| c.index.max_entries = 2).await;
-    server.register("a").await;
-    let answer = server.ingest.publish(batch("a", 1, 0, vec![stored(3)])).await.unwrap();
-    assert_eq!(answer.into_inner().applied_seq, 0);
-    let found = server.find(prompt(tokens(48))).await;
-    assert!(found.workers[0].matched_blocks <= 2, "{found:?}");
-    let (_, metrics) = server.http("GET", "/metrics", "").await;
-    assert!(metrics.contains("kvindex_index_effects_total{effect=\"refused\"}"), "{metrics}");
-}

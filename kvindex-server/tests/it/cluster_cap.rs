@@ -3,7 +3,7 @@
 
 use kvindex_proto::v1;
 
-use crate::api_server::{batch, stored, worker};
+use crate::api_server::{batch, prompt, stored, worker};
 use crate::cluster_rig::Rig;
 use crate::patience::{PATIENCE, polls};
 
@@ -139,4 +139,39 @@ async fn joining_node_with_less_memory_causes_eviction() {
     let metrics = metrics(&mut rig, 0).await;
     assert!(value(&metrics, "kvindex_index_effects_total{effect=\"evicted\"}") > 0);
     assert!(value(&metrics, "kvindex_index_entries ") > 5_000, "{metrics}");
+}
+
+/// Returns blocks of one token each, with hashes from `first` on.
+fn chain(first: u32, parent: Option<u32>) -> v1::PublishEvent {
+    let mut blocks = stored(1);
+    blocks.block_size = 1;
+    blocks.token_ids = (first..first + BLOCKS).collect();
+    blocks.block_hashes = blocks.token_ids.iter().map(|token| u64::from(*token)).collect();
+    blocks.parent_block_hash = parent.map(u64::from);
+    blocks
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prefix_that_was_announced_once_outlives_the_prompts_below_it() {
+    const CAP: u64 = 500_000;
+    let mut rig = Rig::of(3);
+    rig.start_some(0..3, |_, config| {
+        (config.limits.index_bytes, config.index.journal_removals) = (CAP as usize, 0)
+    })
+    .await;
+    rig.wait_ready().await;
+    rig.node(0).register("w0").await;
+    // A system prompt, two documents, and questions about the second one. Each chain ends at a multiple of `BLOCKS`.
+    let parents = [None, Some(BLOCKS), Some(BLOCKS)].into_iter().chain([Some(3 * BLOCKS); 57]);
+    for (seq, parent) in (0..).zip(parents) {
+        rig.node(0).publish(batch("w0", 1, seq.into(), vec![chain(seq * BLOCKS + 1, parent)])).await;
+    }
+    wait_below(&mut rig, [CAP; 3]).await;
+    rig.wait_equal().await;
+    let tokens = |chains: &[u32]| chains.iter().flat_map(|it| it * BLOCKS + 1..=(it + 1) * BLOCKS).collect();
+    for slot in 0..3 {
+        let newest = rig.node(slot).find(prompt(tokens(&[0, 2, 59]))).await;
+        let oldest = rig.node(slot).find(prompt(tokens(&[0, 1]))).await;
+        assert_eq!([newest, oldest].map(|found| found.workers[0].matched_tokens), [3000, 1000]);
+    }
 }

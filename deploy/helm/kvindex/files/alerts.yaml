@@ -250,15 +250,15 @@ groups:
           summary: "Blocks are evicted to keep the index below its cap"
           description: "Matches for evicted blocks are too short."
           runbook_url: docs/runbook.md#kvindexevicting
-      - alert: KvindexIndexFull
+      - alert: KvindexBlocksRefused
         expr: 'max by (namespace, job) (rate(kvindex_index_effects_total{effect="refused"}[15m])) > 0'
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "New blocks are rejected because the index is full"
-          description: "The limit max_entries is reached."
-          runbook_url: docs/runbook.md#kvindexindexfull
+          summary: "New blocks are refused, so matches are too short"
+          description: "An engine exceeds a fixed limit of the index."
+          runbook_url: docs/runbook.md#kvindexblocksrefused
       - alert: KvindexWatchersLoseChanges
         expr: 'sum by (namespace, job) (increase(kvindex_watch_dropped_events_total[10m])) > 0'
         for: 10m

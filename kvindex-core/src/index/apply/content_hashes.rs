@@ -2,7 +2,8 @@
 //! many positions.
 
 use crate::command::StoredRun;
-use crate::hash::SequenceHash;
+use crate::hash::{LocalBlockHash, SequenceHash};
+use crate::index::Index;
 use crate::index::apply::BatchApplier;
 use crate::index::tree::NamespaceId;
 use crate::index::tree::owner_set::OwnerSlot;
@@ -43,8 +44,8 @@ impl BatchApplier<'_> {
                 let content = holder.blocks.content(*block);
                 content.local = Some(*local);
                 let position = match before {
-                    None => Some(SequenceHash::chain(None, *local)),
-                    Some(known) => known.map(|k| SequenceHash::chain(Some(SequenceHash(k.0)), *local)),
+                    None => Some(content_position(None, *local)),
+                    Some(known) => known.map(|known| content_position(Some(known), *local)),
                 };
                 let position = position.map(|hash| (namespace_id.id(), hash));
                 let fresh = position.filter(|p| !content.positions.contains(p));
@@ -74,5 +75,29 @@ impl BatchApplier<'_> {
                 self.index.allow_holes_in(namespace_id);
             }
         }
+        if let Some(namespace_id) = namespace_id {
+            self.link_contents(namespace_id, owner, run);
+        }
     }
+
+    /// Records the predecessor of each stored block, for the order of eviction. The event does not show which position
+    /// of its parent it continues; the newest one is used.
+    fn link_contents(&mut self, namespace_id: NamespaceId, owner: OwnerSlot, run: &StoredRun) {
+        let Index { registry, view, ancestors, .. } = &mut *self.index;
+        let parent = run.parent.and_then(|parent| registry.owner(owner)?.blocks.content_of(parent));
+        let mut before = parent.and_then(|parent| parent.local);
+        let mut previous = parent.and_then(|parent| parent.positions.last()).map(|(_, hash)| *hash);
+        for local in &run.local_hashes {
+            let hash = content_position(before, *local);
+            if let Some((number, previous)) = view.tree.head(namespace_id, hash).zip(previous) {
+                ancestors.set_parent(number, previous);
+            }
+            (before, previous) = (Some(*local), Some(hash));
+        }
+    }
+}
+
+/// Returns the position of a block that follows a block with the content `before`.
+fn content_position(before: Option<LocalBlockHash>, local: LocalBlockHash) -> SequenceHash {
+    SequenceHash::chain(before.map(|before| SequenceHash(before.0)), local)
 }

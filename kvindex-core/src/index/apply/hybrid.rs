@@ -19,7 +19,8 @@ impl BatchApplier<'_> {
         after: Option<Position>,
         run: &StoredRun,
     ) {
-        let mut before = after.and_then(|at| self.index.view.tree.hash_at(at));
+        let parent_hash = after.and_then(|at| self.index.view.tree.hash_at(at));
+        let mut before = parent_hash;
         let chain = run.local_hashes.iter().map(|local| {
             let hash = SequenceHash::chain(before, *local);
             before = Some(hash);
@@ -42,6 +43,11 @@ impl BatchApplier<'_> {
         let end = last_units.last().map_or(0, |last| last + 1).min(chain.len());
         while at < end {
             let stretch = self.index.ensure_stretch(namespace_id, parent, &chain[at..end]);
+            if stretch.position.offset == 0
+                && let Some(block) = large_block_before(run, parent_hash, &chain[..at])
+            {
+                self.index.ancestors.set_large_block(stretch.position.run, block);
+            }
             let (run, offset) = (stretch.position.run, stretch.position.offset);
             while let Some(last_unit) = last_units.get(next).filter(|last_unit| **last_unit < at + stretch.n)
             {
@@ -100,6 +106,20 @@ impl BatchApplier<'_> {
         );
         found.into_iter().map(|number| number.map(|n| (n + 1) * stride - 1)).collect()
     }
+}
+
+/// Returns the last complete block of an event's first `units`, or its `parent` if there is none. Returns `None` if
+/// the units end with a block, or the group does not need every block.
+fn large_block_before(
+    run: &StoredRun,
+    parent: Option<SequenceHash>,
+    units: &[SequenceHash],
+) -> Option<SequenceHash> {
+    let incomplete = units.len() % run.stride.max(1) as usize;
+    if incomplete == 0 || matches!(run.kind, Some(GroupKind::SlidingWindow | GroupKind::Mamba)) {
+        return None;
+    }
+    units[..units.len() - incomplete].last().copied().or(parent)
 }
 
 /// Numbers the blocks between found ones (and after the last one) if exactly as many numbers are free as there are

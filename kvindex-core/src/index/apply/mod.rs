@@ -49,16 +49,6 @@ impl BatchApplier<'_> {
         !run.engine_hashes.is_empty()
     }
 
-    /// Returns true if the index may grow by the run's blocks; otherwise counts them as refused.
-    pub(crate) fn check_capacity(&mut self, run: &StoredRun) -> bool {
-        let available = self.index.limits.max_entries.saturating_sub(self.index.entries);
-        let fits = run.engine_hashes.len() <= available;
-        if !fits {
-            self.refuse(run);
-        }
-        fits
-    }
-
     fn refuse(&mut self, run: &StoredRun) {
         self.outcome.refused += run.engine_hashes.len() as u64;
         self.mark_incomplete();

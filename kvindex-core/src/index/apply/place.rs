@@ -69,9 +69,6 @@ impl BatchApplier<'_> {
         let device = run.tier == Tier::Device;
         let whole = run.stride == 1 && run.local_hashes.len() == run.engine_hashes.len();
         let parent = run.parent.map(|parent| self.position_within(namespace_id, owner, parent));
-        if let Some(Some(at)) = parent {
-            self.index.ages.touch(at.run);
-        }
         if device && whole && parent != Some(None) {
             return self.store_chain(namespace_id, owner, parent.flatten(), run, counted);
         }

@@ -183,7 +183,11 @@ impl Index {
             progress.batch += 1;
             return true;
         }
-        let Some(change) = batch.changes.get(progress.change) else {
+        let is_ignored = progress.change == 0 && self.ignores_events_of(stream);
+        if is_ignored {
+            progress.outcome.refused += batch.blocks() as u64;
+        }
+        let Some(change) = batch.changes.get(progress.change).filter(|_| !is_ignored) else {
             self.mark_applied(stream, batch.seq, events);
             progress.outcome.batches += 1;
             (progress.batch, progress.change) = (progress.batch + 1, 0);
@@ -262,8 +266,8 @@ impl BatchApplier<'_> {
             (Change::Stored(run), ChangeStage::GroupUpdated) => {
                 let compared = run.engine_hashes.len() <= MAX_COMPARED;
                 self.index.work_done += if compared { run.engine_hashes.len() / 8 } else { 0 };
-                let counts = self.check_capacity(run) && !(compared && self.is_repeated_hit(run));
-                counts.then_some(ChangeStage::Blocks(0))
+                let is_repeated = compared && self.is_repeated_hit(run);
+                (!is_repeated).then_some(ChangeStage::Blocks(0))
             }
             (Change::Stored(run), ChangeStage::Blocks(from)) => {
                 let all = run.engine_hashes.len();

@@ -171,6 +171,9 @@ impl BatchApplier<'_> {
         self.outcome.stored += part.n as u64;
         self.index.enter_run(position, chain.owner);
         let blocks = &chain.hashes[part.from..part.from + part.n];
+        if create {
+            self.index.record_ancestors(position, part.parent);
+        }
         let prepared = create.then(|| self.index.view.tree.prepare(chain.namespace_id, position, blocks));
         let freed = self.index.view.edit(|view| {
             let freed = prepared.map(|prepared| view.tree.create(position, blocks, prepared));

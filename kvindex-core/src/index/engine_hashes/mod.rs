@@ -231,6 +231,7 @@ impl Index {
     ) -> Stretch {
         let stretch = self.view.tree.stretch(namespace_id, after, hashes);
         if stretch.new {
+            self.record_ancestors(stretch.position, after);
             let blocks = &hashes[..stretch.n];
             let prepared = self.view.tree.prepare(namespace_id, stretch.position, blocks);
             drop(self.view.edit(|view| view.tree.create(stretch.position, blocks, prepared)));
@@ -289,6 +290,7 @@ impl Index {
         if self.view.tree.is_chunk_free(run) {
             self.shared_hashes.free_chunk(run);
             self.ages.free_chunk(run);
+            self.ancestors.free_chunk(run);
         }
     }
 }

@@ -17,7 +17,7 @@ impl Ages {
         self.clock = self.clock.wrapping_add(1);
     }
 
-    /// Records that the current event stores blocks into this run or directly below it.
+    /// Records that the current event stores blocks into this run.
     pub(crate) fn touch(&mut self, run: u32) {
         *self.touched.get_or_default(run) = self.clock;
     }

@@ -18,9 +18,9 @@ use crate::index::{Index, IndexReader};
 const BLOCKS_PER_COMMAND: usize = 16_384;
 
 impl IndexReader<'_> {
-    /// Returns commands that evict the entries in `budget` from the workers selected by `filter`, least recently touched
-    /// ones first. The commands have the same effect on every index that holds the same blocks of these workers,
-    /// whatever it holds of others. O(index).
+    /// Returns commands that evict the entries in `budget` from the workers selected by `filter`: least recently stored
+    /// ones first, and no block before those that follow it. Queries do not change the order. The commands have the
+    /// same effect on every index that holds the same blocks of these workers, whatever it holds of others. O(index).
     ///
     /// ```
     /// use kvindex_core::Index;

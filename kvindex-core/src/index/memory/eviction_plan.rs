@@ -2,17 +2,19 @@
 //! select the same blocks:
 //!
 //! - The caller decides how many entries each tenant loses, see [`memory::fairness`](crate::index::memory::fairness).
-//! - Within a tenant, blocks without a known position go first, because only queries by engine hash can find them. Then
-//!   follow the runs that no stored event has touched for longest, each from its end; all owners of the tenant lose a
-//!   block together.
-//! - A block that is hashed by content only is evicted with its most recently touched position.
+//! - Within a tenant, blocks without a known position go first, because only queries by engine hash can find them. The
+//!   others follow in the order of [`memory::eviction_order`](crate::index::memory::eviction_order); all owners of the
+//!   tenant lose a block together.
+//! - A block that is hashed by content only is evicted with the last of its positions.
 
 use std::cmp::Reverse;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::ids::{StreamId, WorkerId};
 use crate::index::IndexReader;
+use crate::index::memory::eviction_order::{RunRange, eviction_order};
 use crate::index::memory::fairness::EvictionBudget;
 use crate::index::tree::owner_set::OwnerSlot;
 use crate::index::tree::{NamespaceId, Position, Run};
@@ -20,8 +22,29 @@ use crate::index::workers::Owner;
 use crate::index::workers::owner_state::{Map, Set};
 use crate::worker::{Namespace, WorkerSpec};
 
-/// Blocks of one owner to be evicted, with their positions.
-type Victims = Vec<(Option<Position>, EngineBlockHash)>;
+/// A block to evict. Sorting puts each block before its prefix.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Victim {
+    /// [`Cut::rank`] of its run; 0 for a block without a position.
+    rank: u32,
+    offset: Reverse<u32>,
+    block: EngineBlockHash,
+}
+
+/// The selected end of a run.
+#[derive(Debug, Clone, Copy)]
+struct Cut {
+    /// Offset of the first selected block.
+    offset: u32,
+    /// Position of that block's range in the order of eviction, from 1.
+    rank: u32,
+}
+
+impl Cut {
+    fn victim(self, offset: u32, block: EngineBlockHash) -> Victim {
+        Victim { rank: self.rank, offset: Reverse(offset), block }
+    }
+}
 
 /// Tenant of a slot that is not in use, or whose tenant loses nothing.
 const NONE: u32 = u32::MAX;
@@ -29,15 +52,17 @@ const NONE: u32 = u32::MAX;
 /// Selection of blocks to evict. Tenants are numbered in the order of their names.
 pub(crate) struct EvictionPlan<'a> {
     reader: IndexReader<'a>,
+    /// Names of the tenants, sorted.
+    tenants: Vec<&'a str>,
     /// Number of entries that each tenant still has to lose.
     left: Vec<usize>,
     /// Tenant number of each slot, or [`NONE`].
     tenant_of: Vec<u32>,
-    /// By run and tenant, the offset from which on the tenant's owners lose the run's blocks.
-    cuts: Map<(u32, u32), u32>,
+    /// By run and tenant, the blocks that the tenant's owners lose.
+    cuts: Map<(u32, u32), Cut>,
     /// Blocks to evict, by owner slot.
-    victims: Vec<Victims>,
-    /// For owners with content hashes, the engine hash at each position.
+    victims: Vec<Vec<Victim>>,
+    /// For owners with content hashes, the engine hash at each position that is not selected yet.
     contents: Map<(OwnerSlot, NamespaceId, SequenceHash), EngineBlockHash>,
 }
 
@@ -69,11 +94,12 @@ impl<'a> EvictionPlan<'a> {
                 *tenant = NONE;
             }
         }
-        let victims = vec![Victims::new(); registry.slot_count()];
-        Self { reader, left, tenant_of, cuts: Map::default(), victims, contents: Map::default() }
+        let victims = vec![Vec::new(); registry.slot_count()];
+        Self { reader, tenants, left, tenant_of, cuts: Map::default(), victims, contents: Map::default() }
     }
 
-    /// Returns the blocks to evict by owner, deepest ones first, so that runs shrink from their ends.
+    /// Returns the blocks to evict by owner, each one before its prefix. So a partly applied plan leaves an owner's
+    /// blocks connected too.
     pub(crate) fn victims(mut self) -> Vec<(OwnerSlot, Vec<EngineBlockHash>)> {
         if self.left.iter().any(|left| *left > 0) {
             self.take_without_position();
@@ -82,11 +108,11 @@ impl<'a> EvictionPlan<'a> {
             self.collect_shared();
         }
         let by_owner = (0u32..).map(OwnerSlot).zip(self.victims).filter(|(_, victims)| !victims.is_empty());
-        let deepest_first = |(slot, mut victims): (OwnerSlot, Victims)| {
-            victims.sort_unstable_by_key(|victim| Reverse(*victim));
-            (slot, victims.into_iter().map(|(_, block)| block).collect())
+        let leaves_first = |(slot, mut victims): (OwnerSlot, Vec<Victim>)| {
+            victims.sort_unstable();
+            (slot, victims.into_iter().map(|victim| victim.block).collect())
         };
-        by_owner.map(deepest_first).collect()
+        by_owner.map(leaves_first).collect()
     }
 
     /// Returns the slot's tenant if it still has entries to lose.
@@ -128,57 +154,54 @@ impl<'a> EvictionPlan<'a> {
             let left = &mut self.left[tenant as usize];
             without_position.truncate(*left);
             *left -= without_position.len();
-            self.victims[slot.index()].extend(without_position.into_iter().map(|block| (None, block)));
+            let victim = |block| Victim { rank: 0, offset: Reverse(0), block };
+            self.victims[slot.index()].extend(without_position.into_iter().map(victim));
         }
     }
 
-    /// Selects blocks of runs, least recently touched runs first.
+    /// Selects blocks of runs, in the order of eviction.
     fn take_runs(&mut self) {
-        let reader = self.reader;
-        let (tree, ages, namespaces) = (reader.tree(), reader.ages(), reader.namespaces());
-        let mut order: Vec<(Reverse<u32>, u32)> =
-            tree.runs().map(|(number, _)| (Reverse(ages.age(number)), number)).collect();
-        order.sort_unstable();
-        let key = |number: u32| -> Option<(Option<&Namespace>, SequenceHash)> {
-            let run = tree.run(number)?;
-            Some((namespaces.get(NamespaceId(run.namespace_id)), *run.blocks.first()?))
+        let loses_entries = |namespace: Option<&Namespace>| {
+            let tenant = namespace.and_then(|namespace| self.tenants.binary_search(&&*namespace.tenant).ok());
+            tenant.is_some_and(|tenant| self.left[tenant] > 0)
         };
-        for same_age in order.chunk_by_mut(|a, b| a.0 == b.0) {
-            same_age.sort_by_key(|(_, number)| key(*number));
-            for (_, number) in same_age {
-                if self.left.iter().all(|left| *left == 0) {
-                    return;
-                }
-                if let Some(run) = tree.run(*number) {
-                    self.take_run(*number, run);
-                }
+        let selected: Vec<bool> = self.reader.namespaces().by_number().map(loses_entries).collect();
+        let order = eviction_order(self.reader, |id| selected.get(id.0 as usize) == Some(&true));
+        for (rank, range) in (1..).zip(&order) {
+            if self.left.iter().all(|left| *left == 0) {
+                return;
             }
+            self.take_range(range, rank);
         }
     }
 
-    /// Selects blocks of a run from its end, until its tenants have no entries to lose.
-    fn take_run(&mut self, number: u32, run: &Run) {
+    /// Selects blocks of a range from its end, until its tenants have no entries to lose.
+    fn take_range(&mut self, RunRange { run: number, offsets }: &RunRange, rank: u32) {
+        let Some(run) = self.reader.tree().run(*number) else { return };
         let segments = run.holders.segments();
-        for (i, segment) in segments.iter().enumerate().rev() {
+        let first = segments.partition_point(|segment| segment.end <= offsets.start);
+        let last = segments.partition_point(|segment| segment.end < offsets.end);
+        for (i, segment) in segments.iter().enumerate().take(last + 1).skip(first).rev() {
             let start = i.checked_sub(1).and_then(|before| segments.get(before)).map_or(0, |s| s.end);
+            let offsets = start.max(offsets.start)..segment.end.min(offsets.end);
             let mut candidates: Vec<(u32, OwnerSlot)> = Vec::new();
             for slot in segment.owners.iter() {
                 let Some(tenant) = self.tenant_to_evict(slot) else { continue };
                 if self.uses_content_hashes(slot) {
-                    self.take_content(tenant, slot, run);
+                    self.take_content(tenant, slot, run, rank);
                 } else {
                     candidates.push((tenant, slot));
                 }
             }
             candidates.sort_unstable();
             for owners in candidates.chunk_by(|a, b| a.0 == b.0) {
-                self.take_segment(number, start..segment.end, owners);
+                self.take_segment(*number, offsets.clone(), owners, rank);
             }
         }
     }
 
     /// Selects blocks of a segment from its end, for the owners of one tenant.
-    fn take_segment(&mut self, run: u32, range: std::ops::Range<u32>, owners: &[(u32, OwnerSlot)]) {
+    fn take_segment(&mut self, run: u32, range: Range<u32>, owners: &[(u32, OwnerSlot)], rank: u32) {
         let Some((tenant, _)) = owners.first() else { return };
         let registry = self.reader.registry();
         let owners = owners.iter().filter_map(|(_, slot)| registry.owner(*slot));
@@ -198,29 +221,23 @@ impl<'a> EvictionPlan<'a> {
             cut -= blocks as u32;
         }
         if cut < range.end {
-            self.cuts.insert((run, *tenant), cut);
+            self.cuts.insert((run, *tenant), Cut { offset: cut, rank });
         }
     }
 
-    /// Selects the content that an owner holds at a run's only block, unless another position was touched more
-    /// recently.
-    fn take_content(&mut self, tenant: u32, slot: OwnerSlot, run: &Run) {
-        let (registry, tree, ages) = (self.reader.registry(), self.reader.tree(), self.reader.ages());
+    /// Selects a run's only block. The content that an owner holds there is evicted if it has no other position left.
+    fn take_content(&mut self, tenant: u32, slot: OwnerSlot, run: &Run, rank: u32) {
         let Some(first) = run.blocks.first() else { return };
-        let Some(block) = self.contents.get(&(slot, NamespaceId(run.namespace_id), *first)).copied() else {
+        let Some(block) = self.contents.remove(&(slot, NamespaceId(run.namespace_id), *first)) else {
             return;
         };
-        let content = registry.owner(slot).and_then(|owner| owner.blocks.content_of(block));
+        let content = self.reader.registry().owner(slot).and_then(|owner| owner.blocks.content_of(block));
         let positions = content.map(|content| content.positions.as_slice()).unwrap_or_default();
-        let age_at = |(namespace_id, hash): &(NamespaceId, SequenceHash)| {
-            tree.head(*namespace_id, *hash).map(|run| ages.age(run))
-        };
-        let youngest = positions.iter().filter_map(age_at).min();
-        if youngest == age_at(&(NamespaceId(run.namespace_id), *first)) {
-            for (namespace_id, hash) in positions {
-                self.contents.remove(&(slot, *namespace_id, *hash));
-            }
-            self.victims[slot.index()].push((None, block));
+        if !positions
+            .iter()
+            .any(|(namespace_id, hash)| self.contents.contains_key(&(slot, *namespace_id, *hash)))
+        {
+            self.victims[slot.index()].push(Victim { rank, offset: Reverse(0), block });
             let left = &mut self.left[tenant as usize];
             *left = left.saturating_sub(1);
         }
@@ -244,8 +261,8 @@ impl<'a> EvictionPlan<'a> {
                     _ => self.cuts.get(&(at.run, tenant)).copied(),
                 };
                 last = Some((at.run, cut));
-                if cut.is_some_and(|cut| at.offset >= cut) {
-                    self.victims[slot.index()].push((Some(at), block));
+                if let Some(cut) = cut.filter(|cut| at.offset >= cut.offset) {
+                    self.victims[slot.index()].push(cut.victim(at.offset, block));
                 }
             }
         }
@@ -256,15 +273,15 @@ impl<'a> EvictionPlan<'a> {
         let held_blocks = self.reader.held_blocks();
         for ((number, tenant), cut) in &self.cuts {
             let Some(run) = held_blocks.tree.run(*number) else { continue };
-            let mut from = *cut;
-            for segment in run.holders.segments().iter().filter(|segment| segment.end > *cut) {
+            let mut from = cut.offset;
+            for segment in run.holders.segments().iter().filter(|segment| segment.end > cut.offset) {
                 for slot in segment.owners.iter().filter(|slot| self.tenant_of[slot.index()] == *tenant) {
                     if held_blocks.shared_hashes.is_private(*number, slot) {
                         continue;
                     }
                     let positions = (from..segment.end).map(|offset| Position { run: *number, offset });
-                    let blocks =
-                        positions.filter_map(|at| Some((Some(at), held_blocks.shared_hashes.hash_at(at)?)));
+                    let blocks = positions
+                        .filter_map(|at| Some(cut.victim(at.offset, held_blocks.shared_hashes.hash_at(at)?)));
                     self.victims[slot.index()].extend(blocks);
                 }
                 from = segment.end;

@@ -3,7 +3,9 @@
 //! change.
 
 pub(crate) mod ages;
+pub(crate) mod ancestors;
 pub(crate) mod eviction;
+pub(crate) mod eviction_order;
 pub(crate) mod eviction_plan;
 pub(crate) mod fairness;
 
@@ -11,6 +13,7 @@ use std::collections::BTreeMap;
 use std::mem::size_of_val;
 
 use crate::index::engine_hashes::shared::{HashDomain, SharedHashes};
+use crate::index::memory::ancestors::Ancestors;
 use crate::index::reader::IndexReader;
 use crate::index::tree::Run;
 use crate::index::view::View;
@@ -99,7 +102,8 @@ impl<'i> IndexReader<'i> {
     fn add_runs(&self, tenants: &mut BTreeMap<&'i str, TenantUsage>) {
         let tree = self.tree();
         let heads = tree.heads_bytes() / tree.run_count().max(1);
-        let each = size_of::<Run>() + SharedHashes::RUN_BYTES + size_of::<u32>() + heads;
+        let each =
+            size_of::<Run>() + SharedHashes::RUN_BYTES + size_of::<u32>() + size_of::<Ancestors>() + heads;
         for (namespace_id, namespace) in (0u32..).zip(self.namespaces().by_number()) {
             let Some(namespace) = namespace else { continue };
             let size = tree.sizes().of(namespace_id);
@@ -133,6 +137,7 @@ impl<'i> IndexReader<'i> {
             + index.shared_hashes.heap_bytes()
             + allocated(self.journal().heap_bytes())
             + self.ages().heap_bytes()
+            + self.ancestors().heap_bytes()
             + vec_bytes::<u64>(index.chain_buffer.capacity())
             + self.registry().heap_bytes()
             + owners.sum::<usize>()

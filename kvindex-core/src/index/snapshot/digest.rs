@@ -58,19 +58,25 @@ impl IndexReader<'_> {
         xxh3_64(&words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>())
     }
 
-    /// Returns a digest of the division into runs, and of each run's age in stored events. Indexes that agree in it and
+    /// Returns a digest of the division into runs, and of each run's age and ancestors. Indexes that agree in it and
     /// in their [`digest`](Self::digest) also evict the same blocks. For tests: a restored index agrees with its
-    /// original, except for the ages of blocks that are hashed by content only, which are left out.
+    /// original, except for the order of blocks that are hashed by content only, which is left out.
     #[doc(hidden)]
     #[must_use]
     pub fn layout_digest(&self) -> u64 {
         sum(self.tree().runs().map(|(number, run)| {
             let namespace = self.namespaces().get(NamespaceId(run.namespace_id));
             let by_content = namespace.is_some_and(|namespace| namespace.scheme.content_only);
-            let age = if by_content { 0 } else { self.ages().age(number) };
+            let order = (!by_content).then(|| (self.ages().age(number), self.ancestors().of(number).0));
             let [first, last] =
                 [run.blocks.first(), run.blocks.last()].map(|hash| hash.map_or(0, |hash| hash.0));
-            digest_of_words(&[digest_of_record(&namespace), first, last, run.blocks.len() as u64, age.into()])
+            digest_of_words(&[
+                digest_of_record(&namespace),
+                first,
+                last,
+                run.blocks.len() as u64,
+                digest_of_record(&order),
+            ])
         }))
     }
 
@@ -105,7 +111,8 @@ fn words_of_stream(stream: &Stream) -> [u64; 9] {
         stamp.payload_digest.unwrap_or(0),
         u64::from(stream.other_tiers)
             | u64::from(stream.silent_clear) << 1
-            | u64::from(stream.missed_events) << 2,
+            | u64::from(stream.missed_events) << 2
+            | u64::from(stream.panics) << 3,
         digest_of_record(&stream.groups),
         digest_of_record(&stream.report_mode),
     ]

@@ -50,14 +50,7 @@ impl IndexReader<'_> {
             runs: Vec::new(),
             extents: Vec::new(),
             private_hashes: Vec::new(),
-            snapshot: Snapshot {
-                namespaces: Vec::new(),
-                workers: Vec::new(),
-                layout: Vec::new(),
-                blocks: Vec::new(),
-                shared: Vec::new(),
-                own: Vec::new(),
-            },
+            snapshot: Snapshot::default(),
         };
         export.add_workers(workers);
         export.add_runs();
@@ -138,6 +131,7 @@ impl Export<'_> {
         let age = self.reader.ages().age(number);
         let counts = [run.namespace_id, len, shared_len, shared.len() as u32, own.len() as u32, age];
         let parts = shared.iter().chain(own.iter().map(|extent| &extent.part));
+        self.snapshot.ancestors.extend(self.reader.ancestors().of(number).0);
         let Snapshot { layout, blocks, shared: shared_column, own: private_column, .. } = &mut self.snapshot;
         layout.extend(counts);
         layout.extend(parts.flat_map(|part| [part.owner, part.start, part.n]));

@@ -16,8 +16,8 @@ use crate::index::outcome::Outcome;
 use crate::index::snapshot::records::{OwnerRecord, WorkerRecord};
 use crate::index::snapshot::{ColumnOffsets, HeldRange, RunRecord, Snapshot};
 use crate::index::tree::namespaces::{NamespaceKey, NamespaceRef};
+use crate::index::tree::search::BlockSearch;
 use crate::index::tree::{NamespaceId, Position, Stretch};
-use crate::index::workers::owner_state::{Map, Set};
 use crate::index::{Coverage, Index, OwnerSlot, SnapshotError};
 
 /// Number of blocks that one step compares with the first blocks of the snapshot's runs.
@@ -37,7 +37,8 @@ pub struct Import {
     with_holes: Vec<bool>,
     /// Coverage that each stream gets when all its blocks are imported.
     coverage: Vec<(u32, Coverage)>,
-    first_blocks: FirstBlocks,
+    /// First blocks of the snapshot's runs that start no run in the index.
+    first_blocks: BlockSearch,
     /// Runs that may end in blocks without owner.
     runs_to_trim: Vec<u32>,
 }
@@ -53,43 +54,6 @@ enum ImportStage {
     Search(u32),
     /// Adds the snapshot's runs, from this one on.
     Runs(ColumnOffsets),
-}
-
-/// First blocks of the snapshot's runs that start no run in the index.
-#[derive(Debug, Default)]
-struct FirstBlocks {
-    wanted: Set<(NamespaceId, SequenceHash)>,
-    /// Bit set of their hashes, to skip most other blocks quickly.
-    bits: Vec<u64>,
-    /// Those that are in the middle of a run.
-    found: Map<(NamespaceId, SequenceHash), Position>,
-}
-
-impl FirstBlocks {
-    fn of(wanted: Set<(NamespaceId, SequenceHash)>) -> Self {
-        let bits = vec![0; (wanted.len() * 16).next_power_of_two().max(64) / 64];
-        let mut firsts = Self { wanted: Set::default(), bits, found: Map::default() };
-        for (_, hash) in &wanted {
-            let (word, bit) = firsts.bit(*hash);
-            firsts.bits[word] |= bit;
-        }
-        firsts.wanted = wanted;
-        firsts
-    }
-
-    fn bit(&self, hash: SequenceHash) -> (usize, u64) {
-        let at = hash.0 as usize & (self.bits.len() * 64 - 1);
-        (at / 64, 1 << (at % 64))
-    }
-
-    fn search(&mut self, namespace_id: NamespaceId, number: u32, blocks: &[SequenceHash]) {
-        for (offset, hash) in (0u32..).zip(blocks) {
-            let (word, bit) = self.bit(*hash);
-            if self.bits[word] & bit != 0 && self.wanted.contains(&(namespace_id, *hash)) {
-                self.found.insert((namespace_id, *hash), Position { run: number, offset });
-            }
-        }
-    }
 }
 
 impl Import {
@@ -110,7 +74,7 @@ impl Import {
             slots: Vec::new(),
             with_holes: Vec::new(),
             coverage: Vec::new(),
-            first_blocks: FirstBlocks::default(),
+            first_blocks: BlockSearch::default(),
             runs_to_trim: Vec::new(),
         })
     }
@@ -258,13 +222,13 @@ impl Importer<'_> {
         let wanted = firsts.filter(|(namespace_id, first)| {
             has_runs(*namespace_id) && tree.head(*namespace_id, *first).is_none()
         });
-        import.first_blocks = FirstBlocks::of(wanted.collect());
+        import.first_blocks = BlockSearch::new(wanted);
         ImportStage::Search(0)
     }
 
     fn search(&mut self, from: u32) -> ImportStage {
         let (tree, firsts) = (&self.index.view.tree, &mut self.import.first_blocks);
-        if firsts.wanted.is_empty() {
+        if firsts.is_empty() {
             return ImportStage::Runs(ColumnOffsets::default());
         }
         let mut compared = 0;
@@ -274,7 +238,7 @@ impl Importer<'_> {
                 return ImportStage::Search(number);
             }
             if let Some(run) = tree.run(number) {
-                firsts.search(NamespaceId(run.namespace_id), number, &run.blocks);
+                firsts.scan(number, run);
                 compared += 8 + run.blocks.len();
             }
         }
@@ -319,6 +283,9 @@ impl Importer<'_> {
             }
             self.import_part(slot, &stretches, part, hashes)?;
         }
+        if let Some(first) = stretches.first().filter(|first| first.new) {
+            self.index.ancestors.set(first.position.run, run.ancestors);
+        }
         for Stretch { position, new, .. } in stretches {
             if new && position.offset == 0 || self.index.ages.age(position.run) > run.age {
                 self.index.ages.set_age(position.run, run.age);
@@ -333,11 +300,11 @@ impl Importer<'_> {
         let (mut at, mut parent) = (0, None);
         while at < blocks.len() {
             let known =
-                if at == 0 { self.import.first_blocks.found.get(&(namespace_id, blocks[0])) } else { None };
+                if at == 0 { self.import.first_blocks.position(namespace_id, blocks[0]) } else { None };
             let stretch = match known {
                 Some(position) => {
-                    let n = self.index.view.tree.match_len(*position, blocks);
-                    Stretch { position: *position, n, new: false }
+                    let n = self.index.view.tree.match_len(position, blocks);
+                    Stretch { position, n, new: false }
                 }
                 None => self.index.ensure_stretch(namespace_id, parent, &blocks[at..]),
             };

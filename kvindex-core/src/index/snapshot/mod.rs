@@ -22,6 +22,7 @@ use std::ops::Range;
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::ids::WorkerId;
 use crate::index::Index;
+use crate::index::memory::ancestors::Ancestors;
 use crate::index::snapshot::envelope::EnvelopeFormat;
 use crate::index::snapshot::records::WorkerRecord;
 use crate::limits::IndexLimits;
@@ -85,6 +86,9 @@ struct Snapshot {
     /// Private hashes of all parts that are held by them.
     #[serde(with = "crate::columns")]
     own: Vec<EngineBlockHash>,
+    /// The [`Ancestors`] of all runs.
+    #[serde(with = "crate::columns")]
+    ancestors: Vec<SequenceHash>,
 }
 
 /// Consecutive blocks of a run that one owner holds.
@@ -104,6 +108,7 @@ struct RunRecord<'a> {
     own: &'a [EngineBlockHash],
     /// Number of stored events since the run was last touched.
     age: u32,
+    ancestors: Ancestors,
     /// Three numbers per part, see `Snapshot::layout`.
     shared_parts: &'a [u32],
     own_parts: &'a [u32],
@@ -158,6 +163,7 @@ struct ColumnOffsets {
     blocks: usize,
     shared: usize,
     own: usize,
+    ancestors: usize,
 }
 
 impl Snapshot {
@@ -174,6 +180,7 @@ impl Snapshot {
             blocks: at.blocks.checked_add(len as usize)?,
             shared: at.shared.checked_add(shared_len as usize)?,
             own: at.own.checked_add(own)?,
+            ancestors: at.ancestors + Ancestors::COUNT,
         };
         let run = RunRecord {
             namespace_id,
@@ -181,6 +188,7 @@ impl Snapshot {
             shared: self.shared.get(at.shared..next.shared)?,
             own: self.own.get(at.own..next.own)?,
             age,
+            ancestors: Ancestors(*self.ancestors.get(at.ancestors..)?.first_chunk()?),
             shared_parts,
             own_parts,
         };
@@ -194,8 +202,8 @@ impl Snapshot {
             let at = next.take()?;
             if at.layout == self.layout.len() {
                 // Data that belongs to no run is damage too.
-                let ends = (self.blocks.len(), self.shared.len(), self.own.len());
-                return ((at.blocks, at.shared, at.own) != ends).then_some(None);
+                let ends = (self.blocks.len(), self.shared.len(), self.own.len(), self.ancestors.len());
+                return ((at.blocks, at.shared, at.own, at.ancestors) != ends).then_some(None);
             }
             let run = self.run_at(at);
             next = run.as_ref().map(|(_, next)| *next);

@@ -33,6 +33,7 @@ pub(crate) struct StreamRecord {
     reports: ReportModeDetector,
     payload_digest: Option<u64>,
     missed: bool,
+    panics: u8,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -73,6 +74,7 @@ impl StreamRecord {
             reports: stream.report_mode.clone(),
             payload_digest: stream.stamp.payload_digest,
             missed: stream.missed_events,
+            panics: stream.panics,
         }
     }
 }
@@ -126,6 +128,7 @@ impl Index {
         state.other_tiers = record.other_tiers;
         state.silent_clear = record.silent_clear;
         state.missed_events = record.missed;
+        state.panics = record.panics;
         state.groups = record.groups;
         state.report_mode = record.reports;
         state.stamp = StreamStamp {

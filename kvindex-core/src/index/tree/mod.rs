@@ -8,6 +8,7 @@
 pub(crate) mod holders;
 pub(crate) mod namespaces;
 pub(crate) mod owner_set;
+pub(crate) mod search;
 pub(crate) mod sizes;
 
 use std::ops::Range;

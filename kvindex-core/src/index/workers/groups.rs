@@ -23,7 +23,7 @@ pub(crate) struct AnnouncedGroup {
     other_size: u32,
     /// Tokens that one local hash covers in its events; 0 until the first event with tokens.
     hash_unit: u32,
-    /// Whether its events had local hashes of different sizes.
+    /// Whether its events had local hashes of different sizes, or of no size.
     mixed_hash_units: bool,
 }
 
@@ -59,7 +59,8 @@ pub(crate) struct GroupShape {
 }
 
 impl Groups {
-    /// Updates the properties of a stored run's group.
+    /// Updates the properties of a stored run's group. Learning a sequence of runs again has no further effect, which
+    /// the recovery from a panic relies on.
     pub(crate) fn learn(&mut self, run: &StoredRun) {
         let size = run.block_size.saturating_mul(run.stride.max(1));
         let at = match self.0.binary_search_by_key(&run.group, |known| known.group) {
@@ -78,7 +79,7 @@ impl Groups {
         *largest = size.max(*largest);
         known.unit = gcd(known.unit, size);
         if !run.local_hashes.is_empty() {
-            known.mixed_hash_units |= ![0, run.block_size].contains(&known.hash_unit);
+            known.mixed_hash_units |= run.block_size == 0 || ![0, run.block_size].contains(&known.hash_unit);
             known.hash_unit = run.block_size;
         }
     }

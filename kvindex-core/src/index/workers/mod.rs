@@ -70,6 +70,8 @@ pub(crate) struct Stream {
     pub(crate) silent_clear: bool,
     /// Whether batches or events were lost or unreadable. Their blocks may be on any tier.
     pub(crate) missed_events: bool,
+    /// Number of commands of this generation that panicked.
+    pub(crate) panics: u8,
     pub(crate) groups: Groups,
     pub(crate) report_mode: ReportModeDetector,
 }
@@ -239,6 +241,10 @@ impl Registry {
         self.streams.get_mut(stream as usize)?.as_mut()
     }
 
+    pub(crate) fn streams_mut(&mut self) -> impl Iterator<Item = &mut Stream> {
+        self.streams.iter_mut().flatten()
+    }
+
     pub(crate) fn find_stream(&self, id: &StreamId) -> Option<&Stream> {
         self.stream(self.stream_number_of(id)?)
     }
@@ -269,6 +275,7 @@ impl Registry {
             other_tiers: false,
             silent_clear: false,
             missed_events: false,
+            panics: 0,
             groups: Groups::default(),
             report_mode: ReportModeDetector::default(),
         };
@@ -406,6 +413,7 @@ impl Stream {
         self.other_tiers = false;
         self.silent_clear = false;
         self.missed_events = false;
+        self.panics = 0;
         self.groups.clear();
         self.report_mode = ReportModeDetector::default();
     }

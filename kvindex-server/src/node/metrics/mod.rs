@@ -91,6 +91,7 @@ struct MetricsInner {
     open_streams: Gauge,
     watch_dropped: Counter,
     effects: Family<EffectLabels, Counter>,
+    panics: Counter,
     workers: Gauge,
     streams: Gauge,
     entries: Gauge,
@@ -143,6 +144,7 @@ impl Metrics {
             open_streams: Gauge::default(),
             watch_dropped: Counter::default(),
             effects: Family::default(),
+            panics: Counter::default(),
             workers: Gauge::default(),
             streams: Gauge::default(),
             entries: Gauge::default(),
@@ -250,6 +252,11 @@ impl Metrics {
         for (effect, count) in effects.into_iter().filter(|(_, count)| *count > 0) {
             self.inner.effects.get_or_create(&EffectLabels { effect }).inc_by(count);
         }
+    }
+
+    /// Counts a panic while a command was applied.
+    pub(crate) fn record_panic(&self) {
+        self.inner.panics.inc();
     }
 
     /// Counts a tenant's evicted entries. The first tenants have their own series, all others share one.
@@ -367,6 +374,11 @@ impl MetricsInner {
             "index_effects",
             "Effects of applied commands, such as blocks stored, removed or orphaned, and batches applied or ignored",
             self.effects.clone(),
+        );
+        r.register(
+            "index_panics",
+            "Panics while a command was applied; each one is a bug",
+            self.panics.clone(),
         );
         r.register("index_workers", "Registered workers", self.workers.clone());
         r.register("index_streams", "Event streams in the index", self.streams.clone());

@@ -1,5 +1,5 @@
-//! Reads the memory limit of this process from cgroups v1 and v2. The defaults of `limits.max_index` and
-//! `limits.max_backlog` follow from it.
+//! Finds the memory that this process may use: that of the machine, or its limit in cgroups v1 or v2. The defaults of
+//! `limits.max_index` and `limits.max_backlog` follow from it.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -18,25 +18,38 @@ const BACKLOG_DIVISOR: u64 = 8;
 /// cgroups v1 report a number near 2^63 if there is no limit.
 const NO_LIMIT: u64 = 1 << 60;
 
-/// A memory limit, and the file that contains it.
+/// The memory that a process may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct MemoryLimit {
-    pub(super) bytes: u64,
-    pub(super) file: PathBuf,
+pub struct MemoryLimit {
+    /// Size in bytes.
+    pub bytes: u64,
+    /// The control group's file that contains the limit; `None` if it is the physical memory.
+    pub file: Option<PathBuf>,
 }
 
 impl MemoryLimit {
-    /// Returns the lowest limit that applies to this process, or `None` if there is none.
-    pub(super) fn of_this_process() -> Option<Self> {
-        Self::under(Path::new("/"))
+    /// Returns the lowest limit that applies to this process.
+    #[must_use]
+    pub fn of_this_process() -> Self {
+        Self::lowest(physical_memory(), Self::of_control_group(Path::new("/")))
     }
 
-    fn under(root: &Path) -> Option<Self> {
+    /// Returns the name of the limit's source, for messages.
+    #[must_use]
+    pub fn source(&self) -> String {
+        self.file.as_ref().map_or_else(|| "the physical memory".into(), |file| file.display().to_string())
+    }
+
+    fn lowest(physical: u64, control_group: Option<Self>) -> Self {
+        control_group.filter(|limit| limit.bytes <= physical).unwrap_or(Self { bytes: physical, file: None })
+    }
+
+    fn of_control_group(root: &Path) -> Option<Self> {
         let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
         let files = groups.lines().flat_map(|line| limit_files(root, line));
         let limit = |file: PathBuf| {
             let bytes = fs::read_to_string(&file).ok()?.trim().parse().ok()?;
-            (bytes < NO_LIMIT).then_some(Self { bytes, file })
+            (bytes < NO_LIMIT).then_some(Self { bytes, file: Some(file) })
         };
         files.filter_map(limit).min_by_key(|limit| limit.bytes)
     }
@@ -54,13 +67,21 @@ impl MemoryLimit {
     /// Returns the origin of the index's maximum size, as shown in printed configurations.
     pub(super) fn index_origin(&self) -> String {
         let base = size(BASE_BYTES);
-        format!("1/{PEAK_FACTOR} of the memory above {base}; {} is {}", self.file.display(), size(self.bytes))
+        format!("1/{PEAK_FACTOR} of the memory above {base}; {} is {}", self.source(), size(self.bytes))
     }
 
     /// Returns the origin of the backlog's maximum size, as shown in printed configurations.
     pub(super) fn backlog_origin(&self) -> String {
-        format!("1/{BACKLOG_DIVISOR} of {}, {}", self.file.display(), size(self.bytes))
+        format!("1/{BACKLOG_DIVISOR} of {}, {}", self.source(), size(self.bytes))
     }
+}
+
+/// Returns the memory of the machine in bytes.
+fn physical_memory() -> u64 {
+    let info = rustix::system::sysinfo();
+    // The types of the fields differ between systems.
+    #[allow(clippy::unnecessary_cast)]
+    (info.totalram as u64).saturating_mul(u64::from(info.mem_unit))
 }
 
 /// Returns the files that may contain a limit, for a line of `/proc/self/cgroup`: `0::/path` for v2, `4:memory:/path`
@@ -101,9 +122,9 @@ mod tests {
                 fs::create_dir_all(jail.directory().join(file).parent().unwrap()).unwrap();
                 fs::write(jail.directory().join(file), text).unwrap();
             }
-            let limit = MemoryLimit::under(jail.directory());
+            let limit = MemoryLimit::of_control_group(jail.directory());
             found = limit.map(|limit| {
-                let file = limit.file.strip_prefix(jail.directory()).unwrap();
+                let file = limit.file.as_ref().unwrap().strip_prefix(jail.directory()).unwrap();
                 (limit.bytes, file.display().to_string())
             });
             Ok(())
@@ -114,10 +135,19 @@ mod tests {
     #[test]
     fn index_share_reserves_memory_for_the_process() {
         let index_mib = |mib: u64| {
-            let limit = MemoryLimit { bytes: mib << 20, file: "memory.max".into() };
+            let limit = MemoryLimit { bytes: mib << 20, file: None };
             limit.index_bytes() >> 20
         };
         assert_eq!([256, 512, 2048, 16_384].map(index_mib), [0, 48, 432, 4016]);
+    }
+
+    #[test]
+    fn physical_memory_applies_unless_the_control_group_has_less() {
+        let group = |bytes| MemoryLimit { bytes, file: Some("memory.max".into()) };
+        let physical = MemoryLimit { bytes: 8, file: None };
+        assert_eq!(MemoryLimit::lowest(8, None), physical);
+        assert_eq!(MemoryLimit::lowest(8, Some(group(9))), physical);
+        assert_eq!(MemoryLimit::lowest(8, Some(group(7))), group(7));
     }
 
     #[test]

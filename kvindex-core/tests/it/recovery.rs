@@ -1,0 +1,80 @@
+//! Recovery from a panic, injected at every point of a command at which it accesses a run or an owner.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use kvindex_core::limits::MAX_PANICS_PER_GENERATION;
+use kvindex_core::{Command, Coverage, Index, IndexLimits, KvEvent, WorkerId, inject_panics};
+
+use crate::history::{Plan, WORKERS, history, registration};
+use crate::rig::{Rig, eviction, stored, stream};
+
+/// Applies a command with a panic at this access. Returns the recovered index, or `None` if there are fewer accesses.
+fn recover(mut index: Index, command: &Command, access: u64) -> Option<Index> {
+    inject_panics(access, 0);
+    let applied = catch_unwind(AssertUnwindSafe(|| index.apply(command)));
+    inject_panics(0, 0);
+    applied.err()?;
+    let workers = WORKERS.map(|worker| stream(worker).worker);
+    let others: Vec<WorkerId> = workers.into_iter().filter(|worker| worker != command.worker()).collect();
+    let mut recovered = index.after_panic(command);
+    recovered.import(&index.reader().export(&others)).unwrap();
+    Some(recovered)
+}
+
+fn copy(index: &Index) -> Index {
+    Index::restore(&index.snapshot(), IndexLimits::default()).unwrap()
+}
+
+/// Applies a command, and compares the result with that of a panic at each of its accesses. Returns their number.
+fn check_command(index: &mut Index, command: &Command) -> usize {
+    let recovered: Vec<Index> = (1..).map_while(|access| recover(copy(index), command, access)).collect();
+    index.apply(command);
+    let (worker, expected) = (command.worker(), index.reader());
+    for index in &recovered {
+        index.check_invariants().unwrap();
+        let found = index.reader();
+        assert_eq!(found.digest(), recovered[0].digest(), "the point of the panic matters in {command:?}");
+        assert_eq!(found.digest_of(|other| other != worker), expected.digest_of(|other| other != worker));
+        assert_eq!((found.worker(worker), found.entries_of(worker)), (expected.worker(worker), 0));
+        let id = stream(worker.as_str());
+        let stamp = expected
+            .stream(&id)
+            .map(|stamp| kvindex_core::StreamStamp { coverage: Coverage::Incomplete, ..stamp });
+        assert_eq!(found.stream(&id), stamp, "after {command:?}");
+    }
+    recovered.len()
+}
+
+#[test]
+fn panic_at_any_point_costs_only_the_blocks_of_one_worker() {
+    let all = Plan { sparse: true, tiers: true, groups: true, reregistered: true, ..Plan::default() };
+    let plans = [Plan::default(), Plan { sizes: true, ..all }, Plan { hostile: true, content: true, ..all }];
+    let mut panics = 0;
+    for (seed, plan) in (1..=24).zip(plans.into_iter().cycle()) {
+        let mut index = Index::default();
+        for worker in WORKERS {
+            index.apply(&registration(worker));
+        }
+        for step in history(plan, seed).0 {
+            let commands = step.command(&index).map_or_else(|| eviction(&index, 5), |command| vec![command]);
+            panics += commands.iter().map(|command| check_command(&mut index, command)).sum::<usize>();
+        }
+    }
+    assert!(panics > 5000, "{panics}");
+}
+
+#[test]
+fn stream_that_keeps_causing_panics_is_ignored_until_its_engine_restarts() {
+    let mut rig = Rig::new(&WORKERS);
+    for _ in 0..MAX_PANICS_PER_GENERATION {
+        assert_eq!(rig.store("a", "pq", 0).stored, 2);
+        let command = rig.next_batch("a", vec![KvEvent::BlockStored(stored("a", b"xyz", 0))]);
+        rig.index = copy(&recover(rig.index, &command, 1).unwrap());
+    }
+    let outcome = rig.store("a", "pq", 0);
+    assert_eq!((outcome.batches, outcome.refused, rig.hit("a", "pq")), (1, 2, 0));
+    assert_eq!(rig.store("b", "pq", 0).stored, 2);
+    rig.restart("a", 1);
+    assert_eq!(rig.store("a", "pq", 0).stored, 2);
+    assert_eq!(rig.index.reader().stream(&stream("a")).unwrap().coverage, Coverage::Complete);
+}

@@ -1,0 +1,124 @@
+//! Tests of a panic while a log entry or a pushed batch is applied.
+#![allow(clippy::unwrap_used)]
+
+use futures_util::FutureExt;
+use kvindex_core::{
+    BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, GapPolicy, Generation, KvEvent,
+    Query, StreamId, inject_panics,
+};
+
+use super::*;
+use crate::config::Config;
+use crate::node::{
+    FeedKind, FindOptions, Metrics, PushedBatch, PushedContent, TrustState, WorkerChange, WorkerOrigin,
+};
+use crate::workers::RawWorker;
+
+const SHARD: ShardId = ShardId(0);
+/// The prompt that both workers hold at first.
+const PROMPT: [u32; 3] = [1, 2, 3];
+
+/// Returns a batch that stores one block per token.
+fn batch(worker: &str, seq: u64, tokens: &[u32]) -> PushedBatch {
+    let block_hashes = tokens.iter().map(|token| EngineBlockHash((*token).into())).collect();
+    let stored =
+        BlockStored { block_hashes, token_ids: tokens.to_vec(), block_size: 1, ..BlockStored::default() };
+    PushedBatch {
+        stream: StreamId { worker: WorkerId::new(worker).unwrap(), dp_rank: DpRank(0) },
+        generation: Generation(0),
+        seq: BatchSeq(seq),
+        content: PushedContent::Events(EventBatch {
+            events: vec![KvEvent::BlockStored(stored)],
+            ..EventBatch::default()
+        }),
+    }
+}
+
+/// Returns a replica in which the workers `a` and `b` hold [`PROMPT`].
+fn replica() -> NodeStateMachine {
+    let node = Arc::new(Node::new(&Config::defaults(), Metrics::new()));
+    for (at, worker) in (1..).zip(["a", "b"]) {
+        let raw = RawWorker { worker_id: worker.into(), model: "m".into(), ..RawWorker::default() };
+        let definition = Box::new(raw.check(GapPolicy::Purge).unwrap());
+        node.apply_change(
+            WorkerChange::Register { definition, origin: WorkerOrigin::Registered, replace: false },
+            at,
+        );
+        node.publish(batch(worker, 0, &PROMPT)).unwrap();
+    }
+    NodeStateMachine::new(node, 1)
+}
+
+/// Returns the matched tokens and the trust state of each worker, ordered by id.
+fn matches(node: &Node, tokens: &[u32]) -> Vec<(usize, TrustState)> {
+    let mut found = node.find(&Query::tokens("m", tokens), FindOptions::default()).unwrap().workers;
+    found.sort_by_key(|it| it.matched.worker.id.clone());
+    found.iter().map(|it| (it.matched.matched_tokens, it.trust.state)).collect()
+}
+
+fn metrics(node: &Node) -> String {
+    node.metrics().render(&node.stats(), &[], &[], None, &[])
+}
+
+/// Applies an entry in which `a` extends the prompt and then stores another one, with a panic at this access to the
+/// index. Returns `None` if there are fewer accesses.
+fn replica_after_panic(access: u64) -> Option<NodeStateMachine> {
+    let replica = replica();
+    let command = |batch| ShardCommand::Index(Command::Events(replica.node.seal(batch).unwrap()));
+    let (failing, next) = (command(batch("a", 1, &[1, 2, 3, 4, 5])), command(batch("a", 2, &[7, 8])));
+    inject_panics(access, 0);
+    replica.apply(SHARD, LogPosition { term: 1, index: 3 }, vec![failing]).unwrap();
+    inject_panics(0, 0);
+    replica.apply(SHARD, LogPosition { term: 1, index: 4 }, vec![next]).unwrap();
+    metrics(&replica.node).contains("kvindex_index_panics_total 1").then_some(replica)
+}
+
+/// A replica that replays its log after a restart makes the same calls as a running one.
+#[test]
+fn replicas_are_equal_after_a_panic_at_any_point_of_an_entry() {
+    let replicas: Vec<NodeStateMachine> = (1..).map_while(replica_after_panic).collect();
+    assert!(replicas.len() > 10, "{}", replicas.len());
+    let restored = replica();
+    restored
+        .import(SHARD, LogPosition::default(), replicas[0].export(SHARD).map(Bytes::from).collect())
+        .unwrap();
+    for replica in &replicas {
+        assert_eq!(matches(&replica.node, &PROMPT), [(0, TrustState::Rebuilding), (3, TrustState::Live)]);
+        assert_eq!(matches(&replica.node, &[7, 8])[0], (2, TrustState::Rebuilding), "later batches count");
+        assert_eq!(replica.node.digest(), restored.node.digest());
+        replica.node.with_index(|index| index.check_invariants()).unwrap();
+    }
+}
+
+#[test]
+fn single_node_reports_the_lost_blocks_and_accepts_the_next_batch() {
+    let node = replica().node;
+    let mut watcher = node.watch();
+    inject_panics(1, 0);
+    assert_eq!(node.publish(batch("a", 1, &[4])).unwrap().applied, BatchSeq(1));
+    let event = watcher.next().now_or_never().unwrap().unwrap().unwrap();
+    assert_eq!((event.kind, event.worker.as_str(), event.count), (FeedKind::Cleared, "a", 3));
+    assert!(metrics(&node).contains("kvindex_index_effects_total{effect=\"dropped\"} 3"));
+    node.publish(batch("a", 2, &[1])).unwrap();
+    assert_eq!(matches(&node, &PROMPT), [(1, TrustState::Rebuilding), (3, TrustState::Live)]);
+}
+
+#[test]
+fn second_panic_while_blocks_are_copied_costs_all_blocks_but_no_worker() {
+    let all_lost = |period: u64| {
+        let node = replica().node;
+        inject_panics(1, period);
+        node.apply(&[Command::Events(node.seal(batch("a", 1, &[4])).unwrap())]);
+        inject_panics(0, 0);
+        node.with_index(|index| index.check_invariants()).unwrap();
+        (node.entry_count() == 0).then_some(node)
+    };
+    // The first two accesses of the recovery count the workers' entries. A panic there aborts the process.
+    let nodes: Vec<Arc<Node>> = (3..).map_while(all_lost).collect();
+    assert!(nodes.len() >= 5, "{}", nodes.len());
+    for node in nodes {
+        assert_eq!(matches(&node, &PROMPT), [(0, TrustState::Rebuilding); 2]);
+        node.publish(batch("b", 1, &PROMPT)).unwrap();
+        assert_eq!(matches(&node, &PROMPT)[1], (3, TrustState::Rebuilding));
+    }
+}
