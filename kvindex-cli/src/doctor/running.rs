@@ -1,8 +1,10 @@
-//! Checks a running node: the trust state and hashes of its engines' streams, their hit rate, and its clock.
+//! Checks a running node: its cluster, the trust state and hashes of its streams, their hit rate, and its clock.
 
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{CallError, Client};
 use std::time::{Duration, SystemTime};
+use tonic::Code;
+use ureq::http::Response;
 
 use super::finding::{Finding, Findings};
 use crate::args::ServerArgs;
@@ -12,8 +14,11 @@ use crate::connect;
 /// on it.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
+/// Remedy for a node that is not a member of its cluster.
+const FORM_CLUSTER: &str = "start all `cluster.size` nodes (in Kubernetes, look for Pending pods), and check that they \
+                            reach each other at `cluster.peers`: see docs/operations.md";
+
 pub(super) async fn check(server: &ServerArgs, findings: &mut Findings) {
-    let timeout = Duration::from_millis(server.timeout_ms);
     let connected = connect::config(server)
         .and_then(|config| Client::connect(config).map_err(|error| anyhow::anyhow!("--server: {error}")));
     let client = match connected {
@@ -57,15 +62,51 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Findings) {
         }
     }
     hits(&client, findings).await;
-    if let Some(status) = crate::cluster::outage(&client).await {
-        let finding = if crate::cluster::lacks_quorum(&status) { Finding::failed } else { Finding::warning };
-        findings.push(finding(
-            "cluster",
-            status.warning,
-            "restart or replace the node: see docs/operations.md",
-        ));
+    cluster(&client, server, findings).await;
+    clock(server, findings).await;
+}
+
+async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Findings) {
+    match client.probe_cluster(false).await {
+        Ok(status) if status.cluster_id.is_empty() || !status.waits_for.is_empty() => {
+            let colon = if status.waits_for.is_empty() { "" } else { ": " };
+            let what = format!("the node is not a member of a cluster{colon}{}", status.waits_for);
+            findings.push(Finding::failed("cluster", what, FORM_CLUSTER));
+        }
+        Ok(status) if status.warning.is_empty() => findings.push(Finding::ok("cluster", "all nodes respond")),
+        Ok(status) => {
+            let finding =
+                if crate::cluster::lacks_quorum(&status) { Finding::failed } else { Finding::warning };
+            findings.push(finding(
+                "cluster",
+                status.warning,
+                "restart or replace the node: see docs/operations.md",
+            ));
+        }
+        // The node has no `cluster.listen`.
+        Err(CallError::Refused { code: Code::FailedPrecondition, .. }) => {}
+        Err(error) => findings.push(match http_get(server, "/readyz").await {
+            Some(response) if response.status().is_server_error() => {
+                Finding::failed("cluster", response.body().trim(), FORM_CLUSTER)
+            }
+            _ => Finding::skipped("cluster", error.to_string()),
+        }),
     }
-    clock(server, timeout, findings).await;
+}
+
+/// Returns the node's response to a request without a token, or `None` if there is none or the node uses TLS.
+async fn http_get(server: &ServerArgs, path: &str) -> Option<Response<String>> {
+    let (url, timeout) = (format!("{}{path}", server.url()), Duration::from_millis(server.timeout_ms));
+    if !url.starts_with("http://") {
+        return None;
+    }
+    let request = tokio::task::spawn_blocking(move || {
+        let config = ureq::Agent::config_builder().timeout_global(Some(timeout)).proxy(None);
+        let agent = ureq::Agent::new_with_config(config.http_status_as_error(false).build());
+        let (head, mut body) = agent.get(&url).call().ok()?.into_parts();
+        Some(Response::from_parts(head, body.read_to_string().ok()?))
+    });
+    request.await.ok()?
 }
 
 async fn hits(client: &Client, findings: &mut Findings) {
@@ -116,17 +157,14 @@ fn streams(worker: &v1::Worker, findings: &mut Findings) {
 }
 
 /// Compares the clocks by the `Date` header of an HTTP response, which is accurate to the second.
-async fn clock(server: &ServerArgs, timeout: Duration, findings: &mut Findings) {
-    let url = format!("{}/healthz", server.url());
-    if !url.starts_with("http://") {
+async fn clock(server: &ServerArgs, findings: &mut Findings) {
+    if !server.url().starts_with("http://") {
         return findings.push(Finding::skipped("clock", "not compared over TLS"));
     }
-    let request = tokio::task::spawn_blocking(move || {
-        let config = ureq::Agent::config_builder().timeout_global(Some(timeout)).proxy(None).build();
-        let answer = ureq::Agent::new_with_config(config).get(&url).call().ok()?;
-        httpdate::parse_http_date(answer.headers().get("date")?.to_str().ok()?).ok()
-    });
-    let Ok(Some(theirs)) = request.await else {
+    let date = |response: Response<String>| {
+        httpdate::parse_http_date(response.headers().get("date")?.to_str().ok()?).ok()
+    };
+    let Some(theirs) = http_get(server, "/healthz").await.and_then(date) else {
         return findings.push(Finding::skipped("clock", "the node's response has no Date header"));
     };
     let ours = SystemTime::now();

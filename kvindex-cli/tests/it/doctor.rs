@@ -9,7 +9,7 @@ use serde_json::Value;
 use kubefake::{Access, Resource};
 
 use crate::discover::Kube;
-use crate::node::{Folder, Node, kvindex};
+use crate::node::{Folder, Node, kvindex, reserved_address};
 use crate::tls::certificates::{Authority, Files};
 
 /// Returns the results and the exit code. `prepare` may change the command, such as to set a limit.
@@ -272,6 +272,37 @@ fn discovery_faults_are_reported() {
         assert_contains(
             &wrong(ask("app=vllm"), "kubernetes"),
             &["403", &format!("cannot {verb} resource"), "get, list and watch"],
+        );
+    }
+}
+
+#[test]
+fn cluster_that_has_not_formed_fails() {
+    let folder = Folder::new("doctor-cluster");
+    let (admin, admin_entry) =
+        crate::token::made(&["--name", "admin", "--rights", "read,admin", "--tenants", "*"]);
+    let (reader, reader_entry) =
+        crate::token::made(&["--name", "reader", "--rights", "read", "--tenants", "*"]);
+    let access = folder.file("access.toml");
+    std::fs::write(&access, format!("{admin_entry}\n{reader_entry}")).unwrap();
+    let (missing, data) = (reserved_address().to_string(), folder.file("data"));
+    let flags = ["--cluster-listen", "127.0.0.1:0", "--cluster-peers", &missing, "--cluster-size", "3"];
+    let node = Node::start(&[&flags[..], &["--data-dir", &data, "--access-file", &access]].concat());
+    // The node names the cause after its first search for peers.
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
+    let status =
+        || kvindex(&["cluster", "status", "--server", &node.server]).env("KVINDEX_TOKEN", &admin).output();
+    while !String::from_utf8_lossy(&status().unwrap().stdout).contains("of 3 nodes") {
+        assert!(std::time::Instant::now() < deadline, "{:?}", status());
+    }
+    for token in [&admin, &reader] {
+        let found = examined(&["--server", &node.server], |mut command| {
+            command.env("KVINDEX_TOKEN", token);
+            command
+        });
+        assert_contains(
+            &wrong(found, "cluster"),
+            &["1 of 3 nodes", &missing, "start all `cluster.size` nodes"],
         );
     }
 }

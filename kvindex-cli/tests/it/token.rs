@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::node::{Folder, Node, kvindex, run};
 
-fn made(arguments: &[&str]) -> (String, String) {
+pub(crate) fn made(arguments: &[&str]) -> (String, String) {
     let (code, out, err) = run(&[&["token", "new", "--output", "json"], arguments].concat());
     assert_eq!((code, err.as_str()), (0, ""));
     let made: Value = serde_json::from_str(&out).unwrap();
