@@ -10,7 +10,7 @@ use super::finding::{Finding, Findings};
 /// Open files of a node besides those for engines and callers: logs, peers and event descriptors.
 const BASE_FILES: u64 = 128;
 /// Open files for each stream: libzmq opens sockets and event descriptors for the stream and for its replay.
-const FILES_PER_STREAM: u64 = 6;
+const FILES_PER_STREAM: u64 = 8;
 /// Minimum free disk space in bytes. With less, the log fills the disk within minutes at full ingest.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 /// Percentage of free disk space below which there is a warning.

@@ -31,7 +31,8 @@ section! {
         /// Timeout for the first and for each further batch of a replay; ten times that in total.
         pub replay_timeout: Duration = "ingest.replay_timeout", "2s", TIMEOUT;
         /// Maximum size of event batches that wait to be applied to the index; above it the stream with most bytes
-        /// drops its oldest batches. If a control group limits the memory, the default is 1/8 of that.
+        /// drops its oldest batches, or the connection with most unread bytes is closed. If a control group limits the
+        /// memory, the default is 1/8 of that.
         pub backlog_bytes: usize = "limits.max_backlog", "512MiB", ByteSize(MIN_BACKLOG_BYTES..=1 << 44);
     }
 }

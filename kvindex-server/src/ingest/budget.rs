@@ -1,5 +1,6 @@
 //! Byte budget for all data that the streams of one ingest thread buffer: backlogs, batches waiting for a replay, and
 //! commands in flight to the index. Over budget, the stream with the most buffered data drops its oldest batches.
+//! `watchdog` keeps libzmq within the rest of the budget.
 
 use std::collections::BinaryHeap;
 use std::sync::Arc;
@@ -29,7 +30,8 @@ impl Budget {
 
     /// Adds received bytes.
     pub(super) fn receive(&mut self, bytes: usize) {
-        self.received = self.received.saturating_add(bytes);
+        self.received += bytes;
+        self.counters.held_bytes.change(0, bytes);
     }
 
     /// Returns true if no more data may be read before [`Budget::enforce_limit`] is called.
@@ -64,7 +66,7 @@ impl Budget {
                 largest.push((left, at));
             }
         }
-        counters.held_bytes.change(self.buffered, buffered);
+        counters.held_bytes.change(self.buffered + self.received, buffered);
         (self.buffered, self.received) = (buffered, 0);
     }
 }
@@ -72,7 +74,7 @@ impl Budget {
 impl Drop for Budget {
     /// Removes this thread's share from the gauge.
     fn drop(&mut self) {
-        self.counters.held_bytes.change(self.buffered, 0);
+        self.counters.held_bytes.change(self.buffered + self.received, 0);
     }
 }
 

@@ -2,40 +2,45 @@
 
 use std::fs::File;
 use std::io;
+use std::sync::Arc;
 
 use super::limits::MAX_STREAMS_PER_CONTEXT;
+use super::watchdog::{MeteredContext, Watchdog};
 
-/// ZeroMQ contexts, each with its number of streams. libzmq allows 1023 sockets per context and a stream uses up to
-/// five, so the streams are spread over several contexts.
-#[derive(Default)]
+/// ZeroMQ contexts, each with its number of streams. libzmq limits the sockets of a context, so the streams are spread
+/// over several.
 pub(super) struct ContextPool {
-    all: Vec<(zmq::Context, usize)>,
+    all: Vec<(MeteredContext, usize)>,
     /// Contexts before this index accept no more streams.
     first_usable: usize,
-    links_opened: u64,
+    watchdog: Arc<Watchdog>,
 }
 
 /// File descriptors that libzmq needs for a context with one socket. With fewer, libzmq aborts the process.
 const CONTEXT_DESCRIPTORS: usize = 16;
 
 impl ContextPool {
-    /// Reserves a place for one stream. Returns the index of the context (for [`ContextPool::release`]), the context,
-    /// and a number for the stream's monitor that is unique in it.
+    pub(super) fn new(watchdog: Arc<Watchdog>) -> Self {
+        Self { all: Vec::new(), first_usable: 0, watchdog }
+    }
+
+    /// Reserves a place for one stream. Returns the index of the context (for [`ContextPool::release`]) and the
+    /// context.
     ///
     /// # Errors
     /// If a new context is needed and the process or the machine has too few file descriptors left.
-    pub(super) fn acquire(&mut self) -> io::Result<(usize, zmq::Context, u64)> {
-        self.links_opened += 1;
+    pub(super) fn acquire(&mut self) -> io::Result<(usize, MeteredContext)> {
         let mut usable = self.all.iter_mut().enumerate().skip(self.first_usable);
         if let Some((number, (context, streams))) =
             usable.find(|(_, (_, streams))| *streams < MAX_STREAMS_PER_CONTEXT)
         {
             *streams += 1;
-            return Ok((number, context.clone(), self.links_opened));
+            return Ok((number, context.clone()));
         }
-        let context = new_context()?;
+        check_descriptors()?;
+        let context = self.watchdog.new_context()?;
         self.all.push((context.clone(), 1));
-        Ok((self.all.len() - 1, context, self.links_opened))
+        Ok((self.all.len() - 1, context))
     }
 
     /// Assigns later streams to new contexts, because a hung thread may hold a lock of its streams' contexts.
@@ -49,10 +54,9 @@ impl ContextPool {
     }
 }
 
-/// Creates a context. Returns an error if too few file descriptors are free for it.
-pub(super) fn new_context() -> io::Result<zmq::Context> {
-    (0..CONTEXT_DESCRIPTORS).map(|_| File::open("/dev/null")).collect::<io::Result<Vec<_>>>()?;
-    Ok(zmq::Context::new())
+/// Returns an error if too few file descriptors are free for a new context.
+pub(super) fn check_descriptors() -> io::Result<()> {
+    (0..CONTEXT_DESCRIPTORS).map(|_| File::open("/dev/null")).collect::<io::Result<Vec<_>>>().map(drop)
 }
 
 #[cfg(test)]

@@ -31,6 +31,10 @@ pub struct IngestCounters {
     pub replays_failed: Counter,
     /// Bytes buffered now: backlogs, batches waiting for a replay, and commands in flight to the index.
     pub held_bytes: Gauge,
+    /// Bytes that libzmq holds and has not delivered, as of the last check.
+    pub zeromq_bytes: Gauge,
+    /// Connections closed because libzmq held more than the byte budget allows.
+    pub connections_closed: Counter,
     /// Batches dropped to stay within the byte budget. They are lost unless a replay returns them.
     pub backlog_dropped: Counter,
     /// Size of the dropped batches in bytes.
@@ -82,7 +86,7 @@ impl Counter {
     }
 }
 
-/// A gauge that sums the shares of several threads.
+/// A gauge, which may sum the shares of several threads.
 #[derive(Debug, Default)]
 pub struct Gauge(AtomicU64);
 
@@ -91,6 +95,10 @@ impl Gauge {
     #[must_use]
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set(&self, value: u64) {
+        self.0.store(value, Ordering::Relaxed);
     }
 
     /// Changes one thread's share.

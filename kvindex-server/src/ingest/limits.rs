@@ -5,7 +5,7 @@
 pub const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 
 /// Largest ZeroMQ frame accepted from a socket, in bytes. Above the payload limit, so that an oversized payload is
-/// counted as such, but low enough that one faulty peer cannot exhaust memory.
+/// counted as such. libzmq reserves the announced size, but uses memory only for the bytes that arrive.
 pub const MAX_FRAME_BYTES: i64 = 4 * MAX_PAYLOAD_BYTES as i64;
 
 /// Digests of applied batches kept for each stream. An older duplicate is treated as a batch of a new generation, which
@@ -33,6 +33,6 @@ pub const MESSAGES_PER_ROUND: usize = 512;
 /// Longest ZeroMQ topic or endpoint text in bytes.
 pub const MAX_ENDPOINT_BYTES: usize = 1024;
 
-/// Streams per ZeroMQ context. libzmq allows 1023 sockets per context, and a stream has up to five: its subscription,
-/// two ends of a monitor, a replay, and the previous replay while it closes.
-pub const MAX_STREAMS_PER_CONTEXT: usize = 200;
+/// Streams per ZeroMQ context. libzmq allows 1023 sockets per context, and a stream has up to ten: its subscription, a
+/// replay, and the previous replay while it closes, each with the ends of a monitor.
+pub const MAX_STREAMS_PER_CONTEXT: usize = 100;

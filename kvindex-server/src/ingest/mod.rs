@@ -1,6 +1,7 @@
 //! Ingest of engine events. `subscriber` reads frames from ZeroMQ sockets, `decode` parses them, `sequencer` orders
 //! them exactly once across losses and restarts (`replay` fetches missing batches), and `batcher` builds commands for
-//! the index. `standby` buffers the events of streams that another node leads.
+//! the index. `standby` buffers the events of streams that another node leads. `budget` and `watchdog` limit the
+//! memory of all this.
 //! Invariant: no module here depends on the index, the API or replication.
 
 mod batcher;
@@ -22,6 +23,7 @@ mod supervisor;
 #[cfg(test)]
 mod supervisor_test;
 mod warnings;
+mod watchdog;
 
 pub use batcher::{Batcher, RegisteredStream};
 pub use counters::{Counter, IngestCounters};

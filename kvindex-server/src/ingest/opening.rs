@@ -8,6 +8,7 @@ use super::replay::open_dealer;
 use super::service::Subscription;
 use super::subscriber::EngineLink;
 use super::supervisor::catch_panic;
+use super::watchdog::MeteredContext;
 use crate::net::Endpoint;
 
 /// Errors of the ingest service.
@@ -73,16 +74,16 @@ pub enum IngestError {
 
 /// Opens a stream's subscription. Also opens and closes its replay socket once, to validate that endpoint.
 pub(super) fn open(
-    context: &zmq::Context,
+    context: &MeteredContext,
     source: &Subscription,
     endpoint: &Endpoint,
-    link_id: u64,
 ) -> Result<EngineLink, IngestError> {
     if let Some(replay) = &source.replay_endpoint {
-        let opened = catch_panic(|| open_dealer(context, replay).map(drop)).map_err(IngestError::System)?;
+        let opened = catch_panic(|| open_dealer(context, &source.stream, replay).map(drop))
+            .map_err(IngestError::System)?;
         opened.map_err(|error| bad_endpoint("replay_endpoint", replay, error))?;
     }
-    let opened = catch_panic(|| EngineLink::open(context, endpoint, &source.topic, link_id))
+    let opened = catch_panic(|| EngineLink::open(context, &source.stream, endpoint, &source.topic))
         .map_err(IngestError::System)?;
     opened.map_err(|error| match error {
         source if endpoint.binds() && !is_internal_error(source) => {

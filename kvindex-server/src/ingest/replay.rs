@@ -2,11 +2,13 @@
 //! request uses a new DEALER socket, so that late replies to an earlier request cannot be mistaken for its own. (REQ
 //! does not work: in libzmq it accepts a single reply.)
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use kvindex_core::BatchSeq;
+use kvindex_core::{BatchSeq, StreamId};
 
 use super::limits::MAX_FRAME_BYTES;
+use super::watchdog::{MeteredContext, MeteredSocket};
 
 /// A message of a replay.
 pub(super) enum ReplayMessage {
@@ -21,13 +23,19 @@ pub(super) enum ReplayMessage {
     End,
     /// Any other message: the socket uses a different protocol.
     Invalid,
+    /// The replay was closed because of the byte budget. No more batches follow.
+    Cut {
+        /// First requested number, if no batch was received, so that the same request can be sent again.
+        retry_from: Option<BatchSeq>,
+    },
     /// No message is available.
     WouldBlock,
 }
 
 /// A running replay.
 pub(super) struct ReplayRequest {
-    socket: zmq::Socket,
+    socket: Arc<MeteredSocket>,
+    from: BatchSeq,
     deadline_ms: u64,
     timeout_ms: u64,
     /// Highest sequence number received.
@@ -43,19 +51,20 @@ impl ReplayRequest {
     /// # Errors
     /// If the socket cannot be created or the endpoint is invalid.
     pub(super) fn send(
-        context: &zmq::Context,
+        context: &MeteredContext,
+        stream: &StreamId,
         endpoint: &str,
         from: BatchSeq,
         timeout: Duration,
         now_ms: u64,
     ) -> zmq::Result<Self> {
-        let socket = open_dealer(context, endpoint)?;
-        socket.send_multipart([&b""[..], &from.0.to_be_bytes()], zmq::DONTWAIT)?;
+        let socket = open_dealer(context, stream, endpoint)?;
+        socket.lock().send_multipart([&b""[..], &from.0.to_be_bytes()], zmq::DONTWAIT)?;
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        Ok(Self { socket, deadline_ms: now_ms.saturating_add(timeout_ms), timeout_ms, newest: None })
+        Ok(Self { socket, from, deadline_ms: now_ms.saturating_add(timeout_ms), timeout_ms, newest: None })
     }
 
-    pub(super) fn socket(&self) -> &zmq::Socket {
+    pub(super) fn socket(&self) -> &MeteredSocket {
         &self.socket
     }
 
@@ -65,8 +74,11 @@ impl ReplayRequest {
 
     /// Returns the next message without blocking. A batch that was not received before extends the deadline.
     pub(super) fn next(&mut self, now_ms: u64) -> zmq::Result<ReplayMessage> {
-        let Some(mut frames) = receive(&self.socket)? else {
-            return Ok(ReplayMessage::WouldBlock);
+        let Some(mut frames) = self.socket.receive()?.filter(|_| !self.socket.has_discarded()) else {
+            return Ok(match self.socket.was_cut() {
+                true => ReplayMessage::Cut { retry_from: self.newest.is_none().then_some(self.from) },
+                false => ReplayMessage::WouldBlock,
+            });
         };
         // The empty delimiter is followed by 2 or 3 frames; the sequence number is always the last but one.
         let delimited = frames.first().is_some_and(|frame| frame.is_empty());
@@ -95,34 +107,17 @@ impl ReplayRequest {
 const RECEIVE_HIGH_WATER_MARK: i32 = 1000;
 
 /// Opens a DEALER socket connected to `endpoint`.
-pub(super) fn open_dealer(context: &zmq::Context, endpoint: &str) -> zmq::Result<zmq::Socket> {
-    let socket = context.socket(zmq::DEALER)?;
-    socket.set_linger(0)?;
+pub(super) fn open_dealer(
+    context: &MeteredContext,
+    stream: &StreamId,
+    endpoint: &str,
+) -> zmq::Result<Arc<MeteredSocket>> {
+    let dealer = context.socket(zmq::DEALER, format!("replay of {stream}"), &[])?;
+    let socket = dealer.lock();
     socket.set_ipv6(true)?;
     socket.set_rcvhwm(RECEIVE_HIGH_WATER_MARK)?;
     socket.set_maxmsgsize(MAX_FRAME_BYTES)?;
     socket.connect(endpoint)?;
-    Ok(socket)
-}
-
-/// Returns the next complete message without blocking. Frames after the fifth are dropped, because no protocol here has
-/// that many.
-pub(super) fn receive(socket: &zmq::Socket) -> zmq::Result<Option<Vec<zmq::Message>>> {
-    const KEPT_FRAMES: usize = 5;
-    let mut frames = Vec::with_capacity(KEPT_FRAMES);
-    loop {
-        // ZeroMQ delivers messages as a whole, so the later frames are already available.
-        let frame = match socket.recv_msg(zmq::DONTWAIT) {
-            Ok(frame) => frame,
-            Err(zmq::Error::EAGAIN | zmq::Error::EINTR) => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        let more = frame.get_more();
-        if frames.len() < KEPT_FRAMES {
-            frames.push(frame);
-        }
-        if !more {
-            return Ok(Some(frames));
-        }
-    }
+    drop(socket);
+    Ok(dealer)
 }

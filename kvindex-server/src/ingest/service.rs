@@ -14,7 +14,7 @@ use kvindex_core::{Command, EngineProfile, GapPolicy, Registration, StreamId, St
 use parking_lot::Mutex;
 
 use super::batcher::RegisteredStream;
-use super::contexts::{ContextPool, new_context};
+use super::contexts::{ContextPool, check_descriptors};
 use super::counters::IngestCounters;
 use super::opening::{IngestError, check_endpoint, check_text, open};
 use super::resolver::{self, Lookup};
@@ -23,6 +23,7 @@ use super::standby::Follower;
 use super::status::{Clock, SharedStatus, StreamStatus};
 use super::subscriber::{ControlMessage, EngineLink, ResolverChannels, SinkCompletion, Stream, Subscriber};
 use super::supervisor::{self, FailedStream, HangDetector, Heartbeat, catch_panic};
+use super::watchdog::{MeteredContext, Watchdog};
 use crate::net::Endpoint;
 
 /// Submits the commands of one poll round and lane, in order. Called from the ingest threads, one call at a time for
@@ -124,7 +125,7 @@ pub struct IngestConfig {
     pub idle_poll: Duration,
     /// Timeout of a replay for the first batch and between batches. The whole replay may take ten times as long.
     pub replay_timeout: Duration,
-    /// Maximum number of buffered bytes. Each thread has an equal share for its streams.
+    /// Maximum number of buffered bytes. Each thread has an equal share, and libzmq has what they leave.
     pub budget: usize,
 }
 
@@ -227,16 +228,18 @@ pub fn start(config: IngestConfig, hooks: &IngestHooks) -> Result<Handle, Ingest
     if config.threads == 0 {
         return Err(IngestError::NoThreads);
     }
+    let counters = Arc::new(IngestCounters::default());
+    let watchdog = Watchdog::start(config.budget, Arc::clone(&counters))?;
     let mut service = Ingester {
         config,
         hooks: hooks.clone(),
         clock: Clock::start(),
-        counters: Arc::default(),
+        counters,
         table: parking_lot::RwLock::default(),
         threads: Vec::new(),
         failed: Arc::default(),
         lookups: resolver::start()?,
-        contexts: Mutex::default(),
+        contexts: Mutex::new(ContextPool::new(watchdog)),
         is_stopping: AtomicBool::new(false),
     };
     for number in 0..service.config.threads {
@@ -367,8 +370,8 @@ impl Ingester {
             return Ok(());
         };
         let endpoint = check_endpoint("endpoint", &source.endpoint, Endpoint::parse)?;
-        let (number, context, link_id) = self.contexts.lock().acquire().map_err(IngestError::System)?;
-        let opened = open(&context, &source, &endpoint, link_id);
+        let (number, context) = self.contexts.lock().acquire().map_err(IngestError::System)?;
+        let opened = open(&context, &source, &endpoint);
         let link = opened.inspect_err(|_| self.contexts.lock().release(number))?;
         // The old thread can submit no more commands, so this position is final.
         let resume = if self.hooks.replicated { None } else { (self.hooks.applied)(id) };
@@ -416,8 +419,8 @@ impl Ingester {
         if self.table.read().contains_key(&id) {
             return Err(IngestError::AlreadyFollowed(id));
         }
-        let (number, context, link_id) = self.contexts.lock().acquire().map_err(IngestError::System)?;
-        let followed = open(&context, &source, &endpoint, link_id)
+        let (number, context) = self.contexts.lock().acquire().map_err(IngestError::System)?;
+        let followed = open(&context, &source, &endpoint)
             .and_then(|link| self.follow(source, mode, &context, number, link));
         if followed.is_err() {
             self.contexts.lock().release(number);
@@ -429,7 +432,7 @@ impl Ingester {
         &self,
         source: Subscription,
         mode: StartMode,
-        context: &zmq::Context,
+        context: &MeteredContext,
         number: usize,
         link: EngineLink,
     ) -> Result<(), IngestError> {
@@ -458,7 +461,7 @@ impl Ingester {
         &self,
         source: Subscription,
         mode: StartMode,
-        context: &zmq::Context,
+        context: &MeteredContext,
         link: EngineLink,
     ) -> Stream {
         let status = Arc::new(SharedStatus::new(link.binds()));
@@ -598,7 +601,8 @@ fn wait_for(done: &Receiver<()>, heartbeat: &Heartbeat) {
 /// Returns a socket that a thread polls, and one that wakes it.
 fn wake_sockets() -> Result<(zmq::Socket, zmq::Socket), IngestError> {
     const ADDRESS: &str = "inproc://wake";
-    let context = new_context().map_err(IngestError::System)?;
+    check_descriptors().map_err(IngestError::System)?;
+    let context = zmq::Context::new();
     let (wake, waker) = (context.socket(zmq::PAIR)?, context.socket(zmq::PAIR)?);
     wake.bind(ADDRESS)?;
     waker.set_linger(0)?;

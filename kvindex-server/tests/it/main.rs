@@ -48,6 +48,7 @@ mod ingest_endpoints;
 mod ingest_faults;
 mod ingest_killed;
 mod ingest_load;
+mod ingest_memory;
 mod ingest_named;
 mod ingest_node;
 mod ingest_ranks;

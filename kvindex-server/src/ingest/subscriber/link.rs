@@ -2,22 +2,24 @@
 //! reports its connections.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvindex_core::StreamId;
 use zmq::SocketEvent;
 
 use super::connection::{LinkFailure, ReconnectTracker};
 use super::peers::{MonitorEvent, PublisherTracker};
 use crate::ingest::limits::MAX_FRAME_BYTES;
-use crate::ingest::replay::receive;
 use crate::ingest::resolver::ResolvedEndpoint;
 use crate::ingest::supervisor::catch_panic;
+use crate::ingest::watchdog::{MeteredContext, MeteredSocket};
 use crate::net::Endpoint;
 use crate::net::HostPort;
 
-/// Capacity of the receive queue for each publisher, in messages. It is small because the byte budget does not include
-/// it. More messages wait in the engine's own queue (100,000 in vLLM and SGLang).
-const RECEIVE_HIGH_WATER_MARK: i32 = 256;
+/// Capacity of the receive queue for each publisher, in messages. It is small so that a burst on 1,000 streams fits
+/// into the byte budget. More messages wait in the kernel and in the engine's own queue (100,000 in vLLM and SGLang).
+const RECEIVE_HIGH_WATER_MARK: i32 = 64;
 /// Shortest and longest pause between attempts to connect, in milliseconds.
 const RECONNECT_MS: (i32, i32) = (100, 5_000);
 /// TCP keep-alive: idle seconds before the first probe, seconds between probes, and number of probes. A vanished node
@@ -28,10 +30,7 @@ const UNBIND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A subscription.
 pub(in crate::ingest) struct EngineLink {
-    subscription: zmq::Socket,
-    monitor: zmq::Socket,
-    /// Address that the monitor reads from.
-    monitor_address: String,
+    subscription: Arc<MeteredSocket>,
     peers: PublisherTracker,
     connection: ReconnectTracker,
     /// Bound address in ZeroMQ's form.
@@ -67,27 +66,21 @@ pub(super) enum LiveMessage {
 
 impl EngineLink {
     /// Subscribes to `topic` at `endpoint`, by binding it, or by connecting to it as soon as its address is known.
-    /// `link_id` makes the monitor's address unique in the context.
     ///
     /// # Errors
     /// If the endpoint is invalid or cannot be bound, or the context has no sockets left.
     pub(in crate::ingest) fn open(
-        context: &zmq::Context,
+        context: &MeteredContext,
+        stream: &StreamId,
         endpoint: &Endpoint,
         topic: &str,
-        name: u64,
     ) -> zmq::Result<Self> {
-        let subscription = subscription(context, topic)?;
-        let address = format!("inproc://link-{name}");
-        subscription.monitor(&address, monitor_mask(endpoint.binds()))?;
-        let monitor = context.socket(zmq::PAIR)?;
-        monitor.set_linger(0)?;
-        monitor.connect(&address)?;
+        let label = format!("subscription of {stream}");
+        let subscription = context.socket(zmq::SUB, label, &monitor_events(endpoint.binds()))?;
+        configure(&subscription.lock(), topic)?;
         let resolved = endpoint.dns_address().map(ResolvedEndpoint::new);
         let mut link = Self {
             subscription,
-            monitor,
-            monitor_address: address,
             peers: PublisherTracker::default(),
             connection: ReconnectTracker::default(),
             bound: None,
@@ -95,8 +88,8 @@ impl EngineLink {
             resolved,
         };
         if endpoint.binds() {
-            link.subscription.bind(&endpoint.address())?;
-            link.bound = link.subscription.get_last_endpoint()?.ok();
+            link.subscription.lock().bind(&endpoint.address())?;
+            link.bound = link.subscription.lock().get_last_endpoint()?.ok();
         } else if link.resolved.is_none() {
             link.connect(&endpoint.address())?;
         }
@@ -126,9 +119,9 @@ impl EngineLink {
     fn connect(&mut self, target: &str) -> zmq::Result<()> {
         if let Some(before) = self.target.replace(target.to_owned()) {
             // libzmq may have dropped it already.
-            let _ = self.subscription.disconnect(&before);
+            let _ = self.subscription.lock().disconnect(&before);
         }
-        self.subscription.connect(target)
+        self.subscription.lock().connect(target)
     }
 
     /// Reconnects if libzmq has given up or waits in vain. Returns the reason if it was not reported yet.
@@ -137,7 +130,7 @@ impl EngineLink {
             return Ok(None);
         };
         // Reconnecting would discard unread messages of the previous connection.
-        if self.subscription.get_events()?.contains(zmq::POLLIN) {
+        if self.subscription.lock().get_events()?.contains(zmq::POLLIN) {
             return Ok(None);
         }
         self.connect(&target)?;
@@ -156,56 +149,41 @@ impl EngineLink {
         same_host.map_or_else(|| endpoint.to_owned(), |address| format!("tcp://{address}"))
     }
 
-    pub(super) fn poll_items(&self) -> [zmq::PollItem<'_>; 2] {
-        [self.monitor.as_poll_item(zmq::POLLIN), self.subscription.as_poll_item(zmq::POLLIN)]
+    pub(super) fn socket(&self) -> &MeteredSocket {
+        &self.subscription
     }
 
-    /// Returns the next change of the connected publishers, or the next connection failure, without blocking.
-    pub(super) fn next_event(&mut self, now_ms: u64) -> zmq::Result<Option<LinkEvent>> {
-        while let Some((event, value)) = self.next_monitor_event()? {
-            let failure = self.connection.on_event(event, value, now_ms);
-            let change = match event {
-                SocketEvent::CONNECTED => MonitorEvent::Connected(value),
-                SocketEvent::CONNECT_RETRIED => MonitorEvent::Connecting,
-                SocketEvent::ACCEPTED => MonitorEvent::Accepted(value),
-                // The handshake counts, not the TCP connection: a proxy accepts connections even if the engine is down.
-                SocketEvent::HANDSHAKE_SUCCEEDED => MonitorEvent::HandshakeSucceeded,
-                SocketEvent::DISCONNECTED => MonitorEvent::Closed(value),
-                SocketEvent::CLOSED => continue, // a listener was closed
-                _ => MonitorEvent::HandshakeFailed,
-            };
-            let before = self.peers.publishers();
-            self.peers.on_event(change);
-            let publishers = self.peers.publishers();
-            match (publishers.cmp(&before), failure) {
-                (std::cmp::Ordering::Greater, _) => return Ok(Some(LinkEvent::Joined { publishers })),
-                (std::cmp::Ordering::Less, _) => return Ok(Some(LinkEvent::Left { publishers })),
-                (std::cmp::Ordering::Equal, Some(failure)) => return Ok(Some(LinkEvent::Failed(failure))),
-                (std::cmp::Ordering::Equal, None) => {}
-            }
-        }
-        Ok(None)
+    /// Returns the changes of the connected publishers and the connection failures since the last call.
+    pub(super) fn take_events(&mut self, now_ms: u64) -> zmq::Result<Vec<LinkEvent>> {
+        let events = self.subscription.take_events()?.into_iter();
+        Ok(events.filter_map(|(event, value)| self.on_event(event, value, now_ms)).collect())
     }
 
-    /// Returns the monitor's next event, with its descriptor or error number.
-    fn next_monitor_event(&self) -> zmq::Result<Option<(SocketEvent, u32)>> {
-        while let Some(frames) = receive(&self.monitor)? {
-            let Some((number, value)) = frames.first().and_then(|frame| frame.split_first_chunk::<2>())
-            else {
-                continue;
-            };
-            let Some(value) = value.first_chunk::<4>() else {
-                continue;
-            };
-            let event = SocketEvent::from_raw(u16::from_ne_bytes(*number));
-            return Ok(Some((event, u32::from_ne_bytes(*value))));
+    fn on_event(&mut self, event: SocketEvent, value: u32, now_ms: u64) -> Option<LinkEvent> {
+        let failure = self.connection.on_event(event, value, now_ms);
+        let change = match event {
+            SocketEvent::CONNECTED => MonitorEvent::Connected(value),
+            SocketEvent::CONNECT_RETRIED => MonitorEvent::Connecting,
+            SocketEvent::ACCEPTED => MonitorEvent::Accepted(value),
+            // The handshake counts, not the TCP connection: a proxy accepts connections even if the engine is down.
+            SocketEvent::HANDSHAKE_SUCCEEDED => MonitorEvent::HandshakeSucceeded,
+            SocketEvent::DISCONNECTED => MonitorEvent::Closed(value),
+            SocketEvent::CLOSED => return None, // a listener was closed
+            _ => MonitorEvent::HandshakeFailed,
+        };
+        let before = self.peers.publishers();
+        self.peers.on_event(change);
+        let publishers = self.peers.publishers();
+        match publishers.cmp(&before) {
+            std::cmp::Ordering::Greater => Some(LinkEvent::Joined { publishers }),
+            std::cmp::Ordering::Less => Some(LinkEvent::Left { publishers }),
+            std::cmp::Ordering::Equal => failure.map(LinkEvent::Failed),
         }
-        Ok(None)
     }
 
     /// Returns the next message without blocking.
     pub(super) fn next_message(&self) -> zmq::Result<LiveMessage> {
-        let Some(frames) = receive(&self.subscription)? else {
+        let Some(frames) = self.subscription.receive()? else {
             return Ok(LiveMessage::WouldBlock);
         };
         let count = frames.len();
@@ -218,33 +196,18 @@ impl EngineLink {
         })
     }
 
-    /// Stops the monitor while its reader still exists. Otherwise, if an engine disconnects while its subscription is
-    /// being closed, ZeroMQ's I/O thread waits forever for a reader and blocks all other engines of the context.
-    fn stop_monitor(&self) -> zmq::Result<()> {
-        // Read the pending events first: they could block an event that is being sent at this moment.
-        while self.next_monitor_event()?.is_some() {}
-        // Replace the monitor by one without events.
-        self.subscription.monitor(&self.monitor_address, 0)
-    }
-
     /// Releases the port and waits for it. ZeroMQ closes a listener asynchronously, but the port must be free when the
     /// worker is registered again.
     fn unbind(&self, bound: &str) -> zmq::Result<()> {
-        self.subscription.unbind(bound)?;
+        self.subscription.lock().unbind(bound)?;
         let end = Instant::now() + UNBIND_TIMEOUT;
-        loop {
-            let left = end.saturating_duration_since(Instant::now());
-            if left.is_zero()
-                || self.monitor.poll(zmq::POLLIN, i64::try_from(left.as_millis()).unwrap_or(0))? == 0
-            {
-                return Ok(());
-            }
-            while let Some((event, _)) = self.next_monitor_event()? {
-                if event == SocketEvent::CLOSED {
-                    return Ok(());
-                }
-            }
+        while Instant::now() < end
+            && !self.subscription.take_events()?.iter().any(|(event, _)| *event == SocketEvent::CLOSED)
+        {
+            // With a short timeout, because the watchdog may read the event first.
+            zmq::poll(&mut [self.subscription.monitor_poll_item()], 10)?;
         }
+        Ok(())
     }
 }
 
@@ -256,15 +219,10 @@ impl Drop for EngineLink {
         {
             tracing::debug!(bound, %error, "cannot confirm that the port is released");
         }
-        if let Err(error) = catch_panic(|| self.stop_monitor()).and_then(|ended| Ok(ended?)) {
-            tracing::debug!(%error, at = self.monitor_address, "cannot stop the socket monitor");
-        }
     }
 }
 
-fn subscription(context: &zmq::Context, topic: &str) -> zmq::Result<zmq::Socket> {
-    let subscription = context.socket(zmq::SUB)?;
-    subscription.set_linger(0)?;
+fn configure(subscription: &zmq::Socket, topic: &str) -> zmq::Result<()> {
     subscription.set_ipv6(true)?;
     subscription.set_rcvhwm(RECEIVE_HIGH_WATER_MARK)?;
     subscription.set_maxmsgsize(MAX_FRAME_BYTES)?;
@@ -274,12 +232,11 @@ fn subscription(context: &zmq::Context, topic: &str) -> zmq::Result<zmq::Socket>
     subscription.set_tcp_keepalive_idle(KEEPALIVE_S.0)?;
     subscription.set_tcp_keepalive_intvl(KEEPALIVE_S.1)?;
     subscription.set_tcp_keepalive_cnt(KEEPALIVE_S.2)?;
-    subscription.set_subscribe(topic.as_bytes())?;
-    Ok(subscription)
+    subscription.set_subscribe(topic.as_bytes())
 }
 
-/// Returns the events that [`EngineLink::next_event`] handles, and the one that [`EngineLink::unbind`] waits for.
-fn monitor_mask(binds: bool) -> i32 {
+/// Returns the events that [`EngineLink::on_event`] handles, and the one that [`EngineLink::unbind`] waits for.
+fn monitor_events(binds: bool) -> Vec<SocketEvent> {
     let mut events = vec![
         SocketEvent::CONNECTED,
         SocketEvent::CONNECT_RETRIED,
@@ -293,12 +250,14 @@ fn monitor_mask(binds: bool) -> i32 {
     if binds {
         events.push(SocketEvent::CLOSED);
     }
-    events.iter().fold(0, |all, event| all | i32::from(event.to_raw()))
+    events
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use kvindex_core::{DpRank, WorkerId};
+
     use super::*;
 
     const PATIENCE: Duration = Duration::from_secs(60);
@@ -317,8 +276,8 @@ mod tests {
     fn joins(link: &mut EngineLink) -> bool {
         let end = Instant::now() + PATIENCE;
         while Instant::now() < end {
-            link.monitor.poll(zmq::POLLIN, 50).unwrap();
-            if matches!(link.next_event(0).unwrap(), Some(LinkEvent::Joined { .. })) {
+            zmq::poll(&mut [link.socket().monitor_poll_item()], 50).unwrap();
+            if link.take_events(0).unwrap().contains(&LinkEvent::Joined { publishers: 1 }) {
                 return true;
             }
         }
@@ -329,10 +288,11 @@ mod tests {
     /// events any more.
     #[test]
     fn closing_engine_and_link_together_does_not_block_others() {
-        let context = zmq::Context::new();
+        let context = MeteredContext::for_test().unwrap();
+        let stream = StreamId { worker: WorkerId::new("w").unwrap(), dp_rank: DpRank(0) };
         for name in 0..200 {
             let (theirs, socket, endpoint) = publisher();
-            let mut link = EngineLink::open(&context, &endpoint, "", name).unwrap();
+            let mut link = EngineLink::open(&context, &stream, &endpoint, "").unwrap();
             assert!(joins(&mut link), "round {name}: the I/O thread is blocked");
             let gone = std::thread::spawn(move || drop((socket, theirs)));
             // Vary whether the engine or the link is closed first.

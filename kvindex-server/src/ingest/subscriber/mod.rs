@@ -21,6 +21,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use kvindex_core::{BlockHasher, Command, StreamId};
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 
 use super::batcher::Batcher;
 use super::budget::Budget;
@@ -31,6 +32,7 @@ use super::service::{IngestHooks, RejectedCommands};
 use super::standby::Follower;
 use super::status::{Clock, SharedStatus};
 use super::supervisor::{self, FailedStream, Heartbeat, catch_panic};
+use super::watchdog::MeteredSocket;
 use lanes::Lanes;
 pub use lanes::SinkCompletion;
 pub(super) use link::EngineLink;
@@ -239,8 +241,6 @@ impl Subscriber {
         next_tick_ms: u64,
         waited_ms: &mut u64,
     ) -> Vec<(StreamId, ReadySockets)> {
-        let mut items = vec![self.wake.as_poll_item(zmq::POLLIN)];
-        streams.values().for_each(|stream| stream.poll_items(stream.is_blocked(lanes), &mut items));
         let unblocked = || streams.values().filter(|stream| !stream.is_blocked(lanes));
         let deadlines = unblocked().filter_map(Stream::deadline_ms);
         let due_ms = deadlines.fold(next_tick_ms, u64::min);
@@ -248,21 +248,14 @@ impl Subscriber {
         let sleep_ms = due_ms.saturating_sub(since_ms);
         let sleep_ms = if streams.is_empty() { TICK_MS.1 } else { sleep_ms };
         let is_busy = unblocked().any(|stream| stream.is_busy() || stream.tick_due)
-            || streams.values().any(Stream::must_drain);
+            || streams.values().any(|stream| stream.must_drain() || stream.subscription().has_events());
         let sleep_ms = if is_busy { 0 } else { sleep_ms };
-        if let Err(error) = zmq::poll(&mut items, i64::try_from(sleep_ms).unwrap_or(i64::MAX))
-            && error != zmq::Error::EINTR
-        {
-            tracing::error!(%error, "polling the sockets failed; retrying");
-            // Prevents a busy loop if the failure persists.
-            std::thread::sleep(Duration::from_millis(TICK_MS.0));
-        }
+        let mut readable = self.poll(streams, lanes, sleep_ms).into_iter();
         let now_ms = self.clock.now_ms();
         *waited_ms += now_ms - since_ms;
-        let mut readable = items.iter().skip(1).map(zmq::PollItem::is_readable);
         let mut next = || readable.next().unwrap_or(false);
         let ready = streams.iter().filter_map(|(id, stream)| {
-            let (monitor, subscription) = (next(), next());
+            let (monitor, subscription) = (next() || stream.subscription().has_events(), next());
             let buffer_only = stream.is_blocked(lanes);
             let replay = !buffer_only && stream.has_replay_socket() && next();
             let ticks = now_ms >= next_tick_ms || stream.tick_due && !buffer_only;
@@ -271,6 +264,28 @@ impl Subscriber {
             has_work.then(|| (id.clone(), ReadySockets { monitor, subscription, replay, buffer_only }))
         });
         ready.collect()
+    }
+
+    /// Polls for up to `sleep_ms`. Returns for each stream whether its monitor is readable, and then its sockets.
+    fn poll(&self, streams: &HashMap<StreamId, Stream>, lanes: &Lanes, sleep_ms: u64) -> Vec<bool> {
+        let locked: Vec<(_, SmallVec<[_; 2]>)> = (streams.values())
+            .map(|stream| {
+                (stream, stream.sockets(stream.is_blocked(lanes)).map(MeteredSocket::lock).collect())
+            })
+            .collect();
+        let mut items = vec![self.wake.as_poll_item(zmq::POLLIN)];
+        for (stream, sockets) in &locked {
+            items.push(stream.subscription().monitor_poll_item());
+            items.extend(sockets.iter().map(|socket| socket.as_poll_item(zmq::POLLIN)));
+        }
+        if let Err(error) = zmq::poll(&mut items, i64::try_from(sleep_ms).unwrap_or(i64::MAX))
+            && error != zmq::Error::EINTR
+        {
+            tracing::error!(%error, "polling the sockets failed; retrying");
+            // Prevents a busy loop if the failure persists.
+            std::thread::sleep(Duration::from_millis(TICK_MS.0));
+        }
+        items.iter().skip(1).map(zmq::PollItem::is_readable).collect()
     }
 
     /// Executes the waiting control messages. Returns false if the thread must end.

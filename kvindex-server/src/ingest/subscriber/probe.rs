@@ -5,6 +5,7 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::stream::{PollRound, Stream};
+use crate::ingest::limits::MESSAGES_PER_ROUND;
 use crate::ingest::replay::ReplayMessage;
 
 impl Stream {
@@ -24,7 +25,8 @@ impl Stream {
 
     /// Reads the reply. Its first messages are sufficient: the end marker must directly follow the requested batch.
     pub(super) fn read_probe_reply(&mut self, round: &mut PollRound<'_>) {
-        while let Some(replay) = self.replay.as_mut() {
+        for _ in 0..MESSAGES_PER_ROUND {
+            let Some(replay) = self.replay.as_mut() else { return };
             let complete = match replay.next(round.now_ms) {
                 Ok(ReplayMessage::WouldBlock) => return,
                 Ok(ReplayMessage::Batch { payload, .. }) if !self.is_followed(&payload, round) => continue,
@@ -36,6 +38,7 @@ impl Stream {
                     false
                 }
                 Ok(ReplayMessage::End) => true,
+                Ok(ReplayMessage::Cut { .. }) => return self.replay_failed("over the byte budget", round),
                 Ok(ReplayMessage::Invalid) => return self.replay_failed("invalid replay message", round),
                 Err(error) => {
                     self.socket_error("replay", error, round);

@@ -27,10 +27,11 @@ use crate::ingest::standby::Follower;
 use crate::ingest::status::SharedStatus;
 use crate::ingest::supervisor::{Heartbeat, catch_panic};
 use crate::ingest::warnings::Warning;
+use crate::ingest::watchdog::{MeteredContext, MeteredSocket};
 use crate::net::HostPort;
 
 /// A payload, shared by the backlog, the sequencer and the decoder.
-pub(in crate::ingest) type Payload = Arc<zmq::Message>;
+pub(in crate::ingest) type Payload = Arc<[u8]>;
 
 /// Maximum total time to wait for a replay, as a multiple of the replay timeout. Without this limit, a replay that
 /// returns a batch now and then would never end.
@@ -65,7 +66,7 @@ pub(super) struct ReadySockets {
 pub(in crate::ingest) struct Stream {
     pub(super) source: Subscription,
     pub(in crate::ingest) status: Arc<SharedStatus>,
-    context: zmq::Context,
+    context: MeteredContext,
     link: EngineLink,
     pub(super) ranks: RankFilter,
     pub(super) follower: Follower<Payload>,
@@ -90,7 +91,7 @@ impl Stream {
     pub(in crate::ingest) fn new(
         source: Subscription,
         status: Arc<SharedStatus>,
-        context: zmq::Context,
+        context: MeteredContext,
         link: EngineLink,
         follower: Follower<Payload>,
         replay_timeout: Duration,
@@ -182,11 +183,14 @@ impl Stream {
         }
     }
 
-    /// Adds the sockets to poll: monitor, subscription, and the replay's if a replay is running and being read.
-    pub(super) fn poll_items<'a>(&'a self, buffer_only: bool, items: &mut Vec<zmq::PollItem<'a>>) {
-        items.extend(self.link.poll_items());
-        let replay = self.replay.iter().filter(|_| !buffer_only);
-        items.extend(replay.map(|replay| replay.socket().as_poll_item(zmq::POLLIN)));
+    pub(super) fn subscription(&self) -> &MeteredSocket {
+        self.link.socket()
+    }
+
+    /// Returns the sockets to poll: the subscription, and the replay's if a replay is running and being read.
+    pub(super) fn sockets(&self, buffer_only: bool) -> impl Iterator<Item = &MeteredSocket> {
+        let replay = self.replay.iter().filter(move |_| !buffer_only);
+        std::iter::once(self.subscription()).chain(replay.map(ReplayRequest::socket))
     }
 
     pub(super) fn has_replay_socket(&self) -> bool {
@@ -206,7 +210,7 @@ impl Stream {
         }
         // Buffered batches are processed first.
         let mut drained = ready.buffer_only || self.pending_actions.is_empty() && !self.follower.has_next();
-        if drained && (ready.subscription || self.follower.must_drain()) {
+        if drained && (ready.subscription || self.must_drain() || self.subscription().has_ended_bytes()) {
             drained = self.read_subscription(round);
             if self.follower.is_large() {
                 self.trim(round);
@@ -280,12 +284,9 @@ impl Stream {
 
     /// Processes connection events. `newer` batches were read since the previous call.
     fn read_monitor(&mut self, newer: usize, round: &mut PollRound<'_>) {
-        loop {
-            match self.link.next_event(round.now_ms) {
-                Ok(None) => return,
-                Ok(Some(event)) => self.link_changed(event, newer, round),
-                Err(error) => return self.socket_error("monitor", error, round),
-            }
+        match self.link.take_events(round.now_ms) {
+            Ok(events) => events.into_iter().for_each(|event| self.link_changed(event, newer, round)),
+            Err(error) => self.socket_error("monitor", error, round),
         }
     }
 
@@ -358,7 +359,7 @@ impl Stream {
                     round.heartbeat.beat();
                     received += 1;
                     round.counters.received.add(1);
-                    let arrival = self.arrival(seq, payload, round);
+                    let arrival = self.arrival(seq, &payload, round);
                     round.budget.receive(arrival.bytes);
                     self.follower.receive(arrival, round.now_ms);
                 }
@@ -406,7 +407,7 @@ impl Stream {
                 Ok(ReplayMessage::Batch { payload, .. }) if !self.is_followed(&payload, round) => {}
                 Ok(ReplayMessage::Batch { seq, payload }) => {
                     round.counters.replayed.add(1);
-                    let arrival = self.arrival(seq, payload, round);
+                    let arrival = self.arrival(seq, &payload, round);
                     if self.step(Input::Replayed(arrival), round.now_ms, round) {
                         return; // a new request replaces this replay
                     }
@@ -414,6 +415,13 @@ impl Stream {
                 Ok(ReplayMessage::End) => {
                     self.replay = None;
                     self.step(Input::ReplayEnd, round.now_ms, round);
+                    return;
+                }
+                Ok(ReplayMessage::Cut { retry_from }) => {
+                    // Other sockets may have used the budget, so an empty replay does not show that batches are lost.
+                    if !retry_from.is_some_and(|from| self.request_replay(from, round)) {
+                        self.replay_failed("over the byte budget", round);
+                    }
                     return;
                 }
                 Ok(ReplayMessage::Invalid) => return self.replay_failed("invalid replay message", round),
@@ -425,10 +433,11 @@ impl Stream {
         }
     }
 
-    fn arrival(&self, seq: u64, payload: zmq::Message, round: &PollRound<'_>) -> Arrival<Payload> {
+    fn arrival(&self, seq: u64, payload: &[u8], round: &PollRound<'_>) -> Arrival<Payload> {
         self.status.count_received();
         round.counters.bytes.add(payload.len() as u64);
-        Arrival { seq, digest: xxh3_64(&payload), bytes: payload.len(), batch: Arc::new(payload) }
+        // A copy, because a message keeps the properties of its peer's handshake alive, which may be large.
+        Arrival { seq, digest: xxh3_64(payload), bytes: payload.len(), batch: payload.into() }
     }
 
     pub(super) fn socket_error(&self, socket: &'static str, error: impl Display, round: &PollRound<'_>) {
@@ -514,7 +523,14 @@ impl Stream {
         };
         let endpoint = self.link.replay_address(endpoint);
         let requested = catch_panic(|| {
-            ReplayRequest::send(&self.context, &endpoint, from, self.replay_timeout, round.now_ms)
+            ReplayRequest::send(
+                &self.context,
+                &self.source.stream,
+                &endpoint,
+                from,
+                self.replay_timeout,
+                round.now_ms,
+            )
         });
         match requested.and_then(|requested| requested.map_err(io::Error::from)) {
             Ok(request) => self.replay = Some(request),

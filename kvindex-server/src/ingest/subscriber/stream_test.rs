@@ -12,6 +12,7 @@ use super::*;
 use crate::ingest::limits::MAX_ROUND_SIZE;
 use crate::ingest::sequencer::{Arrival, SequencerConfig};
 use crate::ingest::service::Subscription;
+use crate::ingest::watchdog::MeteredContext;
 use crate::net::Endpoint;
 
 const LISTENS: ReadySockets =
@@ -43,7 +44,9 @@ impl Rig {
             hash_profile: None,
             block_size: None,
         };
-        let link = EngineLink::open(&context, &Endpoint::parse(&source.endpoint).unwrap(), "", 0).unwrap();
+        let (metered, endpoint) =
+            (MeteredContext::for_test().unwrap(), Endpoint::parse(&source.endpoint).unwrap());
+        let link = EngineLink::open(&metered, &source.stream, &endpoint, "").unwrap();
         let mut follower = Follower::new(SequencerConfig { has_replay, idle_poll_ms: 1_000 });
         follower.lead(None);
         follower.link_changed(true, 0);
@@ -64,7 +67,7 @@ impl Rig {
             failed: Arc::default(),
             budget: 1 << 20,
         };
-        let stream = Stream::new(source, status, context, link, follower, timeout);
+        let stream = Stream::new(source, status, metered, link, follower, timeout);
         Self {
             subscriber,
             stream,
@@ -98,7 +101,7 @@ fn unread_replay_does_not_count_as_failed() {
     rig.serve(0, DECIDES);
     let request = rig.engine.recv_multipart(0).unwrap();
     rig.engine.send_multipart([&request[0][..], b"", &0u64.to_be_bytes(), b"batch"], 0).unwrap();
-    assert_eq!(rig.stream.replay.as_ref().unwrap().socket().poll(zmq::POLLIN, 30_000), Ok(1));
+    assert_eq!(rig.stream.replay.as_ref().unwrap().socket().lock().poll(zmq::POLLIN, 30_000), Ok(1));
     let hashes = (0..MAX_ROUND_SIZE.0 as u64).map(EngineBlockHash).collect();
     let changes = vec![Change::Removed { tier: Tier::Device, group: Group(0), hashes }].into();
     let batch = (Batch { seq: BatchSeq(0), changes }, 0);
@@ -132,7 +135,7 @@ fn a_stream_is_behind_while_a_batch_waits_for_its_lane() {
     rig.serve(0, DECIDES);
     rig.stream.publish_status();
     assert_eq!(rig.behind_ms(100), None);
-    let batch = Arc::new(zmq::Message::from("batch"));
+    let batch = Arc::from(&b"batch"[..]);
     rig.stream.follower.receive(Arrival { seq: 0, digest: 0, bytes: 5, batch }, 100);
     rig.serve(150, LISTENS);
     assert_eq!(rig.behind_ms(200), Some(100));

@@ -66,6 +66,11 @@ pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = H
             "Bytes of batches dropped to keep the backlog within limits.max_backlog",
             &counters.backlog_dropped_bytes,
         ),
+        (
+            "connections_closed",
+            "Connections to engines that were closed because their unread data exceeded limits.max_backlog",
+            &counters.connections_closed,
+        ),
         ("batches_too_large", "Batches too large for a log entry, which are lost", &counters.too_large),
         (
             "streams_fallen_back",
@@ -100,9 +105,14 @@ pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = H
     for (name, help, counter) in rows {
         registry.register(name, help, counter_with(counter.get()));
     }
-    let held = Gauge::<i64>::default();
-    held.set(i64::try_from(counters.held_bytes.get()).unwrap_or(i64::MAX));
+    let held = gauge_with(counters.held_bytes.get());
     registry.register("backlog_bytes", "Bytes of batches that wait to be applied to the index", held);
+    let unread = gauge_with(counters.zeromq_bytes.get());
+    registry.register(
+        "zeromq_bytes",
+        "Bytes that ZeroMQ has received from engines and not delivered",
+        unread,
+    );
     let skipped = [
         ("hash_width", counters.skipped_hash_width.get()),
         ("block_size", counters.skipped_block_size.get()),
@@ -130,6 +140,12 @@ fn by_state(checks: impl Iterator<Item = HashCheck>) -> Family<HashCheckLabels, 
         family.get_or_create(&HashCheckLabels { state: state.name() }).inc();
     }
     family
+}
+
+fn gauge_with(value: u64) -> Gauge {
+    let gauge = Gauge::default();
+    gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+    gauge
 }
 
 fn counter_with(value: u64) -> Counter {

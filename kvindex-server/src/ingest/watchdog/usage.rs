@@ -1,0 +1,152 @@
+//! Calculates how much memory libzmq holds for one connection. Pure: the counters are its input.
+
+/// Bytes of a connection that are not counted, because they are the handshake.
+const HANDSHAKE_BYTES: u64 = 256;
+
+/// Largest ZMTP heartbeat, rounded up. libzmq answers a heartbeat and does not store it.
+const HEARTBEAT_BYTES: u64 = 32;
+
+/// Most memory that libzmq needs for one received byte, with a margin. An empty part has 2 bytes and needs 64.
+const MAX_OVERHEAD_PER_BYTE: u64 = 64;
+
+/// Overhead of a connection that is not counted, because its buffers need that much at their first use.
+const FIXED_OVERHEAD_BYTES: u64 = 32 << 10;
+
+/// Returns the least number of bytes that a frame has on the wire.
+pub(super) fn wire_bytes(frame_len: usize) -> u64 {
+    frame_len as u64 + if frame_len <= 255 { 2 } else { 9 }
+}
+
+/// The counters of one connection, in bytes.
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    /// Bytes that libzmq had read at the last sample.
+    read: u64,
+    /// Bytes that libzmq has delivered or dropped.
+    released: u64,
+    /// Value of `read` when no complete message was waiting.
+    read_when_drained: u64,
+    /// Bytes that were read and not released at the last sample.
+    unread: u64,
+    /// Increase of `unread` in the last sample.
+    increase: u64,
+    overhead: u64,
+}
+
+impl Usage {
+    /// Records a delivered message.
+    pub(super) fn deliver(&mut self, wire_bytes: u64) {
+        // This message ends after all bytes that were read when the queue was empty. So bytes that libzmq drops
+        // (heartbeats, other topics) do not add up.
+        self.released = (self.released + wire_bytes).max(self.read_when_drained);
+    }
+
+    /// Records that no complete message is waiting.
+    pub(super) fn drained(&mut self) {
+        self.read_when_drained = self.read;
+    }
+
+    /// Records the total that libzmq has read by now.
+    pub(super) fn sample(&mut self, read: u64) -> Reading {
+        self.released = self.released.min(read);
+        // The overhead shrinks with the bytes that caused it.
+        let remaining = self.read.saturating_sub(self.released + HANDSHAKE_BYTES).min(self.unread);
+        self.overhead = (self.overhead as f64 * remaining as f64 / self.unread.max(1) as f64) as u64;
+        self.read = read;
+        self.unread = read.saturating_sub(self.released + HANDSHAKE_BYTES);
+        self.increase = self.unread.saturating_sub(remaining);
+        Reading { increase: self.increase, max_overhead: self.max_overhead() }
+    }
+
+    fn max_overhead(&self) -> u64 {
+        self.increase.saturating_sub(HEARTBEAT_BYTES) * MAX_OVERHEAD_PER_BYTE
+    }
+
+    /// Adds overhead, as far as the bytes of the last sample can have caused it.
+    pub(super) fn charge(&mut self, overhead: u64) {
+        self.overhead += overhead.min(self.max_overhead());
+    }
+
+    /// Returns the memory that libzmq held at the last sample.
+    pub(super) fn held(&self) -> u64 {
+        self.unread + self.overhead.saturating_sub(FIXED_OVERHEAD_BYTES)
+    }
+}
+
+/// What a connection or a socket has received since the last sample and not delivered.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Reading {
+    /// Bytes on the wire.
+    pub(super) increase: u64,
+    /// Most memory that libzmq can need for them in addition.
+    pub(super) max_overhead: u64,
+}
+
+/// Returns the overhead of each sample: the `growth` of libzmq's memory that their bytes do not explain, in equal
+/// shares. The kernel counts bytes and not parts, so only this growth reveals very many small parts.
+pub(super) fn share_overhead(growth: u64, samples: &[Reading]) -> Vec<u64> {
+    let mut rest = growth.saturating_sub(samples.iter().map(|sample| sample.increase).sum());
+    let mut order: Vec<_> = (0..samples.len()).filter(|at| samples[*at].max_overhead > 0).collect();
+    order.sort_unstable_by_key(|at| samples[*at].max_overhead);
+    let mut shares = vec![0; samples.len()];
+    for (done, at) in order.iter().enumerate() {
+        shares[*at] = samples[*at].max_overhead.min(rest / (order.len() - done) as u64);
+        rest -= shares[*at];
+    }
+    shares
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dropped_bytes_do_not_add_up() {
+        let (mut usage, mut read) = (Usage::default(), 0);
+        for _ in 0..1_000 {
+            read += 5_000 + wire_bytes(100);
+            usage.deliver(wire_bytes(100));
+            usage.sample(read);
+            usage.drained();
+            assert!(usage.held() <= 5_000, "{usage:?}");
+        }
+    }
+
+    #[test]
+    fn incomplete_message_counts_although_the_queue_is_empty() {
+        let mut usage = Usage::default();
+        for read in (1..=10).map(|step| step * 1_000_000) {
+            usage.sample(read);
+            usage.drained();
+            assert_eq!(usage.held(), read - HANDSHAKE_BYTES);
+        }
+    }
+
+    #[test]
+    fn messages_of_an_earlier_connection_leave_no_credit() {
+        let mut usage = Usage::default();
+        usage.deliver(1_000_000);
+        usage.sample(100);
+        usage.sample(500_100);
+        assert_eq!(usage.held(), 500_000 - HANDSHAKE_BYTES);
+    }
+
+    #[test]
+    fn overhead_is_released_with_its_bytes() {
+        let mut usage = Usage::default();
+        usage.sample(HANDSHAKE_BYTES + 2_000);
+        usage.charge(100_000);
+        usage.deliver(1_000);
+        usage.sample(HANDSHAKE_BYTES + 2_000);
+        assert_eq!(usage.held(), 51_000 - FIXED_OVERHEAD_BYTES);
+    }
+
+    #[test]
+    fn only_new_unread_bytes_are_charged_with_overhead() {
+        let samples = [0, HEARTBEAT_BYTES, HEARTBEAT_BYTES + 1, 100_000, 100_000]
+            .map(|bytes| Usage::default().sample(HANDSHAKE_BYTES + bytes));
+        let wire: u64 = samples.iter().map(|sample| sample.increase).sum();
+        assert_eq!(share_overhead(wire, &samples), [0; 5]);
+        assert_eq!(share_overhead(wire + 2_000_064, &samples), [0, 0, 64, 1_000_000, 1_000_000]);
+    }
+}

@@ -1,0 +1,302 @@
+//! The byte budget includes what libzmq holds: a peer that exceeds it is disconnected, whatever it sends and whatever
+//! the ingest thread does meanwhile, and valid batches are still applied.
+#![cfg(target_os = "linux")]
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::unix::net::UnixListener;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use kvindex_recording::ReservedPort;
+use kvindex_server::ingest::{Handle, IngestConfig, IngestHooks, StartMode, start};
+use parking_lot::{Mutex, MutexGuard};
+use socket2::Socket;
+
+use crate::ingest_bad_input::removed;
+use crate::ingest_rig::{LED, Rig, quick, subscription};
+use crate::patience::PATIENCE;
+
+const MIB: usize = 1 << 20;
+/// More than libzmq may hold with a small budget (65 MiB), and less than twice that.
+const TOO_MANY_MIB: usize = 96;
+
+/// These tests use much memory, so they run one after another.
+fn exclusive() -> MutexGuard<'static, ()> {
+    static LOCK: Mutex<()> = Mutex::new(());
+    LOCK.lock()
+}
+
+fn small_budget() -> IngestConfig {
+    IngestConfig { budget: 16 * MIB, ..quick() }
+}
+
+fn frame(data: &[u8], more: bool) -> Vec<u8> {
+    [&[2 | u8::from(more)][..], &(data.len() as u64).to_be_bytes(), data].concat()
+}
+
+fn batch(seq: u64, payload: &[u8]) -> Vec<u8> {
+    [frame(b"", true), frame(&seq.to_be_bytes(), true), frame(payload, false)].concat()
+}
+
+/// Returns a valid payload without events, `[0, [], nil, padding]`.
+fn padded(bytes: usize) -> Vec<u8> {
+    [&[0x94, 0, 0x90, 0xc0, 0xc6][..], &(bytes as u32).to_be_bytes(), &vec![0; bytes]].concat()
+}
+
+/// A ZeroMQ peer that writes the wire format itself.
+struct Peer(Socket);
+
+impl Peer {
+    fn new(socket: impl Into<Socket>, kind: &str) -> Self {
+        let mut peer = Self(socket.into());
+        peer.0.set_read_timeout(Some(PATIENCE)).unwrap();
+        peer.0.set_write_timeout(Some(PATIENCE)).unwrap();
+        let mut greeting = [0; 64];
+        greeting[..16].copy_from_slice(b"\xff\0\0\0\0\0\0\0\0\x7f\x03\0NULL");
+        let ready = [b"\x05READY\x0bSocket-Type\0\0\0", &[kind.len() as u8][..], kind.as_bytes()].concat();
+        peer.send(&greeting, 1);
+        // libzmq ends a connection whose first command arrives before it has sent its own.
+        let _ = peer.0.read_exact(&mut [0; 66]);
+        peer.send(&[&[4, ready.len() as u8][..], &ready].concat(), 1);
+        peer
+    }
+
+    fn accept(listener: &TcpListener, kind: &str) -> Self {
+        socket2::SockRef::from(listener).set_read_timeout(Some(PATIENCE)).unwrap();
+        Self::new(listener.accept().unwrap().0, kind)
+    }
+
+    /// Sends `bytes` several times, or until the connection is closed.
+    fn send(&mut self, bytes: &[u8], times: usize) {
+        let _ = (0..times).try_for_each(|_| self.0.write_all(bytes));
+    }
+
+    fn send_endless_message(mut self) {
+        self.send(&frame(&vec![0; MIB], true), TOO_MANY_MIB);
+        self.assert_closed();
+    }
+
+    #[track_caller]
+    fn assert_closed(mut self) {
+        let ended = self.0.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+        assert!(matches!(ended, Ok(_) | Err(ErrorKind::ConnectionReset)), "still connected: {ended:?}");
+    }
+}
+
+fn listen() -> (TcpListener, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("tcp://{}", listener.local_addr().unwrap());
+    (listener, endpoint)
+}
+
+fn followed(mode: StartMode) -> (Rig, TcpListener) {
+    let (rig, (listener, endpoint)) = (Rig::start(small_budget()), listen());
+    rig.ingest.subscribe(subscription(0, &endpoint, None), mode).unwrap();
+    (rig, listener)
+}
+
+#[test]
+fn incomplete_message_closes_its_connection_at_every_reconnect() {
+    let _exclusive = exclusive();
+    let announced = [&[2][..], &(200 * MIB as u64).to_be_bytes()].concat();
+    for mode in [LED, StartMode::OnStandby] {
+        let (rig, listener) = followed(mode);
+        Peer::accept(&listener, "PUB").send_endless_message();
+        let mut peer = Peer::accept(&listener, "PUB");
+        peer.send(&announced, 1);
+        peer.send(&vec![0; MIB], TOO_MANY_MIB);
+        peer.assert_closed();
+        let counters = rig.ingest.counters();
+        rig.wait("counted", |_| counters.connections_closed.get() >= 2 && counters.zeromq_bytes.get() == 0);
+        let mut engine = Peer::accept(&listener, "PUB");
+        engine.send(&batch(0, &removed(1)), 1);
+        rig.wait("a batch is received", |rig| rig.status(0).received == 1);
+    }
+}
+
+/// 16 MiB on the wire are far below the limit, but libzmq needs 512 MiB for them.
+#[test]
+fn empty_parts_count_with_their_overhead() {
+    let _exclusive = exclusive();
+    let (_rig, listener) = followed(LED);
+    let mut peer = Peer::accept(&listener, "PUB");
+    peer.send(&[1, 0].repeat(MIB / 2), 16);
+    peer.assert_closed();
+}
+
+#[test]
+fn ipc_connection_is_counted() {
+    let _exclusive = exclusive();
+    let (rig, folder) = (Rig::start(small_budget()), tempfile::tempdir().unwrap());
+    let path = folder.path().join("events");
+    let listener = UnixListener::bind(&path).unwrap();
+    rig.ingest.subscribe(subscription(0, &format!("ipc://{}", path.display()), None), LED).unwrap();
+    let peer = Peer::new(listener.accept().unwrap().0, "PUB");
+    // Counting begins at the first check.
+    rig.wait("counted", |rig| {
+        (&peer.0).write_all(&frame(&[0; 1024], true)).unwrap();
+        rig.ingest.counters().zeromq_bytes.get() > 0
+    });
+    peer.send_endless_message();
+}
+
+#[test]
+fn only_the_offending_peer_of_a_bound_endpoint_is_closed() {
+    let _exclusive = exclusive();
+    let (rig, port) = (Rig::start(small_budget()), ReservedPort::new().unwrap());
+    rig.ingest.subscribe(subscription(0, &format!("bind+tcp://{}", port.address()), None), LED).unwrap();
+    let connect = || Peer::new(TcpStream::connect(port.address()).unwrap(), "PUB");
+    let (offender, mut engine) = (connect(), connect());
+    // Together more than the limit, so they must be subtracted from the right connection.
+    for seq in 0..12 {
+        engine.send(&batch(seq, &padded(8 * MIB)), 1);
+        rig.wait("applied", |rig| rig.view(0).next() == seq + 1);
+    }
+    offender.send_endless_message();
+    engine.send(&batch(12, &removed(1)), 1);
+    rig.wait("applied", |rig| rig.status(0).received == 13);
+}
+
+#[test]
+fn closed_replay_is_requested_again() {
+    let _exclusive = exclusive();
+    let rig = Rig::start(small_budget());
+    let ((events, endpoint), (replays, replay_endpoint)) = (listen(), listen());
+    rig.ingest.subscribe(subscription(0, &endpoint, Some(&replay_endpoint)), LED).unwrap();
+    let _engine = Peer::accept(&events, "PUB");
+    // Skips connections without a request: the check of the endpoint, and reconnects of a closed replay.
+    let request = || loop {
+        let mut peer = Peer::accept(&replays, "ROUTER");
+        let rest_of_ready = 41;
+        if peer.0.read_exact(&mut vec![0; rest_of_ready + 12]).is_ok() {
+            return peer;
+        }
+    };
+    request().send_endless_message();
+    let mut replay = request();
+    replay.send(&[batch(0, &removed(1)), batch(u64::MAX, b"")].concat(), 1);
+    rig.wait("replayed", |rig| rig.view(0).applied() == 1);
+}
+
+/// Follows streams 1 to `count`, and returns their engines.
+fn connect_streams(ingest: &Handle, count: u32) -> Vec<Peer> {
+    crate::raise_open_file_limit();
+    let (listener, endpoint) = listen();
+    let connect = |number| {
+        ingest.subscribe(subscription(number, &endpoint, None), LED).unwrap();
+        Peer::accept(&listener, "PUB")
+    };
+    (1..=count).map(connect).collect()
+}
+
+/// A service whose thread is blocked in the sink, as while it decodes a large batch or waits for the index.
+struct Blocked {
+    ingest: Handle,
+    listener: TcpListener,
+    released: Arc<AtomicBool>,
+    /// Engines of further streams.
+    others: Vec<Peer>,
+}
+
+impl Blocked {
+    fn start(others: u32) -> (Self, Peer) {
+        let (entered, released) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+        let flags = (Arc::clone(&entered), Arc::clone(&released));
+        let hooks = IngestHooks::from_fn(move |_| {
+            flags.0.store(true, Ordering::Relaxed);
+            while !flags.1.load(Ordering::Relaxed) {
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        });
+        let (ingest, (listener, endpoint)) = (start(small_budget(), &hooks).unwrap(), listen());
+        ingest.subscribe(subscription(0, &endpoint, None), LED).unwrap();
+        let mut peer = Peer::accept(&listener, "PUB");
+        let others = connect_streams(&ingest, others);
+        peer.send(&batch(0, &removed(1)), 1);
+        wait("the sink is called", || entered.load(Ordering::Relaxed));
+        (Self { ingest, listener, released, others }, peer)
+    }
+}
+
+impl Drop for Blocked {
+    fn drop(&mut self) {
+        self.released.store(true, Ordering::Relaxed);
+    }
+}
+
+fn wait(what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !condition() {
+        assert!(Instant::now() < deadline, "{what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn queue_of_a_blocked_thread_is_limited_and_its_batches_are_kept() {
+    let _exclusive = exclusive();
+    let (blocked, mut peer) = Blocked::start(0);
+    let counters = blocked.ingest.counters();
+    peer.send(&batch(1, &padded(8 * MIB)), TOO_MANY_MIB / 8);
+    peer.assert_closed();
+    blocked.released.store(true, Ordering::Relaxed);
+    wait("the complete batches are read", || counters.received.get() > 8);
+}
+
+/// The connections of a socket share one queue, and each of these stays below the limit.
+#[test]
+fn queue_of_a_blocked_thread_is_limited_across_reconnects() {
+    const BATCHES: usize = 64;
+    let _exclusive = exclusive();
+    let (blocked, mut peer) = Blocked::start(0);
+    let (large, counters) = (batch(1, &padded(8 * MIB)), blocked.ingest.counters());
+    for _ in 0..BATCHES / 4 {
+        peer.send(&large, 4);
+        let _ = peer.0.shutdown(Shutdown::Write);
+        peer.assert_closed();
+        peer = Peer::accept(&blocked.listener, "PUB");
+    }
+    wait("within twice the limit", || counters.zeromq_bytes.get() <= 130 * MIB as u64);
+    blocked.released.store(true, Ordering::Relaxed);
+    drop(peer);
+    wait("the queue is read", || counters.zeromq_bytes.get() == 0);
+    // Messages arrive in order, so the queue is empty when this one is counted.
+    let mut peer = Peer::accept(&blocked.listener, "PUB");
+    peer.send(&frame(b"last", false), 1);
+    wait("the last message is read", || counters.bad_frames.get() == 1);
+    assert!(counters.received.get() <= BATCHES as u64 / 2, "{counters:?}");
+}
+
+#[test]
+fn largest_valid_batch_is_applied_among_a_thousand_streams() {
+    const STREAMS: u32 = 1_000;
+    let _exclusive = exclusive();
+    let (rig, listener) = followed(LED);
+    let mut engine = Peer::accept(&listener, "PUB");
+    let mut peers = connect_streams(&rig.ingest, STREAMS);
+    for seq in 0..2 {
+        peers.iter_mut().for_each(|peer| peer.send(&batch(seq, &removed(1)), 1));
+        (1..=STREAMS).for_each(|number| rig.wait_live(number, seq + 1));
+        engine.send(&batch(seq, &padded(60 * MIB)), 1);
+        let closed = &rig.ingest.counters().connections_closed;
+        wait("applied", || rig.view(0).applied() as u64 == seq + 1 || closed.get() > 0);
+        assert_eq!(closed.get(), 0);
+    }
+}
+
+#[test]
+fn burst_of_small_batches_on_a_thousand_streams_is_not_lost() {
+    let _exclusive = exclusive();
+    let (mut blocked, _peer) = Blocked::start(1_000);
+    let counters = blocked.ingest.counters();
+    for seq in 0..30 {
+        blocked.others.iter_mut().for_each(|peer| peer.send(&batch(seq, &padded(300)), 1));
+    }
+    let is_closed = || counters.connections_closed.get() > 0;
+    wait("counted", || counters.zeromq_bytes.get() >= 30 * 1_000 * 300 || is_closed());
+    blocked.released.store(true, Ordering::Relaxed);
+    wait("received", || counters.received.get() == 30 * 1_000 + 1 || is_closed());
+    assert!(!is_closed(), "{counters:?}");
+}
