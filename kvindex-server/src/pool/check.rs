@@ -65,7 +65,7 @@ pub async fn check(pool: &PoolConfig, tokens: &[u32], max_keys: u64) -> Result<P
     let key_count = master.key_count().await?;
     let searched = key_count <= max_keys;
     let (found, differences) = if searched {
-        search(pool, tokens, &String::from_utf8_lossy(&master.all_keys().await?)).unwrap_or_default()
+        search(pool, tokens, &String::from_utf8_lossy(&master.all_keys(key_count).await?)).unwrap_or_default()
     } else {
         let located = expected.iter().zip(master.locate(&expected).await?);
         (located.filter_map(|(key, hosts)| hosts.map(|_| key.clone())).collect(), Vec::new())

@@ -18,6 +18,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bytes of keys after which another request starts. The master answers several requests in parallel.
 const REQUEST_BYTES: usize = 20_000;
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
+/// Bytes that the list of all keys may have for each key. The engines' keys have about 150.
+const MAX_BYTES_PER_KEY: usize = 1024;
+/// Time limit of any call. Lookups and probes have shorter ones.
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'@').remove(b':').remove(b'_').remove(b'-').remove(b'.');
 
 /// The hosts that have an object in memory; empty if it is only on disk.
@@ -121,9 +125,11 @@ impl Master {
             .ok_or_else(|| self.error("no metric master_key_count"))
     }
 
-    /// Returns all keys, one per line. Costs the master 2 s and 0.8 GB per million keys.
-    pub(super) async fn all_keys(&self) -> Result<Bytes, String> {
-        self.get("/get_all_keys", usize::MAX).await
+    /// Returns all keys, one per line, if there are about `key_count`. Costs the master 2 s and 0.8 GB per million
+    /// keys.
+    pub(super) async fn all_keys(&self, key_count: u64) -> Result<Bytes, String> {
+        let keys = usize::try_from(key_count).unwrap_or(usize::MAX);
+        self.get("/get_all_keys", keys.saturating_mul(MAX_BYTES_PER_KEY).max(MAX_RESPONSE_BYTES)).await
     }
 
     async fn get(&self, path: &str, max_bytes: usize) -> Result<Bytes, String> {
@@ -136,7 +142,9 @@ impl Master {
     async fn send(&self, path: &str, max_bytes: usize) -> Result<(StatusCode, Bytes), String> {
         let request = Request::get(format!("http://{}{path}", self.address)).body(Body::empty());
         let request = request.map_err(|error| self.error(error))?;
-        self.client.send(request, max_bytes).await.map_err(|error| self.error(error))
+        let response = tokio::time::timeout(CALL_TIMEOUT, self.client.send(request, max_bytes)).await;
+        let response = response.map_err(|_| self.error(format!("no response within {CALL_TIMEOUT:?}")))?;
+        response.map_err(|error| self.error(error))
     }
 
     pub(super) fn error(&self, cause: impl std::fmt::Display) -> String {
@@ -172,5 +180,16 @@ mod tests {
             }
             assert!(error.contains(expected), "{error}");
         }
+    }
+
+    #[tokio::test]
+    async fn list_of_keys_is_limited_by_their_number() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = HostPort::parse(&listener.local_addr().unwrap().to_string()).unwrap();
+        let router = axum::Router::new().fallback(async || vec![b'k'; 2 * MAX_RESPONSE_BYTES]);
+        tokio::spawn(axum::serve(listener, router).into_future());
+        let master = Master { address, client: HttpClient::new() };
+        assert!(master.all_keys(10).await.unwrap_err().contains("length limit exceeded"));
+        assert_eq!(master.all_keys(100_000).await.unwrap().len(), 2 * MAX_RESPONSE_BYTES);
     }
 }

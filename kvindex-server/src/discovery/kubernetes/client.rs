@@ -4,16 +4,30 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use axum::http::Response;
+use http_body_util::Limited;
+use kube::client::ClientBuilder;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::core::NamespaceResourceScope;
 use kube::runtime::watcher;
 use kube::{Api, Client, Config, Resource};
+use tower::limit::RateLimitLayer;
+use tower::util::MapResponseLayer;
 
 use crate::config::DiscoveryConfig;
 use crate::discovery::condition::{Condition, DiscoveryFailure};
 
 /// Timeout for connecting to the API server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Most requests per second. Without a limit, `kube` repeats a watch that the server ends at once in a busy loop.
+const MAX_REQUESTS_PER_SECOND: u64 = 10;
+/// Largest response in bytes; `kube` has no limit. A page of 500 pods has about 10 MB. A watch that reaches the limit
+/// is restarted.
+const MAX_RESPONSE_BYTES: usize = 128 << 20;
+/// Most objects in a page of a list.
+pub(super) const PAGE_SIZE: u32 = 500;
+/// Most pages of a list. Kubernetes supports 150,000 pods, which fill 300.
+pub(super) const MAX_PAGES: u32 = 1_000;
 /// Value of `discovery.namespace` for all namespaces.
 const ALL_NAMESPACES: &str = "*";
 
@@ -93,7 +107,7 @@ pub(crate) async fn connect(settings: &DiscoveryConfig) -> Result<KubeClient, Di
     config.default_retry = false;
     let server = config.cluster_url.to_string();
     let own = config.default_namespace.clone();
-    let client = Client::try_from(config)
+    let client = limited_client(config)
         .map_err(|error| not_configured(format!("the configuration for {server} cannot be used: {error}")))?;
     let namespace = match settings.namespace.as_deref() {
         Some(ALL_NAMESPACES) => None,
@@ -101,6 +115,23 @@ pub(crate) async fn connect(settings: &DiscoveryConfig) -> Result<KubeClient, Di
         None => Some(own),
     };
     Ok(KubeClient { client, server, namespace })
+}
+
+fn limited_client(config: Config) -> kube::Result<Client> {
+    let size = MapResponseLayer::new(|response: Response<_>| {
+        response.map(|body| Limited::new(body, MAX_RESPONSE_BYTES))
+    });
+    let rate = RateLimitLayer::new(MAX_REQUESTS_PER_SECOND, Duration::from_secs(1));
+    Ok(ClientBuilder::try_from(config)?.with_layer(&size).with_layer(&rate).build())
+}
+
+/// Returns the failure for a list that has more than [`MAX_PAGES`] pages.
+pub(super) fn endless_list(resource: &str) -> DiscoveryFailure {
+    DiscoveryFailure {
+        condition: Condition::Unreachable,
+        message: format!("{resource}: the list has more than {MAX_PAGES} pages of {PAGE_SIZE} objects"),
+        advice: "set discovery.namespace, or check the proxy in front of the API server",
+    }
 }
 
 async fn from_file(path: &Path) -> Result<Config, KubeconfigError> {
@@ -175,4 +206,50 @@ fn with_causes(error: &dyn std::error::Error) -> String {
         source = cause.source();
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::time::Instant;
+
+    use axum::body::{Body, Bytes};
+    use futures_util::{StreamExt, stream};
+    use k8s_openapi::api::core::v1::Pod;
+
+    use super::*;
+
+    /// Returns a client of a server that answers every request with `body()`.
+    async fn client_of(body: impl Fn() -> Body + Clone + Send + Sync + 'static) -> Client {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let router = axum::Router::new().fallback(move || std::future::ready(body()));
+        tokio::spawn(axum::serve(listener, router).into_future());
+        limited_client(Config::new(url.parse().unwrap())).unwrap()
+    }
+
+    #[tokio::test]
+    async fn watch_that_ends_at_once_is_not_repeated_in_a_busy_loop() {
+        let requests = Arc::new(AtomicU64::new(0));
+        let (counted, began) = (Arc::clone(&requests), Instant::now());
+        let client = client_of(move || match counted.fetch_add(1, Ordering::Relaxed) {
+            0 => r#"{"metadata": {"resourceVersion": "1"}, "items": []}"#.into(),
+            number if number < MAX_REQUESTS_PER_SECOND => Body::empty(),
+            _ => "not an event\n".into(),
+        });
+        let events = watcher(Api::<Pod>::all(client.await), watcher::Config::default());
+        assert!(events.any(async |event| event.is_err()).await);
+        assert_eq!(requests.load(Ordering::Relaxed), MAX_REQUESTS_PER_SECOND + 1);
+        assert!(began.elapsed() >= Duration::from_secs(1));
+    }
+
+    #[tokio::test]
+    async fn oversized_response_is_an_error() {
+        let chunks = || stream::repeat(Bytes::from(vec![b' '; 1 << 20])).take(2 * (MAX_RESPONSE_BYTES >> 20));
+        let client = client_of(move || Body::from_stream(chunks().map(io::Result::Ok))).await;
+        let error = with_causes(&client.apiserver_version().await.unwrap_err());
+        assert!(error.contains("length limit exceeded"), "{error}");
+    }
 }

@@ -11,14 +11,11 @@ use kube::api::{ListParams, WatchParams};
 use kube::core::NamespaceResourceScope;
 use serde::de::DeserializeOwned;
 
-use super::client::{KubeClient, failure};
+use super::client::{KubeClient, MAX_PAGES, PAGE_SIZE, endless_list, failure};
 use super::convert;
 use crate::config::DiscoveryConfig;
 use crate::discovery::condition::DiscoveryFailure;
 use crate::discovery::objects::KubeObjects;
-
-/// Maximum objects in one page of a list.
-const PAGE_SIZE: u32 = 500;
 
 /// Labels of one object.
 pub(crate) type Labels = BTreeMap<String, String>;
@@ -75,7 +72,7 @@ where
 {
     let api = connection.api::<K>();
     let (mut all, mut params) = (Vec::new(), ListParams::default().limit(PAGE_SIZE));
-    loop {
+    for _ in 0..MAX_PAGES {
         let page = api.list(&params).await.map_err(|error| failure(resource, &error))?;
         all.extend(page.items);
         match page.metadata.continue_.filter(|token| !token.is_empty()) {
@@ -87,4 +84,5 @@ where
             }
         }
     }
+    Err(endless_list(resource))
 }

@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::client::{KubeClient, watch_failure};
+use super::client::{KubeClient, MAX_PAGES, PAGE_SIZE, endless_list, watch_failure};
 use super::convert;
 use crate::config::DiscoveryConfig;
 use crate::discovery::condition::{Condition, DiscoveryFailure};
@@ -95,7 +95,7 @@ pub(crate) fn watch(connection: &KubeClient, config: &DiscoveryConfig) -> KubeWa
     let mut tasks = JoinSet::new();
     let keys = config.labels.clone();
     let resync_s = u32::try_from(config.resync.min(MAX_WATCH_DURATION).as_secs()).unwrap_or(u32::MAX);
-    let all = || watcher::Config::default().timeout(resync_s);
+    let all = || watcher::Config::default().timeout(resync_s).page_size(PAGE_SIZE);
     let pods = ResourceWatch {
         resource: "pods",
         shared: Arc::clone(&shared),
@@ -173,7 +173,7 @@ where
     /// Lists and watches until an error occurs. Returns whether the watch worked before that.
     async fn list_and_watch(&self, api: &Api<K>, config: &watcher::Config) -> (bool, WatchEnd) {
         let mut events = pin!(watcher(api.clone(), config.clone()));
-        let (mut synced_at, mut healthy) = (None, false);
+        let (mut synced_at, mut healthy, mut listed) = (None, false, 0);
         loop {
             let event = if let Some(since) = synced_at {
                 tokio::select! {
@@ -191,7 +191,11 @@ where
                 }
             };
             match event {
+                Some(Ok(Event::InitApply(_))) if listed == MAX_PAGES * PAGE_SIZE => {
+                    return (healthy, WatchEnd::Failed(endless_list(self.resource)));
+                }
                 Some(Ok(event)) => {
+                    listed += u32::from(matches!(event, Event::InitApply(_)));
                     if synced_at.is_some() && !healthy && matches!(event, Event::Apply(_) | Event::Delete(_))
                     {
                         healthy = true;
