@@ -2,7 +2,7 @@
 
 use futures_util::FutureExt;
 use std::any::Any;
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -85,6 +85,11 @@ impl Tasks {
             }
         }
     }
+}
+
+/// Runs `work`, and returns the message if it panics. The caller must then discard what `work` was changing.
+pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| panic_message(&*panic).to_owned())
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {

@@ -5,7 +5,6 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -35,11 +34,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// Runs `call` and converts a panic into an error. Needed because the `zmq` crate panics on libzmq error numbers that
 /// it does not know, such as `ENFILE`.
 pub(super) fn catch_panic<T>(call: impl FnOnce() -> T) -> io::Result<T> {
-    catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        io::Error::other(text.unwrap_or("panic").to_owned())
-    })
+    crate::tasks::catch_panic(call).map_err(io::Error::other)
 }
 
 /// Progress counter of an ingest thread. Also controls whether the thread may call the node.

@@ -31,6 +31,7 @@ use kvindex_core::{
 
 use crate::config::Config;
 use crate::hits::HitTracker;
+use crate::tasks::catch_panic;
 pub use change::{ChangeAnswer, WorkerChange};
 pub use feed::{FeedEvent, FeedKind, Watcher};
 pub use groups::GroupBest;
@@ -46,7 +47,6 @@ use cap::MemoryCap;
 use engines::IngestBridge;
 use feed::Feed;
 use hot::HotPrefixTracker;
-use recovery::catch_panic;
 use registry::Registry;
 use trust::StreamHealth;
 

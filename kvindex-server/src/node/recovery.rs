@@ -2,19 +2,11 @@
 //! Otherwise it would end every replica, and again whenever one replays its log. See decision 0033.
 
 use parking_lot::RwLockWriteGuard;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use kvindex_core::{ChangeEvent, Command, Import, Index, Outcome, StreamId, WorkerId, WorkerStreams};
 
 use super::{Node, unix_ms};
-
-/// Runs `work`, and returns the message if it panics. The caller must then discard what `work` was changing.
-pub(super) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message").to_owned()
-    })
-}
+use crate::tasks::catch_panic;
 
 impl Node {
     /// Replaces the index in which `failed` has panicked. Call it with `changes` locked, and with the lock that was
