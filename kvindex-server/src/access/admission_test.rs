@@ -172,7 +172,7 @@ fn short_queries_behind_long_prompts_are_not_refused() {
     assert!(outcomes.iter().all(|outcome| matches!(outcome, Started(_))), "{outcomes:?}");
 }
 
-const A: Account = Account::Address(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST));
+const A: Account = Account::Anonymous;
 
 fn within(timeout: Duration) -> WaitLimit {
     WaitLimit::new(Instant::now(), Some(timeout))

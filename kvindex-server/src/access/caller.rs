@@ -1,6 +1,5 @@
 //! The caller of a request, with the rights, tenants and limits of its token.
 
-use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
@@ -98,15 +97,15 @@ impl Caller {
         Self { token: Some(token), budget }
     }
 
-    pub(super) fn anonymous(client: IpAddr, capacity: &Arc<Capacity>) -> Self {
-        Self { token: None, budget: Arc::new(CallBudget::new(capacity, Account::Address(client))) }
+    pub(super) fn anonymous(account: Account, capacity: &Arc<Capacity>) -> Self {
+        Self { token: None, budget: Arc::new(CallBudget::new(capacity, account)) }
     }
 
     /// Returns a caller with all rights that belongs to no node, for tests and fuzzing.
     pub(crate) fn unrestricted() -> Self {
         static CAPACITY: LazyLock<Arc<Capacity>> =
             LazyLock::new(|| Capacity::new(&Config::defaults(), Default::default()));
-        Self::anonymous(Ipv4Addr::LOCALHOST.into(), &CAPACITY)
+        Self::anonymous(Account::Anonymous, &CAPACITY)
     }
 
     /// Returns the caller of the same call with a newer version of its token.

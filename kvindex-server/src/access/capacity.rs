@@ -29,8 +29,10 @@ pub(crate) enum Account {
     Tenant(Arc<str>),
     /// A token with several tenants, or with all.
     Token(Arc<str>),
-    /// A client without a token.
+    /// A client of a node without an access file.
     Address(IpAddr),
+    /// All clients without a token, of a node with an access file.
+    Anonymous,
 }
 
 impl fmt::Display for Account {
@@ -39,6 +41,7 @@ impl fmt::Display for Account {
             Self::Tenant(name) => write!(f, "tenant {name:?}"),
             Self::Token(name) => write!(f, "token {name:?}"),
             Self::Address(address) => write!(f, "client {address}"),
+            Self::Anonymous => f.write_str("the group of clients without a token"),
         }
     }
 }
@@ -79,6 +82,11 @@ impl Resource {
         }
     }
 
+    /// Returns whether an account may hold `amount` while `left` is free. This is like taking one unit at a time.
+    fn is_fair(self, amount: usize, left: usize) -> bool {
+        amount <= (left + 1).saturating_mul(self.held_per_free())
+    }
+
     /// Returns the unit with the setting of the limit, and the remedy if a share is used up.
     fn texts(self) -> (&'static str, &'static str) {
         match self {
@@ -87,11 +95,11 @@ impl Resource {
             Self::TokenizeCalls => ("concurrent tokenize calls", "retry later, or send token ids"),
             Self::RequestBytes => (
                 "bytes of request bodies (limits.max_held_bodies)",
-                "send fewer or smaller requests at a time",
+                "send smaller requests or fewer at a time, or raise the limit",
             ),
             Self::AnswerBytes => (
                 "bytes of unread answers (limits.max_held_bodies)",
-                "read answers sooner, or make them smaller with top_k or shorter batches",
+                "use top_k or shorter batches, read answers sooner, or raise the limit",
             ),
         }
     }
@@ -109,14 +117,16 @@ pub(crate) struct ShareExceeded {
     held: usize,
     needed: usize,
     limit: usize,
+    /// Whether the call would exceed the share on an idle node too.
+    pub(crate) is_permanent: bool,
 }
 
 /// The limits of a node, and who holds how much.
 #[derive(Debug)]
 pub(crate) struct Capacity {
     limits: Amounts,
-    /// Number of threads on which the long calls of one account run at the same time.
-    long_threads: usize,
+    /// Number of an account's threads for each purpose, see [`AccountThreads`].
+    threads: usize,
     in_flight: Gauge,
     usage: Mutex<CapacityUsage>,
 }
@@ -131,8 +141,17 @@ struct CapacityUsage {
 #[derive(Debug, Default)]
 struct AccountUsage {
     held: Amounts,
-    /// Created for the account's first long call.
-    long_threads: Option<Arc<Semaphore>>,
+    /// Created when they are first needed.
+    threads: Option<AccountThreads>,
+}
+
+/// Permits for the threads that an account's calls occupy besides those of the runtime.
+#[derive(Debug, Clone)]
+pub(crate) struct AccountThreads {
+    /// For polling long calls.
+    pub(crate) long_calls: Arc<Semaphore>,
+    /// For changes of a single node, which wait for each other on their threads.
+    pub(crate) changes: Arc<Semaphore>,
 }
 
 impl Capacity {
@@ -144,17 +163,28 @@ impl Capacity {
             Resource::TokenizeCalls => MAX_TOKENIZE_CALLS,
             Resource::RequestBytes | Resource::AnswerBytes => config.access.held_bytes,
         });
-        Arc::new(Self { limits, long_threads: config.access.threads(), in_flight, usage: Mutex::default() })
+        Arc::new(Self { limits, threads: config.access.threads(), in_flight, usage: Mutex::default() })
     }
 
-    fn take(&self, account: &Account, resource: Resource, needed: usize) -> Result<(), ShareExceeded> {
-        let (at, mut usage) = (resource as usize, self.usage.lock());
+    fn take(&self, call: &CallBudget, resource: Resource, needed: usize) -> Result<(), ShareExceeded> {
+        let (at, account, mut usage) = (resource as usize, &call.account, self.usage.lock());
         let limit = self.limits[at];
+        let fits = |held: usize, total: usize| {
+            limit
+                .checked_sub(total.saturating_add(needed))
+                .is_some_and(|left| resource.is_fair(held + needed, left))
+        };
         let held = usage.accounts.get(account).map_or(0, |account| account.held[at]);
-        // Like taking one unit at a time: before the last one, the account holds `held + needed - 1`.
-        let is_fair = |left: usize| held + needed <= (left + 1).saturating_mul(resource.held_per_free());
-        if !(limit - usage.total[at]).checked_sub(needed).is_some_and(is_fair) {
-            return Err(ShareExceeded { account: account.clone(), resource, held, needed, limit });
+        if !fits(held, usage.total[at]) {
+            let is_permanent = !fits(call.held(resource), call.held(resource));
+            return Err(ShareExceeded {
+                account: account.clone(),
+                resource,
+                held,
+                needed,
+                limit,
+                is_permanent,
+            });
         }
         usage.total[at] += needed;
         usage.accounts.entry(account.clone()).or_default().held[at] += needed;
@@ -212,7 +242,7 @@ impl CallBudget {
     /// Returns an error if the account would exceed its share. Takes nothing then.
     pub(crate) fn take(&self, resource: Resource, amount: usize) -> Result<(), ShareExceeded> {
         if amount > 0 {
-            self.capacity.take(&self.account, resource, amount)?;
+            self.capacity.take(self, resource, amount)?;
             self.held[resource as usize].fetch_add(amount, Ordering::Relaxed);
         }
         Ok(())
@@ -254,11 +284,12 @@ impl CallBudget {
         }
     }
 
-    /// Returns the permits for the threads of the account's long calls.
-    pub(crate) fn long_threads(&self) -> Arc<Semaphore> {
-        let new = || Arc::new(Semaphore::new(self.capacity.long_threads));
+    /// Returns the permits for the account's threads. Its calls share them for as long as one holds a resource.
+    pub(crate) fn threads(&self) -> AccountThreads {
+        let permits = || Arc::new(Semaphore::new(self.capacity.threads));
+        let new = || AccountThreads { long_calls: permits(), changes: permits() };
         match self.capacity.usage.lock().accounts.get_mut(&self.account) {
-            Some(account) => Arc::clone(account.long_threads.get_or_insert_with(new)),
+            Some(account) => account.threads.get_or_insert_with(new).clone(),
             None => new(),
         }
     }

@@ -34,7 +34,7 @@ use crate::config::Config;
 use crate::file_watcher::FileWatcher;
 use crate::net::ConnectionInfo;
 use crate::tasks::Tasks;
-use capacity::Capacity;
+use capacity::{Account, Capacity};
 use file::AccessTable;
 use token::Digest;
 
@@ -97,7 +97,9 @@ impl Access {
 
     /// Returns a caller without a token, which has all rights. `client` is its address.
     pub(crate) fn anonymous(&self, client: IpAddr) -> Caller {
-        Caller::anonymous(client, &self.capacity)
+        // Where there are tokens, clients without one must not gain shares by using more addresses.
+        let account = if self.is_open() { Account::Address(client) } else { Account::Anonymous };
+        Caller::anonymous(account, &self.capacity)
     }
 
     /// Checks where a request comes from, see [`origin`].

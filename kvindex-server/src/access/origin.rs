@@ -9,8 +9,8 @@ use crate::net::{ConnectionInfo, Host, HostPort};
 /// Headers by which a proxy says that it passes on another machine's request.
 const FORWARDING_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
 
-/// Last labels of names that public DNS does not resolve.
-const PRIVATE_SUFFIXES: [&str; 4] = ["localhost", "local", "internal", "svc"];
+/// Ends of names that public DNS does not resolve. Not `.local`, because any machine on the link can answer for it.
+const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".cluster.local", ".internal", ".svc"];
 
 /// Refuses a request that a browser sends for a page of another origin.
 /// Source: <https://fetch.spec.whatwg.org/#origin-header>, <https://www.w3.org/TR/fetch-metadata/>.
@@ -58,7 +58,8 @@ fn is_known(authority: &str, known_hosts: &[String]) -> bool {
         Ok(Host::Ip(_) | Host::Zoned(..)) => true,
         Ok(Host::Name(name)) => {
             let name = name.trim_end_matches('.').to_ascii_lowercase();
-            let is_private = name.rsplit_once('.').is_none_or(|(_, last)| PRIVATE_SUFFIXES.contains(&last));
+            let is_private =
+                !name.contains('.') || PRIVATE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
             is_private || known_hosts.contains(&name)
         }
         Err(_) => false,

@@ -58,12 +58,19 @@ pub(super) struct BodyLimiter {
     /// Message boundaries of a stream, where each message has its own timeout. `None` if one timeout applies to the
     /// whole body.
     frames: Option<FrameTracker>,
+    /// Most bytes that were buffered at once. They count until the call ends, because the decoder keeps its buffer.
+    peak_bytes: usize,
     timeout: Duration,
 }
 
 impl BodyLimiter {
     pub(super) fn new(budget: &Arc<CallBudget>, is_stream: bool, timeout: Duration) -> Self {
-        Self { budget: Arc::clone(budget), frames: is_stream.then(FrameTracker::default), timeout }
+        Self {
+            budget: Arc::clone(budget),
+            frames: is_stream.then(FrameTracker::default),
+            peak_bytes: 0,
+            timeout,
+        }
     }
 
     pub(super) fn wrap(self, body: Body) -> Body {
@@ -72,16 +79,17 @@ impl BodyLimiter {
 
     /// Counts received bytes. Returns whether the timeout restarts, because a message began or ended.
     fn received(&mut self, chunk: &Bytes) -> Result<DeadlineUpdate, Status> {
-        let taken = self.budget.take(Resource::RequestBytes, chunk.len());
+        let buffered = chunk.len() + self.frames.as_ref().map_or(self.peak_bytes, FrameTracker::unfinished);
+        let taken = self.budget.take(Resource::RequestBytes, buffered.saturating_sub(self.peak_bytes));
         taken.map_err(|exceeded| Status::resource_exhausted(exceeded.to_string()))?;
-        if self.budget.held(Resource::RequestBytes) > LONG_WORK {
+        self.peak_bytes = self.peak_bytes.max(buffered);
+        if buffered > LONG_WORK {
             // Decoding follows without a further notice.
             self.budget.set_long(true);
         }
         let Some(frames) = &mut self.frames else { return Ok(DeadlineUpdate::Keep) };
         let was_mid_message = frames.is_mid_message();
         let done = frames.read(chunk);
-        self.budget.release(Resource::RequestBytes, done);
         Ok(if done > 0 || !was_mid_message { DeadlineUpdate::Reset } else { DeadlineUpdate::Keep })
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use kvindex_core::{PreparedQuery, WorkerId};
 use kvindex_proto::{Encoded, v1};
+use tokio::task::JoinError;
 
 use super::Api;
 use super::arrived::Arrived;
@@ -14,7 +15,9 @@ use super::cost::{Cost, SLOW_BYTE_WORK, expect_encoding};
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
 use crate::net::Endpoint;
-use crate::node::{ChangeAnswer, FindOptions, PublishError, Registered, WorkerChange, WorkerOrigin, unix_ms};
+use crate::node::{
+    ChangeAnswer, FindOptions, Node, PublishError, Registered, WorkerChange, WorkerOrigin, unix_ms,
+};
 use crate::pool::PoolLookup;
 use crate::workers::WorkerDefinition;
 
@@ -261,15 +264,21 @@ impl Api {
         request.tenant = caller.tenant(Right::Admin, &request.tenant)?.to_owned();
         caller.check_worker_id(&request.worker_id, &request.tenant)?;
         let definition = convert::raw_worker(request).check(self.gap_policy)?;
-        let _guard = caller.lock_registration(&definition.spec.tenant).await;
+        let guard = caller.lock_registration(&definition.spec.tenant).await;
         self.check_registration(caller, &definition)?;
-        let registered = match &self.cluster {
-            Some(cluster) => cluster.register(definition, WorkerOrigin::Registered, replace).await?,
-            None => {
-                let api = Arc::clone(self);
-                blocking(move || api.node.register(&definition, WorkerOrigin::Registered, replace)).await??
-            }
-        };
+        let (api, caller) = (Arc::clone(self), caller.clone());
+        // In a task, because the tenant's lock must be held until the worker is counted, even if the caller leaves.
+        let registered = tokio::spawn(async move {
+            let (_guard, origin) = (guard, WorkerOrigin::Registered);
+            Ok::<_, ApiError>(match &api.cluster {
+                Some(cluster) => cluster.register(definition, origin, replace).await?,
+                None => {
+                    api.change_node(&caller, move |node| node.register(&definition, origin, replace))
+                        .await??
+                }
+            })
+        });
+        let registered = registered.await.map_err(|error| unfinished(&error))??;
         let outcome = match registered {
             Registered::Created => "created",
             Registered::Unchanged => "unchanged",
@@ -323,10 +332,7 @@ impl Api {
         }
         let removed = match &self.cluster {
             Some(cluster) => cluster.unregister(worker).await?,
-            None => {
-                let api = Arc::clone(self);
-                blocking(move || api.node.unregister(&worker)).await?
-            }
+            None => self.change_node(caller, move |node| node.unregister(&worker)).await?,
         };
         Ok(v1::UnregisterResponse { removed })
     }
@@ -345,16 +351,29 @@ impl Api {
         let change = WorkerChange::Clear { worker: worker.clone(), at_ms: unix_ms() };
         let answer = match &self.cluster {
             Some(cluster) => cluster.change(change).await?,
-            None => {
-                let api = Arc::clone(self);
-                blocking(move || api.node.apply_unlogged(change)).await?
-            }
+            None => self.change_node(caller, move |node| node.apply_unlogged(change)).await?,
         };
         let ChangeAnswer::Cleared(blocks) = answer else {
             return Err(PublishError::UnknownWorker(worker).into());
         };
         tracing::info!(%worker, blocks, "worker cleared on request");
         Ok(v1::ClearResponse { blocks })
+    }
+
+    /// Changes a single node on one of the account's threads. The change runs to its end even if the caller leaves, and
+    /// counts as an open call until then.
+    async fn change_node<T: Send + 'static>(
+        &self,
+        caller: &Caller,
+        change: impl FnOnce(&Node) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let (node, budget) = (Arc::clone(&self.node), Arc::clone(caller.budget()));
+        let thread = budget.threads().changes.acquire_owned().await;
+        let changed = tokio::task::spawn_blocking(move || {
+            let _held = (budget, thread);
+            change(&node)
+        });
+        changed.await.map_err(|error| unfinished(&error))
     }
 
     /// Returns whether the worker is registered and visible to the caller. Takes the same time for another tenant's
@@ -391,7 +410,11 @@ impl Api {
                 }
                 cluster.publish(self.node.seal(publication)?).await?
             }
-            None => self.node.publish(publication)?,
+            None => {
+                // Usually too short to be worth another thread. If it must wait, it takes one by itself.
+                let _thread = caller.budget().threads().changes.acquire_owned().await;
+                self.node.publish(publication)?
+            }
         };
         Ok(v1::PublishResponse { applied_seq: published.applied.0, duplicate: published.duplicate })
     }
@@ -411,8 +434,6 @@ fn events_bytes(request: &v1::PublishRequest) -> usize {
     request.payload.len() + request.events.iter().map(|event| tokens(event) + rest(event)).sum::<usize>()
 }
 
-/// Runs a call on a blocking thread. It runs to its end even if the caller disconnects.
-async fn blocking<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
-    let done = tokio::task::spawn_blocking(call).await;
-    done.map_err(|error| ApiError::new(ApiErrorKind::Internal, format!("the call did not finish: {error}")))
+fn unfinished(error: &JoinError) -> ApiError {
+    ApiError::new(ApiErrorKind::Internal, format!("the call did not finish: {error}"))
 }

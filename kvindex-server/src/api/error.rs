@@ -15,6 +15,9 @@ use crate::cluster::{PushError, WorkerError};
 use crate::node::{PublishError, RegisterError};
 use crate::workers::FieldError;
 
+/// Maximum length of an error's message and field in bytes. They may quote the request.
+const MAX_TEXT_BYTES: usize = 2 << 10;
+
 /// Kind of an API error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ApiErrorKind {
@@ -66,7 +69,7 @@ pub(crate) struct ApiError {
 
 impl ApiError {
     pub(crate) fn new(kind: ApiErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), field: String::new(), retry_after: None }
+        Self { kind, message: shortened(message.into()), field: String::new(), retry_after: None }
     }
 
     /// Sets how long the caller should wait before a retry.
@@ -78,8 +81,9 @@ impl ApiError {
     /// Creates an error about one field. The message contains the field's name too, because a gRPC status has no field
     /// for it.
     pub(crate) fn for_field(kind: ApiErrorKind, field: impl Into<String>, message: impl AsRef<str>) -> Self {
-        let field = field.into();
-        Self { kind, message: format!("{field}: {}", message.as_ref()), field, retry_after: None }
+        let field = shortened(field.into());
+        let message = format!("{field}: {}", message.as_ref());
+        Self { field, ..Self::new(kind, message) }
     }
 
     pub(crate) fn invalid(field: impl Into<String>, message: impl AsRef<str>) -> Self {
@@ -118,6 +122,16 @@ impl ApiError {
         let (_, _, name) = self.kind.codes();
         v1::Error { code: name.into(), message: self.message.clone(), field: self.field.clone() }
     }
+}
+
+/// Leaves out the middle of a long text. Its end usually has the remedy.
+fn shortened(text: String) -> String {
+    if text.len() <= MAX_TEXT_BYTES {
+        return text;
+    }
+    let (bytes, half) = (text.as_bytes(), MAX_TEXT_BYTES / 2);
+    let [start, end] = [&bytes[..half], &bytes[bytes.len() - half..]].map(String::from_utf8_lossy);
+    format!("{start}…{end}")
 }
 
 impl From<ApiError> for tonic::Status {
@@ -222,6 +236,9 @@ impl From<RateLimited> for ApiError {
 
 impl From<ShareExceeded> for ApiError {
     fn from(error: ShareExceeded) -> Self {
+        if error.is_permanent {
+            return Self::new(ApiErrorKind::TooLarge, error.to_string());
+        }
         Self::new(ApiErrorKind::Exhausted, error.to_string()).retry_after(Some(RETRY_AFTER))
     }
 }

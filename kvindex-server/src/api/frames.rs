@@ -22,6 +22,11 @@ impl FrameTracker {
         self.unfinished > 0
     }
 
+    /// Returns the bytes received since the last message ended.
+    pub(super) fn unfinished(&self) -> usize {
+        self.unfinished
+    }
+
     /// Reads the next bytes. Returns how many received bytes belong to messages that are now complete.
     pub(super) fn read(&mut self, mut bytes: &[u8]) -> usize {
         let mut done = 0;

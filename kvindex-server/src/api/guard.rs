@@ -52,7 +52,7 @@ pub(super) async fn guard<F: Future<Output = Response>>(
         return refusal(method, error);
     }
     request.extensions_mut().insert(caller.clone());
-    let limiter = BodyLimiter::new(caller.budget(), method.is_stream(), api.body_timeout);
+    let limiter = BodyLimiter::new(caller.budget(), method.has_request_stream(), api.body_timeout);
     let request = request.map(|body| limiter.wrap(body));
     let call = pin!(async { api.count_answer(&caller, method, next(request).await) });
     let response = run_call(caller.budget(), call).await;

@@ -159,7 +159,7 @@ impl MessageLimits {
             "match_stream" => (&STREAMED, limits.body_bytes),
             "explain" => (&EXPLAIN, limits.body_bytes),
             "publish" => (&PUBLISH, limits.body_bytes),
-            "watch" => (&WATCH, limits.body_bytes),
+            "watch" => (&WATCH, small),
             "llmd_get_pod_scores" => (&POD_SCORES, limits.body_bytes),
             "tokenize" => (&LEAF, limits.body_bytes),
             "register" => (&REGISTER, small),
@@ -298,10 +298,10 @@ mod tests {
     #[test]
     fn message_limit_depends_on_the_call() {
         let limits = Config::defaults().limits;
-        for call in ["match", "match_batch", "match_stream", "explain", "publish", "watch"] {
+        for call in ["match", "match_batch", "match_stream", "explain", "publish"] {
             assert_eq!(MessageLimits::of(call, &limits).max_message_bytes, limits.body_bytes, "{call}");
         }
-        for call in ["register", "unregister", "list_workers", "hand_over", "other"] {
+        for call in ["register", "unregister", "list_workers", "watch", "hand_over", "other"] {
             assert_eq!(MessageLimits::of(call, &limits).max_message_bytes, 1 << 20, "{call}");
         }
     }

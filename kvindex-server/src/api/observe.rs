@@ -199,6 +199,11 @@ impl Method {
         ) || self.dialect.is_some_and(|call| call.is_query)
     }
 
+    /// Returns whether its request is a stream of messages.
+    pub(super) fn has_request_stream(self) -> bool {
+        self.name == "match_stream"
+    }
+
     /// Returns whether it is a long-lived stream.
     pub(super) fn is_stream(self) -> bool {
         matches!(self.name, "match_stream" | "watch")

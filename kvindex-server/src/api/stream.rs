@@ -1,6 +1,7 @@
 //! Long-lived calls: match streams and watchers. Each is a task with a bounded queue to its client.
 //! `limits.max_streams` limits their number, and the queued answers count toward their caller's share of memory.
 
+use std::collections::HashSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,9 @@ const FINAL_ERROR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Memory of a watched change and of each of its blocks, in bytes: the message and its encoding as JSON.
 const CHANGE_BYTES: (usize, usize) = (1 << 10, 32);
+
+/// Number of changes after which a watcher lets other tasks run. One change can wake a thousand watchers.
+const CHANGES_PER_TURN: u64 = 4;
 
 /// An answer for a client, with the memory that it counts for.
 type Queued<T> = (T, CallBudget);
@@ -176,6 +180,8 @@ impl Api {
         if found > limit {
             return Err(ApiError::over_limit("worker_ids", "workers", found, limit));
         }
+        let filter = WatchFilter::new(request);
+        self.take(caller, Resource::RequestBytes, filter.bytes())?;
         let open = self.open_stream(caller)?;
         let (changes, stream) = mpsc::channel(QUEUE_CAPACITY);
         // Subscribed before the call is answered, so that every change after the answer is reported.
@@ -184,7 +190,10 @@ impl Api {
         let mut stopping = self.stopping.clone();
         tokio::spawn(async move {
             let open = open;
-            loop {
+            for turn in 1_u64.. {
+                if turn.is_multiple_of(CHANGES_PER_TURN) {
+                    tokio::task::yield_now().await;
+                }
                 let next = tokio::select! {
                     biased;
                     lost = client.access_revoked() => Some(Err(lost)),
@@ -197,7 +206,7 @@ impl Api {
                     v1::WatchEvent { kind: "dropped".into(), count, ..v1::WatchEvent::default() }
                 };
                 let event = match next {
-                    Some(Ok(Ok(event))) if is_wanted(&request, &event) => {
+                    Some(Ok(Ok(event))) if filter.accepts(&event) => {
                         let bytes = CHANGE_BYTES.0 + CHANGE_BYTES.1 * event.blocks.len();
                         let reserved = client.caller.budget().take(Resource::AnswerBytes, bytes);
                         Ok(reserved.map_or_else(|_| dropped(1), |()| convert::watch_event(&event)))
@@ -217,19 +226,36 @@ impl Api {
     }
 }
 
-/// Returns the answers of a queue. Each counts until the next one is requested, which is when it has been sent.
+/// Returns the answers of a queue. The largest one so far stays counted, because the encoder keeps its buffer.
 fn dequeue<T>(queue: mpsc::Receiver<Queued<T>>) -> impl Stream<Item = T> {
-    futures_util::stream::unfold((queue, None), |(mut queue, sent): (_, Option<CallBudget>)| async move {
-        drop(sent);
+    futures_util::stream::unfold((queue, None), |(mut queue, largest): (_, Option<CallBudget>)| async move {
         let (answer, memory) = queue.recv().await?;
-        Some((answer, (queue, Some(memory))))
+        let largest =
+            largest.into_iter().chain([memory]).max_by_key(|memory| memory.held(Resource::AnswerBytes));
+        Some((answer, (queue, largest)))
     })
 }
 
-fn is_wanted(request: &v1::WatchRequest, event: &FeedEvent) -> bool {
-    let by_worker = request.worker_ids.is_empty()
-        || request.worker_ids.iter().any(|worker| worker == event.worker.as_str());
-    by_worker && request.model.as_deref().is_none_or(|model| event.model.as_deref() == Some(model))
+/// Selects the changes that a watcher gets.
+struct WatchFilter {
+    /// Empty for all workers.
+    workers: HashSet<String>,
+    model: Option<String>,
+}
+
+impl WatchFilter {
+    fn new(request: v1::WatchRequest) -> Self {
+        Self { workers: request.worker_ids.into_iter().collect(), model: request.model }
+    }
+
+    fn bytes(&self) -> usize {
+        self.workers.iter().chain(&self.model).map(|name| 2 * size_of::<String>() + name.len()).sum()
+    }
+
+    fn accepts(&self, event: &FeedEvent) -> bool {
+        (self.workers.is_empty() || self.workers.contains(event.worker.as_str()))
+            && self.model.as_deref().is_none_or(|model| event.model.as_deref() == Some(model))
+    }
 }
 
 async fn stopped(stopping: &mut watch::Receiver<bool>) {

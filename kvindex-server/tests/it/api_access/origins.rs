@@ -73,7 +73,7 @@ async fn setting_allows_remote_changes() {
 async fn web_pages_of_other_origins_are_refused() {
     let server = server("").await;
     let host = ("host", "127.0.0.1:9590");
-    let foreign: [&[(&str, &str)]; 7] = [
+    let foreign: [&[(&str, &str)]; 8] = [
         &[host, ("origin", "https://evil.example")],
         &[host, ("origin", "null")],
         &[host, ("origin", "http://127.0.0.1:8080")],
@@ -82,6 +82,7 @@ async fn web_pages_of_other_origins_are_refused() {
         // DNS rebinding: the page's own name now resolves to the node.
         &[("host", "evil.example:9590"), ("origin", "http://evil.example:9590")],
         &[("host", "evil.example:9590")],
+        &[("host", "evil.local"), ("origin", "http://evil.local")],
     ];
     let own: [&[(&str, &str)]; 4] = [
         &[host, ("origin", "http://127.0.0.1:9590")],

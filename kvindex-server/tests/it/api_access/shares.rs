@@ -125,6 +125,7 @@ async fn answer_above_the_share_is_refused_before_it_is_built() {
             refused.message.contains("top_k") && refused.message.contains("max_held_bodies"),
             "{refused:?}"
         );
+        assert_eq!(refused.retry_after, None, "a retry cannot succeed");
         let answer = node.call(way, "a", "match_batch", batch(best.clone())).await.unwrap();
         assert_eq!(answer["results"][63]["response"]["workers"].as_array().unwrap().len(), 4);
     }
@@ -204,4 +205,67 @@ async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
     while calls.join_next().await.unwrap().unwrap() != tonic::Code::ResourceExhausted {}
     let of_b = query(channel, "b").tokenize(text()).await.unwrap_err();
     assert!(of_b.message().contains("no worker of this model has an HTTP address"), "{of_b}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_streams_count_with_their_largest_request() {
+    let node = node("", |config| config.access.held_bytes = 1 << 20).await;
+    let mut client = query(node.channel().await, "a");
+    let (mut open, size) = (Vec::new(), 200 << 10);
+    for fits in [true, true, false] {
+        let query = v1::MatchStreamRequest { id: 1, request: Some(long_query(size / 4)), timeout_ms: 0 };
+        let queries =
+            futures_util::StreamExt::chain(tokio_stream::once(query), futures_util::stream::pending());
+        let mut answers = client.match_stream(queries).await.unwrap().into_inner();
+        assert_eq!(answers.message().await.is_ok(), fits);
+        open.push(answers);
+    }
+    let watch = v1::WatchRequest { model: Some("m".repeat(size)), ..Default::default() };
+    assert_eq!(client.watch(watch).await.unwrap_err().code(), tonic::Code::ResourceExhausted);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn errors_do_not_repeat_a_large_request() {
+    let (node, long) = (node("", |_| {}).await, "é".repeat(100_000));
+    for way in WAYS {
+        for call in ["match", "explain"] {
+            let request = json!({"prompt": {"model": "m", "tenant": long, "token_ids": [1]}});
+            let refused = node.call(way, "a", call, request).await.unwrap_err();
+            assert!(refused.message.len() < 3000 && refused.message.ends_with("(tenants)"), "{call}");
+        }
+    }
+    let (status, _, text) = node.raw("a", "POST", "/v1/match", json!({long: 1}).to_string()).await;
+    assert!(status == 400 && text.len() < 6000, "{status}, {} bytes", text.len());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_without_a_token_share_one_account() {
+    let node = node("", |config| config.access.open_calls = 20).await;
+    let mut stalled = connect(&node, 0).await;
+    let _unread = fill_share_of_a(&mut stalled, "GET", "/ui", "").await;
+    let (status, _, text) = node.raw("", "GET", "/ui", "").await;
+    assert!(status == 429 && text.contains("clients without a token"), "{status} {text}");
+    node.call(Way::Grpc, "b", "match", short_query()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelled_registrations_do_not_exceed_max_workers() {
+    let node = node("max_workers = 2", |_| {}).await;
+    let (running, (resume, is_resumed)) = (&node.server.running, std::sync::mpsc::sync_channel::<()>(0));
+    let (index, (locked, is_locked)) = (running.node().clone(), tokio::sync::oneshot::channel());
+    // Registrations wait while the index is read, as during a snapshot.
+    std::thread::spawn(move || index.with_index(|_| (locked.send(()), is_resumed.recv())));
+    is_locked.await.unwrap();
+    let mut connection = connect(&node, 65_535).await;
+    let worker = |number: u32| json!({"worker_id": format!("a/{number}"), "model": "m"});
+    for number in 0..10 {
+        let sent =
+            connection.send_request(request("a", "POST", "/v1/workers", worker(number).to_string().into()));
+        assert!(timeout(Duration::from_millis(20), sent).await.is_err());
+    }
+    drop(resume);
+    // Waits for the earlier registrations.
+    let _ = node.call(Way::Grpc, "a", "register", worker(10)).await;
+    let listed = node.call(Way::Grpc, "a", "list_workers", json!({})).await.unwrap();
+    assert!(listed["workers"].as_array().unwrap().len() <= 2, "{listed}");
 }
