@@ -162,7 +162,9 @@ fn only_the_offending_peer_of_a_bound_endpoint_is_closed() {
 #[test]
 fn closed_replay_is_requested_again() {
     let _exclusive = exclusive();
-    let rig = Rig::start(small_budget());
+    // No timer may close the replay or request the next one.
+    let never = 10 * PATIENCE;
+    let rig = Rig::start(IngestConfig { replay_timeout: never, idle_poll: never, ..small_budget() });
     let ((events, endpoint), (replays, replay_endpoint)) = (listen(), listen());
     rig.ingest.subscribe(subscription(0, &endpoint, Some(&replay_endpoint)), LED).unwrap();
     let _engine = Peer::accept(&events, "PUB");
@@ -170,8 +172,9 @@ fn closed_replay_is_requested_again() {
     let request = || loop {
         let mut peer = Peer::accept(&replays, "ROUTER");
         let rest_of_ready = 41;
-        if peer.0.read_exact(&mut vec![0; rest_of_ready + 12]).is_ok() {
-            return peer;
+        match peer.0.read_exact(&mut vec![0; rest_of_ready + 12]) {
+            Ok(()) => return peer,
+            Err(error) => assert_ne!(error.kind(), ErrorKind::WouldBlock, "no request"),
         }
     };
     request().send_endless_message();

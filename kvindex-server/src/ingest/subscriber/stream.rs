@@ -222,7 +222,8 @@ impl Stream {
         self.run_actions(round);
         self.feed_sequencer(round);
         if drained && self.pending_actions.is_empty() && !self.follower.has_next() {
-            if ready.replay || self.is_overdue(round) {
+            let was_cut = self.replay.as_ref().is_some_and(|replay| replay.socket().was_cut());
+            if ready.replay || was_cut || self.is_overdue(round) {
                 self.read_replay(round);
             }
             // If the poll round is full, replies may be unread.
