@@ -148,7 +148,7 @@ impl Links {
         let mut open = self.open.lock();
         match open.get(address) {
             Some(link) if link.has_failed() => {
-                tracing::error!(peer = address, "peer link panicked; opening it again")
+                tracing::error!(peer = address, "peer link panicked; opening it again");
             }
             Some(link) => {
                 link.touch();

@@ -33,6 +33,8 @@ pub(crate) fn restore(node: &Node, snapshot: &SnapshotConfig, config: &Config) -
                 entries = stats.entries,
                 "snapshot loaded"
             );
+            // The snapshot may have been written with a higher cap.
+            node.enforce_cap();
             Ok(())
         }
         Ok(false) => Ok(()),

@@ -47,6 +47,21 @@ async fn a_restarted_node_gives_equal_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn snapshot_above_the_cap_is_evicted_at_the_start() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut server = Server::with(with_file(&file(&folder), None)).await;
+    server.register("a").await;
+    server.push("a", 0, vec![stored(30_000)]).await;
+    let bytes = server.running.node().stats().bytes;
+    server.running.shutdown().await.unwrap();
+
+    let mut config = with_file(&file(&folder), None);
+    config.limits.index_bytes = bytes / 2;
+    let entries = Server::with(config).await.running.node().entry_count();
+    assert!(entries < 30_000, "{entries}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn workers_removed_from_the_configuration_are_not_restored() {
     let folder = tempfile::tempdir().unwrap();
     let definition = kvindex_server::RawWorker {

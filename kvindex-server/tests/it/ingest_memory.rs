@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use kvindex_recording::ReservedPort;
+use kvindex_server::ingest::sequencer::Phase;
 use kvindex_server::ingest::{Handle, IngestConfig, IngestHooks, StartMode, start};
 use parking_lot::{Mutex, MutexGuard};
 use socket2::Socket;
@@ -238,25 +239,30 @@ fn wait(what: &str, condition: impl Fn() -> bool) {
 }
 
 #[test]
-fn queue_of_a_blocked_thread_is_limited_and_its_batches_are_kept() {
+fn queue_of_a_blocked_thread_is_limited_and_its_stream_is_not_live_afterwards() {
     let _exclusive = exclusive();
     let (blocked, mut peer) = Blocked::start(0);
-    let counters = blocked.ingest.counters();
-    peer.send(&batch(1, &padded(8 * MIB)), TOO_MANY_MIB / 8);
+    let payload = padded(20 * MIB);
+    (1..=5).for_each(|seq| peer.send(&batch(seq, &payload), 1));
     peer.assert_closed();
+    let _reconnected = Peer::accept(&blocked.listener, "PUB");
     blocked.released.store(true, Ordering::Relaxed);
-    wait("the complete batches are read", || counters.received.get() > 8);
+    // The complete batches are applied, but do not prove that they were the engine's last ones.
+    wait("the stream is connected, but not live", || {
+        let (_, status) = blocked.ingest.statuses().remove(0);
+        status.connected && status.next.0 > 3 && status.phase != Phase::Live
+    });
 }
 
 /// The connections of a socket share one queue, and each of these stays below the limit.
 #[test]
 fn queue_of_a_blocked_thread_is_limited_across_reconnects() {
-    const BATCHES: usize = 64;
+    const BATCHES: usize = 24;
     let _exclusive = exclusive();
     let (blocked, mut peer) = Blocked::start(0);
-    let (large, counters) = (batch(1, &padded(8 * MIB)), blocked.ingest.counters());
-    for _ in 0..BATCHES / 4 {
-        peer.send(&large, 4);
+    let (large, counters) = (batch(1, &padded(20 * MIB)), blocked.ingest.counters());
+    for _ in 0..BATCHES / 2 {
+        peer.send(&large, 2);
         let _ = peer.0.shutdown(Shutdown::Write);
         peer.assert_closed();
         peer = Peer::accept(&blocked.listener, "PUB");
@@ -290,15 +296,15 @@ fn largest_valid_batch_is_applied_among_a_thousand_streams() {
 }
 
 #[test]
-fn burst_of_small_batches_on_a_thousand_streams_is_not_lost() {
+fn burst_above_the_budget_on_a_thousand_streams_is_not_lost() {
     let _exclusive = exclusive();
     let (mut blocked, _peer) = Blocked::start(1_000);
     let counters = blocked.ingest.counters();
     for seq in 0..30 {
-        blocked.others.iter_mut().for_each(|peer| peer.send(&batch(seq, &padded(300)), 1));
+        blocked.others.iter_mut().for_each(|peer| peer.send(&batch(seq, &padded(3_000)), 1));
     }
     let is_closed = || counters.connections_closed.get() > 0;
-    wait("counted", || counters.zeromq_bytes.get() >= 30 * 1_000 * 300 || is_closed());
+    wait("counted", || counters.zeromq_bytes.get() >= 8 * 1_000 * 3_000 || is_closed());
     blocked.released.store(true, Ordering::Relaxed);
     wait("received", || counters.received.get() == 30 * 1_000 + 1 || is_closed());
     assert!(!is_closed(), "{counters:?}");

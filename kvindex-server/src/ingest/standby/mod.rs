@@ -46,6 +46,8 @@ pub struct Follower<B> {
     leftover: bool,
     /// Set if a new connection was established before those were read; true if a batch was received since.
     unread: Option<bool>,
+    /// This node has closed a connection, which loses the engine's last batches.
+    was_cut: bool,
     /// A batch was received that certainly came on the current connection.
     received_on_connection: bool,
     /// There was a connection before.
@@ -74,6 +76,7 @@ impl<B: Clone> Follower<B> {
             connected: false,
             leftover: false,
             unread: None,
+            was_cut: false,
             received_on_connection: false,
             was_connected: false,
             not_applied: None,
@@ -196,6 +199,12 @@ impl<B: Clone> Follower<B> {
         self.backlog.mark(LinkChange::Replaced, 0);
     }
 
+    /// Records that this node has closed a connection. From then on, batches that are read together with those of an
+    /// earlier connection do not verify the current one: later batches may have been lost in between.
+    pub(super) fn mark_cut(&mut self) {
+        self.was_cut = true;
+    }
+
     /// Call when no message of the subscription is unread. All later ones come from the current connection.
     pub fn drained(&mut self) {
         self.leftover = false;
@@ -205,6 +214,9 @@ impl<B: Clone> Follower<B> {
             && let Some(received) = self.unread.take()
             && (received || !self.is_led())
         {
+            if received && self.was_cut {
+                self.backlog.mark(LinkChange::Disconnected, 0);
+            }
             self.backlog.mark(LinkChange::Connected, 0);
         }
     }

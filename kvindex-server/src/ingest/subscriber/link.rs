@@ -17,9 +17,10 @@ use crate::ingest::watchdog::{MeteredContext, MeteredSocket};
 use crate::net::Endpoint;
 use crate::net::HostPort;
 
-/// Capacity of the receive queue for each publisher, in messages. It is small so that a burst on 1,000 streams fits
-/// into the byte budget. More messages wait in the kernel and in the engine's own queue (100,000 in vLLM and SGLang).
-const RECEIVE_HIGH_WATER_MARK: i32 = 64;
+/// Capacity of the receive queue for each publisher, in messages. It is small so that a burst fits into the byte budget:
+/// 512 MiB hold batches of 50 KB on 1,000 streams. More messages wait in the kernel and in the engine's own queue
+/// (100,000 in vLLM and SGLang).
+const RECEIVE_HIGH_WATER_MARK: i32 = 8;
 /// Shortest and longest pause between attempts to connect, in milliseconds.
 const RECONNECT_MS: (i32, i32) = (100, 5_000);
 /// TCP keep-alive: idle seconds before the first probe, seconds between probes, and number of probes. A vanished node

@@ -340,6 +340,9 @@ impl Stream {
             self.read_monitor(received, round);
         }
         if drained && was_unread {
+            if self.link.socket().was_cut() {
+                self.follower.mark_cut();
+            }
             self.follower.drained();
         }
         drained

@@ -3,6 +3,9 @@
 /// Bytes of a connection that are not counted, because they are the handshake.
 const HANDSHAKE_BYTES: u64 = 256;
 
+/// Number of deliveries that can reveal bytes of the handshake: a sample may have seen only its beginning.
+const HANDSHAKE_SKIPS: u8 = 2;
+
 /// Largest ZMTP heartbeat, rounded up. libzmq answers a heartbeat and does not store it.
 const HEARTBEAT_BYTES: u64 = 32;
 
@@ -24,6 +27,10 @@ pub(super) struct Usage {
     read: u64,
     /// Bytes that libzmq has delivered or dropped.
     released: u64,
+    /// Bytes before the first message. They are never released, because libzmq keeps the handshake's properties.
+    handshake: u64,
+    /// Number of deliveries that have added to `handshake`.
+    handshake_skips: u8,
     /// Value of `read` when no complete message was waiting.
     read_when_drained: u64,
     /// Bytes that were read and not released at the last sample.
@@ -38,7 +45,14 @@ impl Usage {
     pub(super) fn deliver(&mut self, wire_bytes: u64) {
         // This message ends after all bytes that were read when the queue was empty. So bytes that libzmq drops
         // (heartbeats, other topics) do not add up.
-        self.released = (self.released + wire_bytes).max(self.read_when_drained);
+        self.released += wire_bytes;
+        let skipped = self.read_when_drained.saturating_sub(self.released + self.handshake);
+        if skipped > 0 && self.handshake_skips < HANDSHAKE_SKIPS {
+            self.handshake += skipped;
+            self.handshake_skips += 1;
+        } else {
+            self.released += skipped;
+        }
     }
 
     /// Records that no complete message is waiting.
@@ -108,7 +122,22 @@ mod tests {
             usage.deliver(wire_bytes(100));
             usage.sample(read);
             usage.drained();
-            assert!(usage.held() <= 5_000, "{usage:?}");
+            assert!(usage.held() <= 5_000 * (1 + u64::from(HANDSHAKE_SKIPS)), "{usage:?}");
+        }
+    }
+
+    #[test]
+    fn large_handshake_stays_counted() {
+        for seen_before_the_first_message in [0, 1_000, 30_000_000] {
+            let (mut usage, mut read) = (Usage::default(), HANDSHAKE_BYTES + 30_000_000);
+            usage.sample(seen_before_the_first_message);
+            for _ in 0..10 {
+                usage.drained();
+                usage.deliver(100);
+                read += 100;
+                usage.sample(read);
+                assert_eq!(usage.held(), 30_000_000);
+            }
         }
     }
 

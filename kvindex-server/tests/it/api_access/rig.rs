@@ -260,11 +260,11 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
     ]
 }
 
-/// Removes times, which differ between runs.
+/// Removes times and the id of the process, which differ between runs.
 pub(super) fn without_times(mut answer: Value) -> Value {
     match &mut answer {
         Value::Object(fields) => {
-            for gone in ["timing", "at_ms", "lag_ms", "share", "per_s", "queries_per_s"] {
+            for gone in ["timing", "process_id", "at_ms", "lag_ms", "share", "per_s", "queries_per_s"] {
                 fields.remove(gone);
             }
             for value in fields.values_mut() {
