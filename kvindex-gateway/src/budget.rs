@@ -2,11 +2,12 @@
 //!
 //! Each connection and request has a [`Lease`] on the bytes that it holds. A full budget refuses no newcomer: it ends the
 //! lease with the largest product of bytes and waiting time. A request that passes quickly has a small product, however
-//! many uploads another client leaves open. See docs/decisions/0032-gateway-budget.md.
+//! many uploads another client leaves open. Unused connections go before all requests. See docs/decisions/0032-gateway-budget.md.
 
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::cmp::Reverse;
+use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -22,6 +23,11 @@ pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Waiting for an engine counts only this long. It is not the client's fault, so the size decides from then on.
 const MAX_ENGINE_WAIT: Duration = Duration::from_secs(1);
+/// Time for a new connection or stream to start its request, before it counts as unused.
+const START_TIME: Duration = Duration::from_millis(500);
+/// One scan of all leases chooses victims for this fraction of the budget, and the choice is valid for this long.
+const SCANS_PER_BUDGET: usize = 64;
+const SCAN_LIFETIME: Duration = Duration::from_millis(100);
 
 /// What the holder of a lease waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,12 +95,17 @@ struct LeaseTable {
     /// Sum over all entries.
     bytes: usize,
     next_id: u64,
+    /// The leases to evict next, and the time of their choice.
+    victims: VecDeque<u64>,
+    scanned_at: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct LeaseEntry {
     /// Bytes that the holder needs for as long as it exists.
     base: usize,
+    /// Bytes that HTTP needs beyond `base`: for many headers, or for a connection's table of streams.
+    overhead: usize,
     /// Bytes of its request.
     held: usize,
     /// Bytes of its response that the client has not accepted yet.
@@ -136,7 +147,8 @@ impl Budget {
         self.table.lock().bytes
     }
 
-    /// Creates a lease on `base` bytes that waits for its client. O(leases) for each lease that this ends.
+    /// Creates a lease on `base` bytes that waits for its client. A full budget costs a sort of all
+    /// leases for each 64th of it that is evicted.
     pub(crate) fn lease(self: &Arc<Self>, base: usize) -> Lease {
         self.insert(base, None)
     }
@@ -145,6 +157,7 @@ impl Budget {
         let signal = Arc::<EndSignal>::default();
         let entry = LeaseEntry {
             base,
+            overhead: 0,
             held: 0,
             unread: 0,
             wait: Wait::Client,
@@ -174,7 +187,9 @@ impl Budget {
 impl Budget {
     /// Makes all leases older, in place of a long sleep.
     pub(crate) fn age(&self, time: Duration) {
-        self.table.lock().entries.values_mut().for_each(|entry| entry.since -= time);
+        let mut table = self.table.lock();
+        table.entries.values_mut().for_each(|entry| entry.since -= time);
+        table.victims.clear();
     }
 }
 
@@ -212,25 +227,61 @@ impl LeaseTable {
 
     fn evict_down_to(&mut self, max_bytes: usize) {
         while self.bytes > max_bytes
-            && let Some(id) = self.most_costly(Instant::now())
+            && let Some(id) = self.next_victim(max_bytes, Instant::now())
         {
             self.end(id, LeaseEnd::Evicted);
         }
     }
 
-    /// Returns the lease to evict. Leases that wait for engines are one group and all others another; the larger group
-    /// gives way. So uploads cannot end the responses in progress, nor the reverse.
-    fn most_costly(&self, now: Instant) -> Option<u64> {
-        let group = |at_engine| self.endable().filter(move |(_, entry)| entry.is_at_engine() == at_engine);
-        let bytes = |at_engine| group(at_engine).map(|(_, entry)| entry.bytes()).sum::<usize>();
-        let larger = group(bytes(true) > bytes(false));
-        larger.max_by_key(|(_, entry)| (entry.cost(now), now - entry.since)).map(|(id, _)| id)
+    /// Returns the next victim of the last scan that has made no progress since. Scans again if there is none.
+    fn next_victim(&mut self, max_bytes: usize, now: Instant) -> Option<u64> {
+        if let Some(scanned_at) = self.scanned_at.filter(|at| now - *at < SCAN_LIFETIME) {
+            let still_waits = |entry: &LeaseEntry| entry.streams == 0 && entry.since <= scanned_at;
+            while let Some(id) = self.victims.pop_front() {
+                if self.entries.get(&id).is_some_and(still_waits) {
+                    return Some(id);
+                }
+            }
+        }
+        (self.victims, self.scanned_at) = (self.choose_victims(max_bytes, now), Some(now));
+        self.victims.pop_front()
+    }
+
+    /// Returns the next leases to evict, the most costly first. They are all of one group: the unused leases if there
+    /// are any, else those at engines if they hold more than half of the budget, else the others.
+    fn choose_victims(&self, max_bytes: usize, now: Instant) -> VecDeque<u64> {
+        let mut leases: Vec<_> =
+            self.endable().map(|(id, entry)| (id, entry, self.share_of(entry))).collect();
+        if leases.iter().any(|(_, entry, _)| entry.is_unused(now)) {
+            leases.retain(|(_, entry, _)| entry.is_unused(now));
+        } else {
+            let (at_engines, others): (Vec<_>, Vec<_>) =
+                leases.into_iter().partition(|(_, entry, _)| entry.is_at_engine());
+            let engine_bytes: usize = at_engines.iter().map(|(_, _, bytes)| bytes).sum();
+            leases = if engine_bytes > max_bytes / 2 || others.is_empty() { at_engines } else { others };
+        }
+        leases.sort_by_cached_key(|(_, entry, bytes)| (Reverse(entry.cost(*bytes, now)), entry.since));
+        let (mut victims, mut freed) = (VecDeque::new(), 0);
+        for (id, _, bytes) in leases {
+            victims.push_back(id);
+            freed += bytes;
+            if freed >= max_bytes / SCANS_PER_BUDGET {
+                break;
+            }
+        }
+        victims
+    }
+
+    /// Returns the bytes of a lease, with a stream's share of its connection.
+    fn share_of(&self, entry: &LeaseEntry) -> usize {
+        let connection = entry.connection.and_then(|id| self.entries.get(&id));
+        entry.bytes() + connection.map_or(0, |connection| connection.bytes() / connection.streams)
     }
 }
 
 impl LeaseEntry {
     fn bytes(&self) -> usize {
-        self.base + self.held + self.unread
+        self.base + self.overhead + self.held + self.unread
     }
 
     fn waits_for(&self) -> Wait {
@@ -241,11 +292,16 @@ impl LeaseEntry {
         self.waits_for() == Wait::Engine
     }
 
-    /// Returns bytes times milliseconds of waiting.
-    fn cost(&self, now: Instant) -> u128 {
+    /// Returns true if the holder has had time to send a request, and has neither a body nor a response.
+    fn is_unused(&self, now: Instant) -> bool {
+        self.held + self.unread == 0 && !self.is_at_engine() && now - self.since > START_TIME
+    }
+
+    /// Returns `bytes` times milliseconds of waiting.
+    fn cost(&self, bytes: usize, now: Instant) -> u128 {
         let waited = now - self.since;
         let waited = if self.is_at_engine() { waited.min(MAX_ENGINE_WAIT) } else { waited };
-        self.bytes() as u128 * (waited.as_millis() + 1)
+        bytes as u128 * (waited.as_millis() + 1)
     }
 
     fn expiry(&self, now: Instant) -> Option<LeaseEnd> {
@@ -266,6 +322,11 @@ impl Lease {
     /// Sets the bytes of the request that are in memory. May end this lease or others.
     pub(crate) fn hold(&self, bytes: usize) {
         self.update(|entry| entry.held = bytes);
+    }
+
+    /// Sets the bytes that HTTP needs beyond the fixed amount. May end this lease or others.
+    pub(crate) fn set_overhead(&self, bytes: usize) {
+        self.update(|entry| entry.overhead = bytes);
     }
 
     /// Starts a new waiting time.
@@ -399,5 +460,56 @@ mod tests {
         assert_eq!(ends(), [slow, slow, None, None]);
         budget.expire(Instant::now() + IDLE_TIMEOUT + SECOND);
         assert_eq!((ends(), budget.held_bytes()), ([slow, slow, idle, idle], 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn streams_on_many_connections_do_not_displace_requests_at_engines() {
+        let budget = Budget::new(1000);
+        let running = budget.lease(400);
+        running.wait_for(Wait::Engine);
+        advance(SECOND).await;
+        let open = |_| {
+            let connection = budget.lease(40);
+            (connection.stream(10), connection)
+        };
+        let _others: Vec<_> = (0..100).map(open).collect();
+        assert_eq!(running.end(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_of_requests_at_engines_do_not_displace_newcomers() {
+        let budget = Budget::new(1000);
+        let connections = [90; 10].map(|bytes| budget.lease(bytes));
+        let streams = connections.each_ref().map(|connection| connection.stream(10));
+        streams.iter().for_each(|stream| stream.wait_for(Wait::Engine));
+        assert_eq!((budget.lease(10).end(), ended(&streams)), (None, 1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unused_connections_go_first_but_not_new_ones() {
+        let budget = Budget::new(1000);
+        let (upload, unused) = (budget.lease(10), budget.lease(10));
+        upload.hold(970);
+        advance(SECOND).await;
+        let new = [10; 2].map(|bytes| budget.lease(bytes));
+        assert_eq!((upload.end(), unused.end(), ended(&new)), (None, Some(LeaseEnd::Evicted), 0));
+        let _third = budget.lease(10);
+        assert_eq!((upload.end(), ended(&new)), (Some(LeaseEnd::Evicted), 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_scan_serves_many_evictions_and_spares_leases_that_made_progress() {
+        let budget = Budget::new(6400);
+        let old: Vec<_> = (0..6400).map(|_| budget.lease(1)).collect();
+        advance(SECOND).await;
+        let _first = budget.lease(1);
+        let scanned_at = budget.table.lock().scanned_at;
+        advance(SCAN_LIFETIME / 2).await;
+        let next = budget.table.lock().victims[0];
+        let active = old.iter().find(|lease| lease.id == next);
+        active.iter().for_each(|lease| lease.wait_for(Wait::Engine));
+        let _second = budget.lease(50);
+        assert_eq!((active.map(Lease::end), ended(&old)), (Some(None), 51));
+        assert_eq!(budget.table.lock().scanned_at, scanned_at);
     }
 }

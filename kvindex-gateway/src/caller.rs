@@ -10,8 +10,8 @@ use crate::request::RequestBody;
 
 /// Headers that carry a credential.
 pub(crate) const CREDENTIAL_HEADERS: [&str; 3] = ["authorization", "x-api-key", "api-key"];
-/// Fields that separate an engine's cache besides `model`, which names the adapter in vLLM. The last two are SGLang's.
-const SEPARATING_FIELDS: [&str; 3] = ["cache_salt", "extra_key", "lora_path"];
+/// SGLang's fields that separate an engine's cache, besides `model` and `cache_salt`. A query cannot name them.
+pub(crate) const HIDDEN_FIELDS: [&str; 2] = ["extra_key", "lora_path"];
 /// Number of remembered credentials. One that is forgotten costs a blind pick.
 const REMEMBERED: usize = 65_536;
 
@@ -42,7 +42,8 @@ impl Callers {
     pub(crate) fn identify(&self, credentials: &HeaderMap, request: &RequestBody) -> Caller {
         let values = CREDENTIAL_HEADERS.map(|name| Vec::from_iter(credentials.get_all(name)));
         let credential = self.hasher.hash_one((values, request.raw("model")));
-        let scope = self.hasher.hash_one((credential, SEPARATING_FIELDS.map(|name| request.raw(name))));
+        let hidden = HIDDEN_FIELDS.map(|name| request.raw(name));
+        let scope = self.hasher.hash_one((credential, request.raw("cache_salt"), hidden));
         Caller { credential, scope }
     }
 

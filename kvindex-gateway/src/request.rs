@@ -27,6 +27,8 @@ const RESERVED_FIELDS: [&str; 8] = [
 
 /// Maximum size of a request: a million tokens of text and some images.
 pub(crate) const MAX_BODY: usize = 64 << 20;
+/// Maximum length of a model's name, in JSON. Logs and error texts repeat it.
+pub(crate) const MAX_MODEL_BYTES: usize = 1024;
 /// Maximum number of fields. vLLM knows about 80.
 const MAX_FIELDS: usize = 1024;
 /// Maximum length of a field's name. Unlike values, names are copied.
@@ -54,6 +56,10 @@ impl RequestBody {
     }
 
     fn without_reserved(text: &Bytes) -> serde_json::Result<Self> {
+        // serde's error for another type repeats the value, at up to seven times its size.
+        if !text.trim_ascii_start().starts_with(b"{") {
+            return Err(Error::custom("expected an object"));
+        }
         let mut json = serde_json::Deserializer::from_slice(text);
         let mut body = json.deserialize_map(FieldSplitter(text))?;
         json.end()?;
@@ -73,6 +79,16 @@ impl RequestBody {
     /// Returns a field; `None` if it is missing or has another type.
     pub(crate) fn get<'a, T: Deserialize<'a>>(&'a self, name: &str) -> Option<T> {
         serde_json::from_slice(self.raw(name)?).ok()
+    }
+
+    /// Returns the model's name; `None` if it is missing, no string, or longer than [`MAX_MODEL_BYTES`].
+    pub(crate) fn model(&self) -> Option<String> {
+        self.raw("model").filter(|name| name.len() <= MAX_MODEL_BYTES).and_then(|_| self.get("model"))
+    }
+
+    /// Returns true if the client asks for a streamed response.
+    pub(crate) fn is_streamed(&self) -> bool {
+        self.raw("stream").is_some_and(|value| value == "true")
     }
 
     /// Sets a field to a JSON text.
@@ -185,5 +201,16 @@ mod tests {
         assert_eq!(body.changed_text().unwrap(), r#"{"b\"":[1, 2],"vllm_xargs":{"a":1}}"#);
         body.request_report();
         assert_eq!(body.raw(EXTRA_ARGS).unwrap(), r#"{"a":1,"kv_cache_report_mode":"full"}"#);
+    }
+
+    #[test]
+    fn errors_do_not_repeat_the_input() {
+        let (text, number) = (format!("\"{}\"", "\x7f".repeat(10_000)), "1".repeat(10_000));
+        for value in [format!(" \n{text}"), format!("[{text}]"), format!("{{{text}:1}}"), number] {
+            for body in [format!("{{\"{EXTRA_ARGS}\": {value}}}"), value] {
+                let error = RequestBody::parse(&body.into()).unwrap_err();
+                assert!(error.len() < 200, "{error:.200}");
+            }
+        }
     }
 }

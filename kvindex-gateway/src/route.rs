@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::address::AddressForm;
 use crate::budget::Budget;
-use crate::caller::{Caller, Callers};
+use crate::caller::{Caller, Callers, HIDDEN_FIELDS};
 use crate::choose::{Candidate, Choice, choose, weighted_tokens};
 use crate::fleet::{Backend, Fleet, LoadGuard};
 use crate::request::RequestBody;
@@ -22,8 +22,10 @@ use crate::tokens::{EngineTokenizer, MAX_PROMPT_BYTES, prompt_bytes};
 use crate::usage::UsageReporter;
 
 /// Why a request has no reliable matches, other than missing token ids.
-pub(crate) const NO_MATCHES: [&str; 5] = [NEW_CREDENTIAL, DISPLACED, INDEX_UNAVAILABLE, NOT_INDEXED, SUSPECT];
+pub(crate) const NO_MATCHES: [&str; 6] =
+    [NEW_CREDENTIAL, HIDDEN_IDENTITY, DISPLACED, INDEX_UNAVAILABLE, NOT_INDEXED, SUSPECT];
 const NEW_CREDENTIAL: &str = "new_credential";
+const HIDDEN_IDENTITY: &str = "hidden_identity";
 const DISPLACED: &str = "displaced";
 const INDEX_UNAVAILABLE: &str = "index_unavailable";
 const NOT_INDEXED: &str = "not_indexed";
@@ -31,6 +33,8 @@ const SUSPECT: &str = "suspect";
 
 /// Limit on the text of all prompts that are being tokenized or matched: eight of the maximum size.
 const MAX_MATCHING_BYTES: usize = 8 * MAX_PROMPT_BYTES;
+/// A query has at most this many tokens of a prompt. Sending and hashing millions would delay the queries of others.
+pub(crate) const MAX_QUERY_TOKENS: usize = 1 << 18;
 /// Number of remembered conversations, and of remembered unknown prefixes.
 const REMEMBERED: usize = 65_536;
 /// Time after which a report is requested again for a prefix that is still unknown.
@@ -115,13 +119,31 @@ fn cached_tokens(row: &v1::WorkerMatch) -> u64 {
     weighted_tokens(row.matched_tokens, has_state(row, TrustState::Suspect))
 }
 
+/// Cuts packed token ids to [`MAX_QUERY_TOKENS`]. Copies them then, so that the rest can be freed.
+fn first_tokens(ids: Bytes) -> Bytes {
+    ids.get(..4 * MAX_QUERY_TOKENS).map(Bytes::copy_from_slice).unwrap_or(ids)
+}
+
 /// Returns the query for a request's tokens. A model that no engine is registered with counts as a LoRA adapter.
-fn index_prompt(request: &RequestBody, token_ids_le: Bytes, engines: &[Arc<Backend>]) -> Option<v1::Prompt> {
-    let name = request.get::<String>("model");
+fn index_prompt(
+    request: &RequestBody,
+    token_ids_le: Bytes,
+    engines: &[Arc<Backend>],
+) -> Result<v1::Prompt, &'static str> {
+    let (name, cache_salt) = (request.model(), request.get::<String>("cache_salt"));
+    let has = |field| request.raw(field).is_some();
+    // A query without a part of the request's identity would match the blocks of other clients.
+    if HIDDEN_FIELDS.into_iter().any(has)
+        || has("model") && name.is_none()
+        || has("cache_salt") && cache_salt.is_none()
+    {
+        return Err(HIDDEN_IDENTITY);
+    }
     let mut models = engines.iter().map(|engine| &engine.model).filter(|model| !model.is_empty());
-    let model = models.clone().find(|model| Some(*model) == name.as_ref()).or(models.next())?.clone();
-    let (lora_name, cache_salt) = (name.filter(|name| *name != model), request.get("cache_salt"));
-    Some(v1::Prompt { model, lora_name, token_ids_le, cache_salt, ..v1::Prompt::default() })
+    let model = models.clone().find(|model| Some(*model) == name.as_ref()).or(models.next());
+    let model = model.ok_or(NOT_INDEXED)?.clone();
+    let lora_name = name.filter(|name| *name != model);
+    Ok(v1::Prompt { model, lora_name, token_ids_le, cache_salt, ..v1::Prompt::default() })
 }
 
 impl MatchedPrompt {
@@ -180,7 +202,7 @@ impl Scheduler {
             let tokenized = self.tokenizer.tokenize(request, caller, credentials, engines).await;
             matched.tokens = tokenized.length;
             matched.conversation = tokenized.conversation.map(|conversation| (caller, conversation));
-            let prompt = index_prompt(request, tokenized.ids?, engines).ok_or(NOT_INDEXED)?;
+            let prompt = index_prompt(request, first_tokens(tokenized.ids?), engines)?;
             self.query_index(prompt, caller, &mut matched).await?;
             matched.check_trust(engines)
         };
@@ -195,8 +217,9 @@ impl Scheduler {
         caller: Caller,
         matched: &mut MatchedPrompt,
     ) -> Result<(), &'static str> {
-        let query =
-            v1::MatchRequest { prompt: Some(prompt.clone()), will_report: true, ..Default::default() };
+        // The engine's `cached_tokens` cannot be compared with the match of a part of the prompt.
+        let will_report = matched.tokens <= MAX_QUERY_TOKENS as u64;
+        let query = v1::MatchRequest { prompt: Some(prompt.clone()), will_report, ..Default::default() };
         let Answer::Known(answer) = self.client.scoped(caller.scope).match_prompt(query).await else {
             return Err(INDEX_UNAVAILABLE);
         };

@@ -13,9 +13,11 @@ use kvindex_client::Client;
 use kvindex_server::net::HostPort;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::sync::oneshot;
 
 use crate::address::AddressForm;
 use crate::block_buffer::BlockBuffer;
@@ -25,14 +27,12 @@ use crate::fleet::{Backend, Fleet};
 use crate::forward::{ForwardError, Forwarder, inspect_body, with_load_guards, without_hop_by_hop};
 use crate::headers::{DECODE, MATCHED, PREFILL, UNKNOWN, WORKER, is_reserved};
 use crate::large_work;
-use crate::request::{MAX_BODY, RequestBody, TRANSFER, body_too_large};
+use crate::request::{MAX_BODY, MAX_MODEL_BYTES, RequestBody, TRANSFER, body_too_large};
 use crate::route::{MatchedPrompt, Route, RouteTarget, RoutedGuard, Scheduler};
 use crate::server::{Server, error_response};
 use crate::supervisor::Supervisor;
 use crate::tokens::TOKENIZE_TIMEOUT;
 
-/// Maximum length of a model's name. Error texts repeat it.
-const MAX_MODEL_BYTES: usize = 4096;
 /// Maximum number of engines tried for a request.
 const MAX_ATTEMPTS: usize = 3;
 
@@ -111,11 +111,13 @@ impl Router {
     }
 
     /// Sends a request to the best engine, and to others while that fails.
-    async fn route(&self, call: &Call, model: &str, matched: &MatchedPrompt, lease: &Lease) -> Response {
+    async fn route(&self, call: Call, model: &str, matched: MatchedPrompt, lease: &Lease) -> Response {
         let scheduler = &self.scheduler;
         let mut failed = format!("no engine serves model {model:?}, or none is reachable");
         let mut left = MAX_ATTEMPTS;
+        let mut kept = Some((call, matched));
         while left > 0
+            && let Some((call, matched)) = &kept
             && let Some(route) = scheduler.choose(matched, &scheduler.fleet.of_model(model))
         {
             let routed =
@@ -127,16 +129,22 @@ impl Router {
             }
             lease.hold(call.held_bytes(&route) + matched.held_bytes());
             lease.wait_for(Wait::Engine);
-            let sent = match &route.decode {
-                None => self.forward_single(&call, &route.prefill).await,
-                Some(decode) => self.forward_pair(&call, &route.prefill, decode).await,
+            let blind = matched.blind;
+            let release_unless_cheap = || {
+                // Only a retry after a timeout needs the request now. That must not cost other requests their memory.
+                if self.budget.held_bytes() > self.budget.max_bytes() / 4 {
+                    kept = None;
+                    lease.hold(0);
+                }
             };
+            let sent = self.forward_call(call, &route, release_unless_cheap).await;
             match sent {
-                Ok(answer) => return self.pass_on(answer, routed, &route, matched.blind),
+                Ok(answer) => return self.pass_on(answer, routed, &route, blind),
                 Err(failure) => {
                     let worker = &route.prefill.engine.worker;
                     let decode = route.decode.as_ref().map(|decode| &decode.engine.worker);
-                    tracing::warn!(worker, decode, error = failure.reason, "forwarding failed");
+                    let is_body_kept = kept.is_some();
+                    tracing::warn!(worker, decode, is_body_kept, error = failure.reason, "forwarding failed");
                     failed = failure.reason;
                     left = (left - 1).min(failure.max_retries);
                 }
@@ -162,10 +170,39 @@ impl Router {
         if self.options.explain_headers { with_route_headers(answer, route, blind) } else { answer }
     }
 
+    /// Sends a request to the engines of `route`. Calls `on_written` when the last of them has been sent the body.
+    async fn forward_call(
+        &self,
+        call: Call,
+        route: &Route,
+        on_written: impl FnOnce(),
+    ) -> Result<Response, ForwardError> {
+        let (writing, written) = oneshot::channel();
+        let mut sending = pin!(async move {
+            match &route.decode {
+                None => self.forward_single(call, &route.prefill, writing).await,
+                Some(decode) => self.forward_pair(call, &route.prefill, decode, writing).await,
+            }
+        });
+        tokio::select! {
+            // First, because a failure to connect drops the body too.
+            biased;
+            sent = &mut sending => return sent,
+            _ = written => on_written(),
+        }
+        sending.await
+    }
+
     /// Sends the whole request to one engine.
-    async fn forward_single(&self, call: &Call, target: &RouteTarget) -> Result<Response, ForwardError> {
+    async fn forward_single(
+        &self,
+        mut call: Call,
+        target: &RouteTarget,
+        writing: WriteGuard,
+    ) -> Result<Response, ForwardError> {
         let (engine, rank, guard) = (&target.engine, target.rank(), target.add_request(call.tokens));
-        let sent = self.forward.send(engine, &call.path, &call.headers, call.body.clone(), rank).await;
+        let body = call.take_body(writing);
+        let sent = self.forward.send(engine, &call.path, &call.headers, body, rank).await;
         sent.inspect_err(|error| exclude_on_error(engine, error))
             .map(|answer| with_load_guards(answer, vec![guard]))
     }
@@ -174,9 +211,10 @@ impl Router {
     /// the decode engine continues.
     async fn forward_pair(
         &self,
-        call: &Call,
+        mut call: Call,
         prefill: &RouteTarget,
         decode: &RouteTarget,
+        writing: WriteGuard,
     ) -> Result<Response, ForwardError> {
         let (first, second) = (&prefill.engine, &decode.engine);
         let mut headers = call.headers.clone();
@@ -185,8 +223,8 @@ impl Router {
         let guard = prefill.add_request(call.tokens);
         let decoding = decode.add_request(0);
         if let Some(proxy) = &self.options.proxy {
-            let proxy = first.with_address(proxy);
-            let sent = self.forward.send(&proxy, &call.path, &headers, call.body.clone(), None).await;
+            let (proxy, body) = (first.with_address(proxy), call.take_body(writing));
+            let sent = self.forward.send(&proxy, &call.path, &headers, body, None).await;
             // No retry: another pair would use the same proxy, and the error does not tell which engine failed.
             let sent = sent.map_err(|error| ForwardError { max_retries: 0, ..error })?;
             return Ok(with_load_guards(sent, vec![guard, decoding]));
@@ -200,9 +238,9 @@ impl Router {
         }
         let transfer = transfer_of(computed).await?;
         drop(guard);
-        let mut request = call.request.clone();
-        request.set(TRANSFER, transfer.to_string());
-        let body = request.to_bytes();
+        call.request.set(TRANSFER, transfer.to_string());
+        call.body = call.request.to_bytes();
+        let body = call.take_body(writing);
         let sent = self.forward.send(second, &call.path, &headers, body, decode.rank()).await;
         sent.inspect_err(|error| exclude_on_error(second, error))
             .map(|answer| with_load_guards(answer, vec![decoding]))
@@ -270,7 +308,28 @@ struct Call {
     tokens: u64,
 }
 
+/// Dropped when a body has been written.
+type WriteGuard = oneshot::Sender<()>;
+
+/// A body on its way to an engine. hyper drops it when it has written the last byte.
+struct OutgoingBody {
+    text: Bytes,
+    _writing: WriteGuard,
+}
+
+impl AsRef<[u8]> for OutgoingBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.text
+    }
+}
+
 impl Call {
+    /// Returns the body for the last engine, and keeps no reference to its memory.
+    fn take_body(&mut self, writing: WriteGuard) -> Bytes {
+        self.request = RequestBody::default();
+        Bytes::from_owner(OutgoingBody { text: std::mem::take(&mut self.body), _writing: writing })
+    }
+
     /// Returns the memory of the request while it is at the engines of `route`.
     fn held_bytes(&self, route: &Route) -> usize {
         let copies = usize::from(self.request.is_changed()) + usize::from(route.decode.is_some());
@@ -318,7 +377,7 @@ async fn handle(
     let body = read_body(body, lease).await?;
     let request =
         large_work::run(body.len(), || RequestBody::parse(&body)).await.map_err(|error| (400, error))?;
-    let Some(model) = request.get::<String>("model").filter(|model| model.len() <= MAX_MODEL_BYTES) else {
+    let Some(model) = request.model() else {
         return Err((
             400,
             format!("model: is required and must be a string of at most {MAX_MODEL_BYTES} bytes"),
@@ -333,7 +392,7 @@ async fn handle(
     let (received_bytes, body) = (body.len(), request.changed_text().unwrap_or(body));
     let call =
         Call { path: uri.path().to_owned(), headers, body, request, received_bytes, tokens: matched.tokens };
-    Ok(router.route(&call, &model, &matched, lease).await)
+    Ok(router.route(call, &model, matched, lease).await)
 }
 
 fn credentials(headers: &HeaderMap) -> HeaderMap {

@@ -283,7 +283,8 @@ async fn call_engine(forward: &Forwarder, engine: &Backend, call: TokenizeCall) 
 
 /// Returns the prompt if it consists of token ids.
 fn given_ids(request: &RequestBody) -> Option<Bytes> {
-    request.raw("prompt").filter(|prompt| prompt.starts_with(b"["))?;
+    // serde would copy a string into its error.
+    request.raw("prompt").filter(|prompt| prompt.starts_with(b"[") && !prompt.contains(&b'"'))?;
     Some(pack(&request.get::<Vec<u32>>("prompt")?))
 }
 

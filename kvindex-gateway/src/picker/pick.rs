@@ -18,6 +18,8 @@ use crate::usage::UsageReporter;
 
 /// An engine with this many waiting requests is busy, as in llm-d.
 const BUSY_QUEUE: u64 = 5;
+/// A longer `x-request-id` is not logged.
+const MAX_REQUEST_ID_BYTES: usize = 256;
 /// Headers that name a request's `InferenceObjective`.
 const OBJECTIVE: [&str; 2] = ["x-llm-d-inference-objective", "x-gateway-inference-objective"];
 /// Request header that asks for the reasons of the pick, if [`PickerOptions::explain_headers`](super::PickerOptions) allows it.
@@ -67,7 +69,7 @@ impl Picker {
             .choose(&matched, &engines)
             .ok_or_else(|| PickRefusal::new(503, "no_endpoints", "none of the allowed engines can decode"))?;
         let mut load = Some(route.prefill.add_request(matched.tokens));
-        if body.as_ref().and_then(|body| body.get("stream")) != Some(true) {
+        if !body.as_ref().is_some_and(RequestBody::is_streamed) {
             load.iter_mut().for_each(LoadGuard::estimate_prefill);
         }
         let prefill_load = route.decode.as_ref().and_then(|decode| load.replace(decode.add_request(0)));
@@ -80,7 +82,8 @@ impl Picker {
         let record = PickRecord::new(&matched, &route, began.elapsed());
         let explains = self.options.explain_headers && request.header(EXPLAIN).is_some();
         let explanation = if explains { explanation(&route, &record) } else { Vec::new() };
-        self.status.record_pick(record, &destinations[0], request.header("x-request-id"));
+        let request_id = request.header("x-request-id").filter(|id| id.len() <= MAX_REQUEST_ID_BYTES);
+        self.status.record_pick(record, &destinations[0], request_id);
         exchange.forward(
             &destinations.join(","),
             engine_headers(&route),

@@ -2,10 +2,12 @@
 //! when the lease is ended. A handler finds its lease in the request's extensions, as `Arc<Lease>`.
 
 mod response_body;
+mod stream_table;
 
-use axum::http::{Request, StatusCode};
+use axum::http::{HeaderMap, Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router as Routes};
+use futures_util::FutureExt;
 use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -26,11 +28,16 @@ use tokio_rustls::TlsAcceptor;
 use crate::budget::{Budget, CLIENT_TIMEOUT, Lease, Wait};
 use crate::request::error_body;
 use response_body::LeasedBody;
+use stream_table::{StreamTable, WatchedSocket};
 
 /// Memory of a connection: its buffers, TLS, and those of the router's connection to the engine.
 pub(crate) const CONNECTION_BYTES: usize = 64 << 10;
-/// Memory of an HTTP/2 stream: its tasks and its headers.
+/// Memory of an HTTP/2 stream: its tasks and ordinary headers.
 const STREAM_BYTES: usize = 16 << 10;
+/// Memory of a header besides its text, in all copies of the map. HTTP/2 can send a header in one byte.
+const HEADER_OVERHEAD: usize = 512;
+/// Memory for headers that the fixed amounts of connections and streams include.
+const INCLUDED_HEADER_BYTES: usize = 8 << 10;
 /// Size of the buffers of HTTP/1, and so the maximum size of a message's headers.
 pub(crate) const BUFFER_BYTES: usize = 32 << 10;
 /// Bytes in transit on one HTTP/2 connection. They do not pile up, because all handlers read without pause.
@@ -118,48 +125,55 @@ impl Server {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let (http, routes) = (self.http_settings(), self.routes.clone());
+        // The empty streams of one connection get a quarter of the budget. A gateway opens further connections.
+        let table = StreamTable::new(LEASE.with(Arc::clone), self.budget.max_bytes() / 4 / STREAM_BYTES);
+        let (http, routes) = (http_settings(&table), self.routes.clone());
+        let socket = WatchedSocket { socket, table: Arc::clone(&table) };
         let service = service_fn(move |request| respond(routes.clone(), request));
         let mut connection = pin!(http.serve_connection(TokioIo::new(socket), service));
-        let served = tokio::select! {
-            served = &mut connection => served,
-            _ = stopping.changed() => {
+        let (mut stop, mut is_stopping) = (pin!(stopping.changed()), false);
+        let served = poll_fn(|context| {
+            if !is_stopping && stop.as_mut().poll(context).is_ready() {
+                is_stopping = true;
                 connection.as_mut().graceful_shutdown();
-                connection.await
             }
-        };
+            let served = connection.as_mut().poll(context);
+            table.release_written();
+            served
+        })
+        .await;
         if let Err(error) = served {
             tracing::debug!(%error, "client connection failed");
         }
     }
+}
 
-    fn http_settings(&self) -> auto::Builder<StreamSpawner> {
-        // The empty streams of one connection get a quarter of the budget. A gateway opens further connections.
-        let max_streams = u32::try_from(self.budget.max_bytes() / 4 / STREAM_BYTES).unwrap_or(u32::MAX);
-        let mut http = auto::Builder::new(StreamSpawner { connection: LEASE.with(Arc::clone) });
-        http.http1().timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).max_buf_size(BUFFER_BYTES);
-        http.http2()
-            .timer(TokioTimer::new())
-            .keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_INTERVAL)
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_concurrent_streams(max_streams)
-            .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
-            // Late data of refused requests counts as errors. One client must not close the gateway's connection so.
-            .max_local_error_reset_streams(None);
-        http
-    }
+fn http_settings(table: &Arc<StreamTable>) -> auto::Builder<StreamSpawner> {
+    let max_streams = u32::try_from(table.max_streams).unwrap_or(u32::MAX);
+    let mut http = auto::Builder::new(StreamSpawner { table: Arc::clone(table) });
+    http.http1().timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).max_buf_size(BUFFER_BYTES);
+    http.http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_INTERVAL)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_concurrent_streams(max_streams)
+        .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
+        // Late data of refused requests counts as errors. One client must not close the gateway's connection so.
+        .max_local_error_reset_streams(None);
+    http
 }
 
 /// Starts the tasks of a connection's HTTP/2 streams. Dropping such a task resets its stream.
 #[derive(Clone)]
 struct StreamSpawner {
-    connection: Arc<Lease>,
+    table: Arc<StreamTable>,
 }
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamSpawner {
     fn execute(&self, stream: F) {
-        spawn_leased(self.connection.stream(STREAM_BYTES), stream);
+        let (lease, slot) = (self.table.connection.stream(STREAM_BYTES), self.table.open());
+        spawn_leased(lease, stream.map(move |()| drop(slot)));
     }
 }
 
@@ -178,6 +192,7 @@ fn spawn_leased(lease: Lease, work: impl Future<Output = ()> + Send + 'static) {
 async fn respond(routes: Routes, mut request: Request<Incoming>) -> Result<Response<LeasedBody>, Infallible> {
     let lease = LEASE.with(Arc::clone);
     lease.wait_for(Wait::Client);
+    lease.set_overhead(header_bytes(request.headers()).saturating_sub(INCLUDED_HEADER_BYTES));
     request.extensions_mut().insert(Arc::clone(&lease));
     let mut handler = pin!(TowerToHyperService::new(routes).call(request));
     let response = poll_fn(|context| match lease.end() {
@@ -188,8 +203,67 @@ async fn respond(routes: Routes, mut request: Request<Incoming>) -> Result<Respo
     Ok(response.map(|body| LeasedBody::new(body, lease)))
 }
 
+fn header_bytes(headers: &HeaderMap) -> usize {
+    headers.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD).sum()
+}
+
 /// Returns a response with an error in OpenAI's format.
 pub(crate) fn error_response(status: u16, message: &str) -> Response {
     let code = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     (code, Json(error_body(status, message))).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::budget::MAX_HELD_BYTES;
+    use axum::routing::post;
+    use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
+
+    /// HPACK for `POST` to `http` and `/`.
+    const POST: [u8; 3] = [0x83, 0x86, 0x84];
+
+    /// Starts an HTTP/2 connection whose socket holds 1 KiB.
+    async fn connect(routes: Routes) -> (Arc<Budget>, DuplexStream) {
+        let (budget, (mut client, socket)) = (Budget::new(MAX_HELD_BYTES), duplex(1024));
+        let server = Server { routes, tls: None, budget: Arc::clone(&budget) };
+        spawn_leased(budget.lease(0), async move {
+            let stopping = watch::Sender::new(());
+            server.serve_http(socket, stopping.subscribe()).await;
+        });
+        client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+        (budget, client)
+    }
+
+    /// Sends a request without a body, and waits until the server is idle. The clock must be paused.
+    async fn send_request(client: &mut (impl AsyncWrite + Unpin), number: u32, headers: &[u8]) {
+        let (length, id) = ((headers.len() as u32).to_be_bytes(), (2 * number + 1).to_be_bytes());
+        client.write_all(&[&length[1..], &[1, 5], &id, headers].concat()).await.unwrap();
+        sleep(Duration::from_millis(1)).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn responses_without_a_body_count_only_if_unread() {
+        for is_read in [false, true] {
+            let (budget, client) = connect(Routes::new()).await;
+            let (mut input, mut output) = tokio::io::split(client);
+            if is_read {
+                tokio::spawn(async move { tokio::io::copy(&mut input, &mut tokio::io::sink()).await });
+            }
+            for number in 0..3000 {
+                send_request(&mut output, number, &POST).await;
+            }
+            let slots = budget.held_bytes() / stream_table::SLOT_BYTES;
+            assert!(if is_read { slots == 0 } else { slots > 2800 }, "{is_read}: {slots}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn headers_count_by_number() {
+        let (budget, mut client) = connect(Routes::new().route("/", post(std::future::pending::<()>))).await;
+        // An empty header `a`, and 400 references to it.
+        send_request(&mut client, 0, &[&POST[..], b"\x40\x01a\0", &[0xbe; 400]].concat()).await;
+        assert!(budget.held_bytes() > 400 * HEADER_OVERHEAD, "{}", budget.held_bytes());
+    }
 }

@@ -113,6 +113,7 @@ impl HttpBody for LeasedBody {
 
 impl Drop for LeasedBody {
     fn drop(&mut self) {
+        self.unread.lease.set_overhead(0);
         self.unread.lease.wait_for(Wait::NextRequest);
     }
 }

@@ -7,6 +7,7 @@ use tokio::net::TcpStream;
 use super::ext_proc::{GatewayConnection, request_headers, request_piece, response_headers, response_piece};
 use super::rig::{FRONTS, Front, PATH, Rig, RigOptions, prompt, until, wait_until_idle, with};
 use crate::budget::CLIENT_TIMEOUT;
+use crate::route::MAX_QUERY_TOKENS;
 
 const BUDGET: usize = 4 << 20;
 
@@ -128,4 +129,36 @@ async fn long_prompt_that_is_not_tokenized_in_time_affects_no_other() {
         assert!(rig.fleet.all().iter().all(|engine| !engine.is_excluded()), "{front:?}");
         assert_eq!(rig.post("Bearer key", &prompt("a")).await.header("x-kvindex-unknown"), "", "{front:?}");
     }
+}
+
+/// Regression test: the router kept each body until the response began, and ended requests that engines were computing.
+#[tokio::test(flavor = "multi_thread")]
+async fn bodies_at_engines_may_exceed_the_budget() {
+    let request = with(with(prompt("a"), "answer", "never"), "user", &"x".repeat(BUDGET / 8)).to_string();
+    for front in FRONTS {
+        let rig = small_rig(front).await;
+        let (mut sockets, mut calls) = (Vec::new(), Vec::new());
+        for count in 1..=12 {
+            if front == Front::Router {
+                sockets.push(send_to_router(&rig, request.len(), request.as_bytes()).await);
+            } else {
+                let gateway = GatewayConnection::open(rig.address).await;
+                let mut call = gateway.call().await;
+                call.send([request_headers(&[]), request_piece(request.clone(), true)].concat().into());
+                calls.push((gateway, tokio::spawn(async move { while call.next().await.is_some() {} })));
+            }
+            let is_released = || rig.load() == count && rig.budget.held_bytes() < BUDGET / 2;
+            until(&format!("{front:?} releases body {count}"), is_released).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn huge_prompt_is_matched_by_its_beginning() {
+    let rig = Rig::start(Front::Router, RigOptions::default()).await;
+    let request = serde_json::json!({"model": "m", "prompt": vec![1; MAX_QUERY_TOKENS + 1000]});
+    rig.post("Bearer key", &request).await;
+    let reply = rig.post("Bearer key", &request).await;
+    let matched: usize = reply.header("x-kvindex-matched-tokens").parse().unwrap();
+    assert!((1..=MAX_QUERY_TOKENS).contains(&matched), "{matched}");
 }

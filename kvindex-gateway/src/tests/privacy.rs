@@ -98,3 +98,21 @@ async fn cache_does_not_steer_a_refused_credential() {
         assert_eq!(engines_for(KEY).await, [rig.engines[1].address.clone()], "{front:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_whose_identity_no_query_can_name_is_not_matched() {
+    for front in FRONTS {
+        let rig = Rig::start(front, RigOptions::default()).await;
+        rig.announce(&rig.engines[1], 1, SECRET).await;
+        assert!(matched(&rig.post(KEY, &prompt(SECRET)).await) > 0, "{front:?}");
+        for (name, value) in
+            [("extra_key", json!("a")), ("lora_path", json!("a")), ("cache_salt", json!(["a"]))]
+        {
+            let mut request = prompt(SECRET);
+            request[name] = value;
+            let reply = rig.post(KEY, &request).await;
+            let seen = (matched(&reply), reply.header("x-kvindex-unknown"));
+            assert_eq!(seen, (0, "hidden_identity"), "{front:?}, {name}");
+        }
+    }
+}
