@@ -1,13 +1,14 @@
 //! The workers of the index, and those that it has lost.
 //!
-//! A worker that is missing from a node's list was unregistered, if that node already ran when the worker was last
-//! listed. A node that started later may never have known it. Such a worker is *lost*: it stays while its engine answers.
+//! A worker that is missing from a node's list was unregistered, if the same process has listed it before, or is a
+//! *replica*: it once had the same workers as the process that was asked before it. Any other node may never have known
+//! the worker. The worker is then *lost*: it stays while its engine answers.
 
 use kvindex_client::v1;
 use std::collections::{HashSet, VecDeque};
 
 /// Number of remembered node processes: all nodes of a cluster, through several restarts.
-const MAX_PROCESSES: usize = 64;
+const MAX_PROCESSES: usize = 16;
 /// Failed checks in a row after which a lost worker is dropped. A busy engine may miss a few.
 const MAX_FAILED_CHECKS: u32 = 5;
 
@@ -15,10 +16,18 @@ const MAX_FAILED_CHECKS: u32 = 5;
 #[derive(Debug, Default)]
 pub(crate) struct WorkerList {
     workers: Vec<KnownWorker>,
-    /// The node processes that have answered, each with the number of its first list.
-    processes: VecDeque<(String, u64)>,
+    /// The node processes that have answered, the last one first.
+    processes: VecDeque<NodeProcess>,
     /// Number of the last list.
     lists: u64,
+}
+
+#[derive(Debug, Default)]
+struct NodeProcess {
+    id: String,
+    /// The worker ids in its last list.
+    listed: HashSet<String>,
+    is_replica: bool,
 }
 
 #[derive(Debug)]
@@ -43,20 +52,25 @@ impl WorkerList {
     /// Takes over a node's list.
     pub(crate) fn update(&mut self, listed: v1::ListWorkersResponse) {
         self.lists += 1;
-        let first_list = self.first_list_of(listed.process_id);
-        let ids: HashSet<_> = listed.workers.iter().map(|worker| &worker.worker_id).collect();
+        let mut process = self.take_process(listed.process_id);
+        let ids: HashSet<_> = listed.workers.iter().map(|worker| worker.worker_id.clone()).collect();
         let addresses: HashSet<_> = listed.workers.iter().map(|worker| &worker.address).collect();
         let mut lost = std::mem::take(&mut self.workers);
         lost.retain(|known| {
             let is_replaced =
                 ids.contains(&known.worker.worker_id) || addresses.contains(&known.worker.address);
-            known.last_listed < first_list && !is_replaced
+            let was_listed = known.last_listed + 1 == self.lists;
+            let is_unregistered =
+                process.listed.contains(&known.worker.worker_id) || process.is_replica && was_listed;
+            !is_unregistered && !is_replaced
         });
+        process.listed = ids;
+        self.put_process(process);
         let newly_lost = lost.iter().filter(|known| known.last_listed + 1 == self.lists).count();
         if newly_lost > 0 {
             tracing::warn!(
                 workers = newly_lost,
-                "the index restarted without some workers; using them while they answer"
+                "a node of the index does not know some workers; using them while they answer"
             );
         }
         let known = |worker| KnownWorker { worker, last_listed: self.lists, failed_checks: 0 };
@@ -78,13 +92,23 @@ impl WorkerList {
         });
     }
 
-    fn first_list_of(&mut self, process: String) -> u64 {
-        if let Some((_, first_list)) = self.processes.iter().find(|(known, _)| *known == process) {
-            return *first_list;
+    /// Removes and returns what is known about a process.
+    fn take_process(&mut self, id: String) -> NodeProcess {
+        let position = self.processes.iter().position(|process| process.id == id);
+        let known = position.and_then(|position| self.processes.remove(position));
+        known.unwrap_or(NodeProcess { id, ..NodeProcess::default() })
+    }
+
+    /// Remembers a process that has just answered, and compares its list with that of the other one asked last.
+    fn put_process(&mut self, mut process: NodeProcess) {
+        if let Some(other) = self.processes.front_mut()
+            && !process.listed.is_empty()
+            && other.listed == process.listed
+        {
+            (process.is_replica, other.is_replica) = (true, true);
         }
-        self.processes.push_front((process, self.lists));
+        self.processes.push_front(process);
         self.processes.truncate(MAX_PROCESSES);
-        self.lists
     }
 }
 
@@ -115,7 +139,7 @@ mod tests {
             ("restarted", "aB", "aBc", "two are back, one with another id"),
             ("restarted", "B", "Bc", "a was unregistered"),
             ("peer", "Bc", "Bc", "another node of the cluster"),
-            ("restarted", "", "", "all were unregistered"),
+            ("peer", "", "", "all were unregistered"),
         ] {
             assert_eq!(update(&mut list, process, listed), expected, "{why}");
         }
@@ -130,5 +154,27 @@ mod tests {
             list.record_check(&HashSet::from(["b".to_owned()]));
         }
         assert_eq!(update(&mut list, "restarted", "a"), "ab");
+    }
+
+    #[test]
+    fn workers_outlive_an_index_whose_successor_overlaps_it() {
+        let mut list = WorkerList::default();
+        update(&mut list, "new", "");
+        for (process, listed) in
+            [("old", "ab"), ("new", ""), ("old", "ab"), ("new", "a"), ("old", "ab"), ("new", "a")]
+        {
+            assert_eq!(update(&mut list, process, listed), "ab", "{process}: {listed}");
+        }
+    }
+
+    #[test]
+    fn unregistration_takes_effect_at_any_node_of_a_cluster() {
+        for next in ["first", "second", "third"] {
+            let mut list = WorkerList::default();
+            for (process, listed) in [("first", "a"), ("second", "a"), ("third", "a"), ("first", "ab")] {
+                update(&mut list, process, listed);
+            }
+            assert_eq!(update(&mut list, next, "a"), "a", "{next}");
+        }
     }
 }
