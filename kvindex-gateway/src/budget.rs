@@ -423,9 +423,9 @@ mod tests {
             advance(SECOND).await;
             let other = budget.lease(10);
             if i % 2 == 0 {
-                other.hold(40)
+                other.hold(40);
             } else {
-                other.add_unread(40)
+                other.add_unread(40);
             }
             others.push(other);
         }

@@ -238,7 +238,7 @@ impl Fleet {
             match (std::mem::replace(&mut was_ok, result.is_ok()), result) {
                 (_, Ok(())) => on_refresh(),
                 (true, Err(error)) => {
-                    tracing::warn!(%error, "cannot list the index's workers; keeping the last list")
+                    tracing::warn!(%error, "cannot list the index's workers; keeping the last list");
                 }
                 (false, Err(_)) => {}
             }

@@ -187,7 +187,7 @@ impl Picker {
                 synced.notify_one();
             };
             supervisor.spawn("InferencePool watch", async move {
-                inference_pool::watch(kube, &pool, update).await
+                inference_pool::watch(kube, &pool, update).await;
             });
         } else {
             supervisor.spawn("worker list", Arc::clone(fleet).refresh_loop(move || synced.notify_one()));

@@ -156,7 +156,7 @@ async fn prefix_that_was_announced_once_outlives_the_prompts_below_it() {
     const CAP: u64 = 500_000;
     let mut rig = Rig::of(3);
     rig.start_some(0..3, |_, config| {
-        (config.limits.index_bytes, config.index.journal_removals) = (CAP as usize, 0)
+        (config.limits.index_bytes, config.index.journal_removals) = (CAP as usize, 0);
     })
     .await;
     rig.wait_ready().await;
