@@ -331,7 +331,7 @@ spec:
         app.kubernetes.io/name: kvindex
         app.kubernetes.io/instance: kvindex
       annotations:
-        kvindex/restart-when-changed: 7266c3abaf318792fd907aef9e1b973406c90cadc50c55321f73b2ed913aa135
+        kvindex/restart-when-changed: 3b650b046a3242455da521a35553106054c386fca0598bf53e1d600118751623
     spec:
       serviceAccountName: kvindex
       # Only discovery uses the API server.
