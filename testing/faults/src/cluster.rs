@@ -219,6 +219,8 @@ impl Cluster {
             command.args(["--cluster-peers", &peers, "--data-dir"]).arg(data);
         }
         command.args(flags);
+        // Nodes in network namespaces are not reached over loopback.
+        command.env("KVINDEX_ACCESS_REMOTE_CHANGES", "true");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         node.child = Some(command.spawn().context("cannot start the node")?);
         node.log_before = before;
