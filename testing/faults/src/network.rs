@@ -37,8 +37,9 @@ impl Network {
             Command::new("ip")
                 .args(["netns", "exec", &format!("{prefix}-hub")])
                 .arg(std::env::current_exe()?)
-                .args(std::env::args_os().skip(1))
+                // First, because arguments after `--` go to the nodes. The program would start itself without end.
                 .args(["--namespaces", &prefix])
+                .args(std::env::args_os().skip(1))
                 .status()
                 .context("cannot start this program in its namespace")
         });
