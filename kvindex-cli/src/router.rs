@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Answers of a node that is further behind are used only if no other node is current. A node that is cut off from its
-/// cluster stays ready, so only its answers show it.
+/// Maximum lag of an index node. The gateway uses a node with more lag only if no other node is current. Readiness does
+/// not show the lag: a node stays ready while it is cut off from its cluster.
 const MAX_ANSWER_AGE: Duration = Duration::from_secs(2);
 
 /// Flags that picker and router share.

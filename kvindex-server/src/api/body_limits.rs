@@ -84,7 +84,7 @@ impl BodyLimiter {
         taken.map_err(|exceeded| Status::resource_exhausted(exceeded.to_string()))?;
         self.peak_bytes = self.peak_bytes.max(buffered);
         if buffered > LONG_WORK {
-            // Decoding follows without a further notice.
+            // Set here, because tonic decodes the message before any handler runs.
             self.budget.set_long(true);
         }
         let Some(frames) = &mut self.frames else { return Ok(DeadlineUpdate::Keep) };
