@@ -1,0 +1,93 @@
+"""The fixtures of all tests, and the rule for tools that are missing: a skip, or with CI=true a failure."""
+
+import os
+import re
+import signal
+
+import pytest
+
+from rig import processes, release, tools
+from rig.node import Node, start_cluster
+
+IS_CI = os.environ.get("CI") == "true"
+
+
+def pytest_addoption(parser):
+    parser.addoption("--write", action="store_true", help="write golden files and screenshots into the repository")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtestloop(session):
+    """Installs the tools of the selected tests, and then leaves the machine's network."""
+    if session.config.option.collectonly or session.testsfailed:
+        return
+    unavailable = {}
+    for item in session.items:
+        for tool in (tool for mark in item.iter_markers("needs") for tool in mark.args):
+            if tool not in unavailable:
+                unavailable[tool] = install(tool)
+            if unavailable[tool]:
+                item.add_marker(pytest.mark.skip(reason=unavailable[tool]))
+    processes.isolate_network()
+    # Runs the fixtures' teardown, which ends the processes.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+
+def install(tool):
+    """Returns the reason if the tool is unavailable."""
+    try:
+        return tool.install()
+    except tools.Unavailable as error:
+        if IS_CI:
+            pytest.exit(f"{error}; with CI=true no test is skipped", returncode=1)
+        return str(error)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport():
+    """Turns skips into failures in CI, and adds the end of each process's log to a failure."""
+    report = yield
+    if IS_CI and report.skipped and not hasattr(report, "wasxfail"):
+        report.outcome, report.longrepr = "failed", f"with CI=true no test is skipped: {report.longrepr}"
+    if report.failed:
+        for log in (log for scope in processes.scopes for log in sorted(scope.folder.glob("*.log"))):
+            report.sections.append((str(log), log.read_text(errors="replace")[-1500:]))
+    return report
+
+
+@pytest.fixture(scope="module", autouse=True)
+def module_scope(request):
+    """Owns the processes that the tests of a file share."""
+    with processes.scope(request.path.stem) as scope:
+        yield scope
+
+
+@pytest.fixture(autouse=True)
+def folder(request):
+    """Owns the processes of one test. Returns the folder for its files."""
+    name = re.sub(r"[^\w.-]+", "-", request.node.name).strip("-")
+    with processes.scope(f"{request.path.stem}/{name}") as scope:
+        yield scope.folder
+
+
+@pytest.fixture
+def write(request):
+    """True if the test is to write its files into the repository."""
+    return request.config.getoption("--write")
+
+
+@pytest.fixture
+def node():
+    return Node()
+
+
+@pytest.fixture
+def cluster():
+    """Three nodes."""
+    return start_cluster()
+
+
+@pytest.fixture(scope="session")
+def release_files():
+    """The folder with the files of a release. Needs `release.TOOLS`."""
+    return release.files()
