@@ -110,3 +110,25 @@ MOONCAKE = Tool(
 PROMETHEUS = Tool("prometheus", debian=("prometheus",))
 # What pip needs to build and install the Python client without a network.
 WHEELHOUSE = Tool("wheelhouse", download=("-m", "pip", "download", "grpcio", "protobuf", "setuptools"))
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+# The engines' wheels are made for GPUs. They run on the CPU build of PyTorch without these dependencies.
+NOT_FOR_CPU = """
+    av cuda-python cuda-toolkit datasets decord2 deepseek-recipe fastsafetensors flash-attn-4 flashinfer-python
+    humming-kernels instanttensor kernels modelscope nvidia-cudnn-frontend nvidia-cutlass-dsl nvidia-mathdx
+    nvidia-ml-py nvshmem4py-cu13 nvtx outlines py-spy pynvvideocodec quack-kernels sgl-deep-ep sgl-deep-gemm
+    sgl-deepseek-recipe sgl-fa3 sgl-flash-mla sglang-kernel smg-grpc-servicer tilelang timm tml-renderers
+    tokenspeed-mla torch torch-memory-saver torchaudio torchcodec torchvision
+""".split()
+PYTORCH = ("python=3.12", "pytorch=2.13.0=cpu*", "torchvision=*=cpu*")
+VLLM = Tool("vllm", conda=PYTORCH, wheels=("vllm==0.35.0",), without=(*NOT_FOR_CPU, "triton"))
+SGLANG = Tool("sglang", conda=PYTORCH, wheels=("sglang==1.0.1", "dill", "triton"), without=tuple(NOT_FOR_CPU))
+# The model's configuration and tokenizer. No test needs its weights.
+MODEL_FILES = Tool(
+    "model",
+    wheels=("huggingface_hub",),
+    download=(
+        "-c",
+        f"import huggingface_hub as hub; hub.snapshot_download({MODEL!r}, allow_patterns='*.json', local_dir='files')",
+    ),
+)
