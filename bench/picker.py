@@ -1,22 +1,20 @@
-#!/usr/bin/env python3
 """Measures the time and the CPU that the endpoint picker adds behind a real Envoy.
 
-    cargo build --release -p kvindex-cli -p kubefake && KVINDEX_BIN=target/release/kvindex bench/picker.py
+cargo build --release -p kvindex-cli -p kubefake
+KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/picker.py
 """
 
 import http.client
 import json
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
-from pathlib import Path
 from statistics import median
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "testing/rigs"))
-from gateway import EchoEngine, EchoHandler, Envoy, Picker, Pool, enter
-from processes import Node, stop_all
+from rig import processes, tools
+from rig.endpoints import EchoEngine
+from rig.gateway import Envoy, InferencePool, Picker
+from rig.node import Node
 
 REQUESTS, CALLERS = 400, 20
 numbers = count()
@@ -29,7 +27,7 @@ def ids(length):
 # Four bytes for each token, as in English text. Prepared, so that tokenizing takes no time.
 SIZES = [16_000, 220_000]
 TOKENIZED = {size: json.dumps({"tokens": ids(size // 4)}, separators=(",", ":")) for size in SIZES}
-EchoHandler.tokenize = lambda _, request: TOKENIZED[len(request["messages"][0]["content"])]
+EchoEngine.tokenize = lambda _, request: TOKENIZED[len(request["messages"][0]["content"])]
 
 
 def chat(size, number=0):
@@ -39,7 +37,7 @@ def chat(size, number=0):
 
 def timer(envoy):
     """Returns a function that sends a request on an open connection and returns its milliseconds."""
-    connection = http.client.HTTPConnection("127.0.0.1", envoy.port)
+    connection = http.client.HTTPConnection(envoy.address)
 
     def timed(body, path="/v1/chat/completions"):
         began = time.perf_counter()
@@ -52,53 +50,84 @@ def timer(envoy):
 
 
 def cpu_ms(owner):
-    return sum(int(file.read_text().split()[0]) for file in Path(f"/proc/{owner.process.pid}/task").glob("*/schedstat")) / 1e6
+    return processes.cpu_seconds(owner.process) * 1000
 
 
 def pool(size, *flags):
-    index, engines = Node(""), [EchoEngine() for _ in range(size)]
+    index, engines = Node(), [EchoEngine() for _ in range(size)]
     for engine in engines:
         index.add_worker(engine.host, "m", ids(2048), address=engine.address)
-    picker = Picker(Pool(engines), index.port, *flags)
+    picker = Picker(index, *flags, pool=InferencePool(engines))
     picker.wait("indexed_endpoints", size)
     return engines, picker
 
 
-enter()
 SOURCES = {
     "none: the body passes unread": lambda size: (chat(size), "/other"),
     "cached": lambda size: (chat(size),),
     "from an engine": lambda size: (chat(size, next(numbers)),),
 }
-for name, flags in [("Without TLS", ["--plaintext"]), ("With TLS", [])]:
+
+
+def cpu_ms_per_request(picker, envoy, request):
+    """Returns the CPU time of the picker and of Envoy, with concurrent callers."""
+
+    def caller(timed):
+        for _ in range(REQUESTS // CALLERS):
+            timed(*request())
+
+    before = cpu_ms(picker), cpu_ms(envoy)
+    with ThreadPoolExecutor(CALLERS) as threads:
+        list(threads.map(caller, [timer(envoy) for _ in range(CALLERS)]))
+    return (cpu_ms(picker) - before[0]) / REQUESTS, (cpu_ms(envoy) - before[1]) / REQUESTS
+
+
+def measure_requests(title, *flags):
     # A slow index or engine must not make picks blind, which would be cheaper.
     engines, picker = pool(8, "--match-timeout", 5000, "--tokenize-timeout", 5000, *flags)
     envoy = Envoy([picker], engines)
     alone, picked = timer(Envoy([], engines)), timer(envoy)
-    print(f"{name}, in milliseconds:\n\n| body | token ids | Envoy alone | added by the picker | CPU of the picker | CPU of Envoy |\n" + "| --- " * 6 + "|")
+    print(f"{title}, in milliseconds:\n")
+    print("| body | token ids | Envoy alone | added by the picker | CPU of the picker | CPU of Envoy |")
+    print("| --- " * 6 + "|")
     for size in SIZES:
         for source, request in SOURCES.items():
-            base, total = map(median, zip(*[[timed(*request(size)) for timed in (alone, picked)] for _ in range(REQUESTS)]))
-            before = cpu_ms(picker), cpu_ms(envoy)
-            with ThreadPoolExecutor(CALLERS) as threads:
-                list(threads.map(lambda timed: [timed(*request(size)) for _ in range(REQUESTS // CALLERS)], [timer(envoy) for _ in range(CALLERS)]))
-            cpu = (cpu_ms(picker) - before[0]) / REQUESTS, (cpu_ms(envoy) - before[1]) / REQUESTS
+            times = [(alone(*request(size)), picked(*request(size))) for _ in range(REQUESTS)]
+            base, total = map(median, zip(*times, strict=True))
+            cpu = cpu_ms_per_request(picker, envoy, lambda: request(size))
             print(f"| {size // 1000} kB | {source} | {base:.2f} | {total - base:.2f} | {cpu[0]:.2f} | {cpu[1]:.2f} |")
     assert picker.metric("matched_tokens_total") >= 8 * REQUESTS * 2048
     print()
-    stop_all()
 
-engines, picker = pool(8)
-picked = timer(Envoy([picker], engines))
-for engine in engines:
-    engine.tokenizer_hangs = True
-first, *others = [time.sleep(0.03) or picked(chat(SIZES[0], next(numbers))) for _ in range(101)]
-print(f"All tokenizers hang: the first request takes {first:.0f} ms; of 100 more in 3 s, the longest takes {max(others):.1f} ms.")
 
-engines, picker = pool(100)
-for engine in engines:
-    engine.other_metrics = 'vllm:time_to_first_token_seconds_bucket{engine="0",le="0.5",model_name="meta-llama/Llama-3.1-8B"} 1.0\n' * 700
-time.sleep(2)
-before = cpu_ms(picker)
-time.sleep(10)
-print(f"\nIdle with 100 pods, each with 70 kB of metrics: {(cpu_ms(picker) - before) / 10_000:.3f} cores.")
+def measure_hanging_tokenizers():
+    engines, picker = pool(8)
+    picked = timer(Envoy([picker], engines))
+    for engine in engines:
+        engine.tokenizer_hangs = True
+    first, *others = [time.sleep(0.03) or picked(chat(SIZES[0], next(numbers))) for _ in range(101)]
+    longest = f"of 100 more in 3 s, the longest takes {max(others):.1f} ms"
+    print(f"All tokenizers hang: the first request takes {first:.0f} ms; {longest}.")
+
+
+def measure_idle_picker():
+    engines, picker = pool(100)
+    line = 'vllm:time_to_first_token_seconds_bucket{engine="0",le="0.5",model_name="meta-llama/Llama-3.1-8B"} 1.0\n'
+    for engine in engines:
+        engine.other_metrics = line * 700
+    time.sleep(2)
+    before = cpu_ms(picker)
+    time.sleep(10)
+    print(f"\nIdle with 100 pods, each with 70 kB of metrics: {(cpu_ms(picker) - before) / 10_000:.3f} cores.")
+
+
+tools.ENVOY.install()
+processes.isolate_network()
+for measure, *arguments in [
+    (measure_requests, "Without TLS", "--plaintext"),
+    (measure_requests, "With TLS"),
+    (measure_hanging_tokenizers,),
+    (measure_idle_picker,),
+]:
+    with processes.scope("bench-picker"):
+        measure(*arguments)

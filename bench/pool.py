@@ -1,21 +1,16 @@
-#!/usr/bin/env python3
 """Measures InferNex's hit-rate call against POST /v1/match, and the time that a real Mooncake pool adds. Needs 2 GB.
 
-    cargo build --release && KVINDEX_BIN=target/release/kvindex bench/pool.py
+cargo build --release && KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/pool.py
 """
 
 import http.client
 import json
 import signal
-import sys
 import time
-from pathlib import Path
 from statistics import median
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "testing/rigs"))
-from processes import Node, metric
-from store import Master, StoreClient, ascend_keys, enter, pool_config, vllm_hashes, vllm_keys
+from rig import processes, tools
+from rig.pool import Master, StoreClient, ascend_keys, node_with_pools, pool_config, vllm_hashes, vllm_keys
 
 TOKENS, PROMPTS, KEYS = 32_000, 40, 1_000_000
 PODS = [f"10.0.0.{i}" for i in range(1, 101)]
@@ -24,7 +19,7 @@ stored, absent = prompts[:PROMPTS], prompts[PROMPTS:]
 
 
 def fleet(pools=""):
-    node = Node("compat.infernex = true" + pools)
+    node = node_with_pools("compat.infernex = true" + pools)
     for i, pod in enumerate(PODS):
         node.add_worker(pod, "m", stored[i % PROMPTS][: 256 * (i + 1)], 128, address=f"{pod}:8000")
     return node
@@ -32,7 +27,7 @@ def fleet(pools=""):
 
 def timed(node, path, body):
     """Returns the milliseconds of a call on an open connection, and the answer."""
-    connection, body = http.client.HTTPConnection("127.0.0.1", node.port), json.dumps(body, separators=(",", ":")).encode()
+    connection, body = http.client.HTTPConnection(node.address), json.dumps(body, separators=(",", ":")).encode()
     connection.request("GET", "/healthz")
     connection.getresponse().read()
     began = time.perf_counter()
@@ -43,7 +38,11 @@ def timed(node, path, body):
 
 def hit_rate(node, tokens):
     """Returns milliseconds and l3_hit_ratio."""
-    ms, answer = timed(node, "/kv-cache/hit-rate", {"server_ip": PODS, "body": {"token_ids": tokens, "cache_salt": "", "block_size": 128}})
+    ms, answer = timed(
+        node,
+        "/kv-cache/hit-rate",
+        {"server_ip": PODS, "body": {"token_ids": tokens, "cache_salt": "", "block_size": 128}},
+    )
     return ms, answer["server_score_list"][0]["l3_hit_ratio"]
 
 
@@ -53,33 +52,64 @@ def match(node, tokens):
     return ms
 
 
-enter()
-plain = fleet()
-ours, native = map(median, zip(*[(hit_rate(plain, tokens)[0], match(plain, tokens)) for tokens in stored * 10]))
-print(f"Without a pool: hit rate {ours:.2f} ms, `/v1/match` {native:.2f} ms, ratio {ours / native:.2f}.\n")
+def main():
+    plain = fleet()
+    ours, native = map(
+        median, zip(*[(hit_rate(plain, tokens)[0], match(plain, tokens)) for tokens in stored * 10], strict=True)
+    )
+    print(f"Without a pool: hit rate {ours:.2f} ms, `/v1/match` {native:.2f} ms, ratio {ours / native:.2f}.\n")
 
-master = Master()
-client, _ = StoreClient(master, "127.0.0.7"), StoreClient(master, "127.0.0.8")
-FORMS = {"vllm": ("Llama-3.1-8B", vllm_keys), "vllm-ascend": ("Qwen3-8B", ascend_keys)}
-CASES = [("vllm-ascend", 128, 1), ("vllm-ascend", 128, 2), ("vllm-ascend", 128, 4), ("vllm-ascend", 128, 8), ("vllm", 16, 1)]
-for form, size, tp in CASES:
-    for tokens in stored:
-        client.store(FORMS[form][1](vllm_hashes(tokens, size), tp))
-while (count := int(metric(master.port, "master_key_count"))) < KEYS:
-    client.store(vllm_keys(f"{count + i:064x}" for i in range(2000)))
+    master = Master()
+    client, _ = StoreClient(master, "127.0.0.7"), StoreClient(master, "127.0.0.8")
+    forms = {"vllm": ("Llama-3.1-8B", vllm_keys), "vllm-ascend": ("Qwen3-8B", ascend_keys)}
+    cases = [
+        ("vllm-ascend", 128, 1),
+        ("vllm-ascend", 128, 2),
+        ("vllm-ascend", 128, 4),
+        ("vllm-ascend", 128, 8),
+        ("vllm", 16, 1),
+    ]
+    for form, size, tp in cases:
+        for tokens in stored:
+            client.store(forms[form][1](vllm_hashes(tokens, size), tp))
+    while (count := int(master.metric("key_count"))) < KEYS:
+        client.store(vllm_keys(f"{count + i:064x}" for i in range(2000)))
 
-print(f"Milliseconds that a pool of {count:,} keys adds:\n")
-print("| key form | block size | tp | whole prompt in the pool | the same again | not in the pool | timed out |\n" + "| --- " * 7 + "|")
-nodes = []
-for form, size, tp in CASES:
-    nodes.append(node := fleet(pool_config(master, "m", f'form = "{form}", model = "{FORMS[form][0]}", tp = {tp}', block_size=size, timeout="20ms")))
-    rows = [[hit_rate(plain, hit), hit_rate(node, hit), hit_rate(node, hit), hit_rate(node, miss)] for hit, miss in zip(stored, absent)]
-    added = " | ".join(f"{median(row[i][0] - row[0][0] for row in rows):.1f}" for i in (1, 2, 3))
-    print(f"| {form} | {size} | {tp} | {added} | {sum(row[1][1] != 1 for row in rows)} of {PROMPTS} |")
+    print(f"Milliseconds that a pool of {count:,} keys adds:\n")
+    print(
+        "| key form | block size | tp | whole prompt in the pool | the same again | not in the pool | timed out |\n"
+        + "| --- " * 7
+        + "|"
+    )
+    nodes = []
+    for form, size, tp in cases:
+        nodes.append(
+            node := fleet(
+                pool_config(
+                    master,
+                    "m",
+                    f'form = "{form}", model = "{forms[form][0]}", tp = {tp}',
+                    block_size=size,
+                    timeout="20ms",
+                )
+            )
+        )
+        rows = [
+            [hit_rate(plain, hit), hit_rate(node, hit), hit_rate(node, hit), hit_rate(node, miss)]
+            for hit, miss in zip(stored, absent, strict=True)
+        ]
+        added = " | ".join(f"{median(row[i][0] - row[0][0] for row in rows):.1f}" for i in (1, 2, 3))
+        print(f"| {form} | {size} | {tp} | {added} | {sum(row[1][1] != 1 for row in rows)} of {PROMPTS} |")
 
-for what, sign, node in [("frozen", signal.SIGSTOP, nodes[0]), ("killed", signal.SIGKILL, nodes[1])]:
-    time.sleep(3)
-    master.process.send_signal(sign)
-    times = [hit_rate(node, tokens)[0] for tokens in stored]
-    master.process.send_signal(signal.SIGCONT)
-    print(f"\nMaster {what}, the next {PROMPTS} calls: median {median(times):.1f} ms, longest {max(times):.1f} ms.")
+    for what, sign, node in [("frozen", signal.SIGSTOP, nodes[0]), ("killed", signal.SIGKILL, nodes[1])]:
+        time.sleep(3)
+        master.process.send_signal(sign)
+        times = [hit_rate(node, tokens)[0] for tokens in stored]
+        master.process.send_signal(signal.SIGCONT)
+        print(f"\nMaster {what}, the next {PROMPTS} calls: median {median(times):.1f} ms, longest {max(times):.1f} ms.")
+
+
+tools.MOONCAKE.install()
+processes.isolate_network()
+with processes.scope("bench-pool"):
+    main()

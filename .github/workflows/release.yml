@@ -12,6 +12,11 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - name: Allow the tests to create namespaces
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - name: Install the cross compiler
         run: |
           sudo apt-get update
@@ -20,9 +25,10 @@ jobs:
       - run: deploy/release
       - name: Start the files
         run: |
-          test -f "target/artefacts/kvindex-${GITHUB_REF_NAME#v}-linux-amd64"
+          binary="target/artefacts/kvindex-${GITHUB_REF_NAME#v}-linux-amd64"
+          test -f "$binary"
           cargo build --locked -p kvindex-client --example quick_start
-          .ci/release-checks target/artefacts
+          KVINDEX_BIN="$binary" KVINDEX_RELEASE=target/artefacts testing/e2e/run test_release.py
       - run: gh release create "$GITHUB_REF_NAME" --draft --notes-file CHANGELOG.md target/artefacts/*
         env:
           GH_TOKEN: ${{ github.token }}

@@ -5,8 +5,8 @@ import re
 import signal
 
 import pytest
-
 from rig import processes, release, tools
+from rig.browser import Browser
 from rig.node import Node, start_cluster
 
 IS_CI = os.environ.get("CI") == "true"
@@ -55,6 +55,15 @@ def pytest_runtest_makereport():
     return report
 
 
+def pytest_terminal_summary(terminalreporter):
+    """Prints the rows that tests have recorded for the truth table."""
+    reports = (report for outcome in ("passed", "failed") for report in terminalreporter.getreports(outcome))
+    if rows := [row for report in reports for name, row in report.user_properties if name == "truth"]:
+        terminalreporter.section("the index's match against the engine's cached_tokens")
+        for row in [("engine", "requests", "hits", "equal", "too low", "too high"), *rows]:
+            terminalreporter.line("{:32}{:>10}{:>10}{:>10}{:>10}{:>10}".format(*row))
+
+
 @pytest.fixture(scope="module", autouse=True)
 def module_scope(request):
     """Owns the processes that the tests of a file share."""
@@ -91,3 +100,9 @@ def cluster():
 def release_files():
     """The folder with the files of a release. Needs `release.TOOLS`."""
     return release.files()
+
+
+@pytest.fixture(scope="module")
+def browser():
+    """Needs `tools.CHROMIUM`."""
+    return Browser()

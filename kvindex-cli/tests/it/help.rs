@@ -96,7 +96,7 @@ fn manual_pages_name_every_command() {
     assert!(code == 1 && err.contains("--dir") && err.contains(&file), "{err}");
 }
 
-/// `.ci/release-checks` runs these files.
+/// `testing/e2e/test_release.py` runs these files.
 #[test]
 fn readme_shows_the_client_examples_unchanged() {
     let readme = include_str!("../../../README.md");

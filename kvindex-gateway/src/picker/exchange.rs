@@ -355,7 +355,6 @@ mod tests {
         exchange.output.iter().filter_map(piece).collect()
     }
 
-    /// Case 8 of `.ci/picker-checks`.
     #[test]
     fn repeated_last_piece_is_forwarded_once_and_uncopied() {
         let (mut exchange, _) = begin(FULL_DUPLEX_STREAMED, FULL_DUPLEX_STREAMED);

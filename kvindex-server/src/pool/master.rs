@@ -157,7 +157,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// `.ci/pool-checks` runs a real leader. These are the responses of servers that it does not run.
+    /// `testing/e2e/test_pool.py` runs a real leader. These are the responses of servers that it does not run.
     #[tokio::test]
     async fn only_a_current_leader_is_used() {
         for (status, body, expected) in [

@@ -1,5 +1,5 @@
 //! Files of the status page: response headers, and access without a token, unlike the API that the page calls.
-//! `.ci/page-checks` tests the page in a browser.
+//! `testing/e2e/test_status_page.py` tests the page in a browser.
 
 use ureq::http::HeaderMap;
 

@@ -1,4 +1,4 @@
-//! The contract of InferNex's cache-indexer. `.ci/pool-checks` tests it with discovery and a real pool.
+//! The contract of InferNex's cache-indexer. `testing/e2e/test_pool.py` tests it with discovery and a real pool.
 //! `cargo test --workspace --test it -- compat_infernex`
 
 use kvindex_proto::v1;

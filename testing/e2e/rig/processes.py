@@ -56,6 +56,16 @@ def scope(name):
             kill(process)
 
 
+@contextlib.contextmanager
+def within(outer):
+    """Gives the processes that start inside it to a scope that outlives the current one."""
+    scopes.append(outer)
+    try:
+        yield
+    finally:
+        scopes.pop()
+
+
 def folder():
     """Returns the folder of the innermost scope."""
     return scopes[-1].folder
@@ -67,9 +77,9 @@ def environment(extra=None):
     return inherited | {name: str(value) for name, value in (extra or {}).items()}
 
 
-def start(name, *command, env=None, owner=None, **options):
-    """Starts a process that ends with the scope `owner`, by default the innermost. Its output goes to `process.log`."""
-    owner = owner or scopes[-1]
+def start(name, *command, env=None, **options):
+    """Starts a process that ends with the innermost scope. Its output goes to the file `process.log`."""
+    owner = scopes[-1]
     path = owner.folder / f"{name}.log"
     with path.open("a") as log:
         options = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, "cwd": owner.folder} | options

@@ -23,6 +23,7 @@ def call(address, path, body=None, **options):
 
 
 def metric(address, series):
-    """Returns the sum of the series with this name, or the value of one `name{labels}`. A missing series is 0."""
+    """Returns the sum of the series with this name, or with this name and these first labels. A missing one is 0."""
     lines = call(address, "/metrics").splitlines()
-    return sum(float(line.split()[-1]) for line in lines if line.startswith((series + " ", series + "{")))
+    starts = (f"{series} ", f"{series}{{", f"{series.removesuffix('}')},")
+    return sum(float(line.split()[-1]) for line in lines if line.startswith(starts))

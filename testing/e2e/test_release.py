@@ -1,0 +1,93 @@
+"""The files of a release start from an empty folder, and the documents' examples work against them."""
+
+import hashlib
+import os
+import platform
+import re
+import sys
+import tarfile
+
+import pytest
+from rig import ROOT, chart, processes, release, tools, web
+from rig.processes import ports, until
+
+pytestmark = pytest.mark.needs(*release.TOOLS)
+
+
+def only(folder, pattern):
+    (path,) = folder.glob(pattern)
+    return path
+
+
+@pytest.fixture(scope="module")
+def venv(release_files):
+    """The `bin` folder of a new Python environment with the release's wheels."""
+    folder = processes.folder() / "venv"
+    processes.run(sys.executable, "-m", "venv", folder)
+    wheels = [only(release_files, pattern) for pattern in (f"kvindex-*{platform.machine()}.whl", "kvindex_client-*")]
+    processes.run(folder / "bin/pip", "install", *wheels, env=release.OFFLINE_PIP)
+    return folder / "bin"
+
+
+@pytest.fixture(scope="module")
+def server(release_files, venv):
+    """The address of a node from the release's image, to which the how-to page has pushed events."""
+    image, address = processes.folder() / "image", f"127.0.0.1:{next(ports)}"
+    with tarfile.open(only(release_files, f"kvindex-*-image-{release.ARCH}.tar")) as archive:
+        tarfile.open(fileobj=archive.extractfile("layer.tar")).extractall(image, filter="data")
+    process = processes.start("node", image / "usr/local/bin/kvindex", "serve", "--listen", address)
+    until("the node is ready", lambda: web.call(address, "/readyz"), process=process)
+    env = {"KVINDEX_SERVER": address, "PATH": f"{venv}:{os.environ['PATH']}"}
+    script = code_blocks("docs/how-to/push-events.md", "sh", address)
+    assert '"matched_tokens":8,' in processes.run("bash", "-ec", script, env=env, cwd=processes.folder()).stdout
+    return address
+
+
+def code_blocks(page, language, address):
+    blocks = re.findall(rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(), re.M | re.S)
+    return "".join(blocks).replace("127.0.0.1:9590", address)
+
+
+def assert_prints_the_match(*command):
+    # The examples use the clients' deadline of 20 ms, which a busy machine may miss.
+    def prints_match():
+        return "engine-0: 8 tokens cached, live" in processes.run(*command, check=False).stdout.splitlines()
+
+    until("the example prints the match", prints_match)
+
+
+def test_each_file_has_its_checksum(release_files):
+    lines = (release_files / "SHA256SUMS").read_text().splitlines()
+    files = (path for path in release_files.iterdir() if path.name != "SHA256SUMS")
+    assert set(lines) == {f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}" for path in files}
+
+
+def test_the_binary_needs_no_environment(release_files):
+    binary = only(release_files, f"kvindex-*-linux-{release.ARCH}")
+    assert processes.run("env", "-i", binary, "--version").stdout.startswith("kvindex ")
+
+
+def test_the_wheel_runs_the_demo_in_an_empty_folder(venv, folder):
+    processes.run(venv / "kvindex", "demo", cwd=folder)
+
+
+def test_the_packaged_chart_renders(release_files):
+    flags = ["--kube-version", "1.33.0", "--set", "image.repository=example/kvindex"]
+    rendered = processes.run(chart.HELM, "template", "kvindex", only(release_files, "kvindex-*.tgz"), *flags).stdout
+    assert ("StatefulSet", "kvindex") in chart.objects(rendered)
+
+
+def test_the_python_example(venv, server):
+    assert_prints_the_match(venv / "python", ROOT / "python/examples/quick_start.py", server)
+
+
+def test_the_rust_example(server):
+    assert_prints_the_match(ROOT / "target/debug/examples/quick_start", server)
+
+
+@pytest.mark.needs(tools.GO)
+def test_the_go_example(server, folder):
+    (folder / "main.go").write_text(code_blocks("docs/how-to/query-from-go.md", "go", server))
+    env = {"CGO_ENABLED": 0, "GOCACHE": tools.GO / "cache", "HOME": folder}
+    processes.run(tools.GO / "bin/go", "build", "-o", "example", "main.go", env=env, cwd=folder)
+    assert_prints_the_match(folder / "example", server)

@@ -1,0 +1,283 @@
+"""The status page in Chromium. With --write, the screenshots replace those in docs/images."""
+
+import gzip
+import hashlib
+import json
+import signal
+import time
+
+import pytest
+from rig import KVINDEX, ROOT, processes, tools, web
+from rig.endpoints import SimulatedEngine
+from rig.node import Node, start_cluster
+from rig.processes import cpu_seconds, until
+
+pytestmark = pytest.mark.needs(tools.CHROMIUM)
+
+MARKUP_ID = "<img src=x onerror=\"document.title='pwned'\">"
+MARKUP_MODEL = "</td><script>document.title='pwned'</script>"
+STORY = "Once upon a time there was a cache that knew where it was."
+RECORDINGS = {"chat": ROOT / "recording/cases/hot-a", "offload": ROOT / "recording/cases/offload-cpu"}
+BACKGROUND = "return getComputedStyle(document.body).backgroundColor"
+
+
+def splitmix64(x):
+    mask = (1 << 64) - 1
+    z = (x + 0x9E3779B97F4A7C15) & mask
+    z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & mask
+    z = ((z ^ (z >> 27)) * 0x94D049BB133111EB) & mask
+    return z ^ (z >> 31)
+
+
+def recorded_prompts(model):
+    """Yields token ids. Large recordings store ids of chunks instead; see recording/src/tokens.rs."""
+    # The recording starts with a JSON header, followed by binary data.
+    head = gzip.open(f"{RECORDINGS[model]}.kvrec.gz").read(1 << 16).decode("latin-1")
+    seed = json.JSONDecoder().raw_decode(head, head.index("{"))[0].get("seed", 0)
+    for request in map(json.loads, gzip.open(f"{RECORDINGS[model]}.requests.jsonl.gz")):
+        if "salt" in request:
+            continue
+        if "tokens" in request:
+            yield request["tokens"]
+        elif prompt := request.get("prompt"):
+            numbers = [(splitmix64((seed << 40) + chunk * 64 + i), i) for chunk in prompt["h"] for i in range(16)]
+            yield [number % (128 if i else 128_256) for number, i in numbers][: prompt["n"]]
+
+
+def explanation(node, model, tokens):
+    return node.call("/v1/explain", {"prompt": {"model": model, "token_ids": tokens}})["workers"]
+
+
+def tiers(worker):
+    """Returns the tiers that lengthen a worker's match."""
+    reached, found = 0, set()
+    for tier in worker["matched"]["tiers"]:
+        if tier["prefix_blocks"] > reached:
+            reached = tier["prefix_blocks"]
+            found.add(tier["tier"])
+    return found
+
+
+def most_varied_prompt(node, model):
+    """Returns the prompt whose explanation covers the most tiers, reasons and depths."""
+
+    def variety(tokens):
+        workers = explanation(node, model, tokens)
+        reasons = {worker["reason"] for worker in workers}
+        depths = {worker["matched"]["matched_blocks"] for worker in workers}
+        return max(map(len, map(tiers, workers))), len(reasons), min(len(tokens), 800), len(depths)
+
+    return max(list(recorded_prompts(model))[:300], key=variety)
+
+
+@pytest.fixture(scope="module")
+def fleet():
+    """Three nodes with recorded engines, a simulated one and one that is unreachable, and with hot prefixes."""
+    nodes = node, *_ = start_cluster()
+    for model, pace in [("chat", ["--rate", 5]), ("offload", [])]:
+        flags = ["--register", f"http://{node.address}", "--model", model, "--linger", 3600, *pace]
+        processes.start(f"replay-{model}", KVINDEX, "replay", RECORDINGS[model], *flags)
+    node.call("/v1/workers", {"worker_id": "not-there", "model": "chat", "endpoint": "tcp://127.0.0.1:9"})
+    until("events arrive", lambda: sum(stream["blocks"] for it in node.workers() for stream in it["streams"]) > 600)
+    web.call(SimulatedEngine(node).address, "/v1/completions", {"model": "simulated", "prompt": STORY})
+    until("the story is cached", lambda: node.call("/v1/workers?model=simulated")["workers"][0]["streams"][0]["blocks"])
+    # Fleets query a few prompts often and many rarely.
+    prompts = list(recorded_prompts("chat"))[:120]
+    cached = until(
+        "prompts are cached", lambda: [it for it in prompts if node.match("chat", it)[0]["matched_blocks"] > 3]
+    )
+    for place, tokens in enumerate(cached[:30], 1):
+        for _ in range(60 // place):
+            node.match("chat", tokens)
+    return nodes
+
+
+@pytest.fixture
+def page(browser, fleet):
+    """The browser with the page of the fleet's first node. Its console must have no errors after the test."""
+    browser.set_size(1200, 900)
+    browser.set_color_scheme("light")
+    browser.open(fleet[0])
+    browser.wait_for("#worker-rows", "vllm-7")
+    yield browser
+    # A busy node may reject a call.
+    assert browser.console_errors("status of 429", "status of 503") == []
+
+
+@pytest.fixture
+def screenshot(browser, folder, write):
+    def take(name, selector, max_height):
+        picture = browser.screenshot(selector, max_height)
+        assert len(picture) > 10_000
+        ((ROOT / "docs/images" if write else folder) / f"{name}.png").write_bytes(picture)
+
+    return take
+
+
+def explain(page, model, prompt, form="token_ids", block_size=""):
+    """Submits the form, and returns the text of its result or of its error."""
+    prompt = prompt if isinstance(prompt, str) else ", ".join(map(str, prompt))
+    page.run("document.getElementById('explain-result').replaceChildren()")
+    fields = {"model": model, "prompt": prompt, "format": form, "block-size": block_size}
+    page.submit("explain-form", {f"explain-{name}": value for name, value in fields.items()})
+    return until("the form has a result", lambda: page.text("#explain-result") or page.text("#explain-status.bad"))
+
+
+def test_workers_prefixes_shards_and_rates_are_shown(page):
+    page.wait_for("#hot-rows", "chat")
+    page.wait_for("#shards", "shard 7")
+    page.wait_for("#node-rows", "this node")
+    page.wait_for("#notices", "pending")
+    until("rates are shown", lambda: "–" not in page.text("#tiles"))
+    assert "QUERIES/S" in page.text("#tiles").upper()
+
+
+def test_markup_in_names_is_shown_as_text(page, fleet):
+    fleet[0].add_worker(MARKUP_ID, MARKUP_MODEL, [1, 2, 3, 4], block_size=4, role="<b>decode</b>")
+    page.wait_for("#worker-rows", MARKUP_ID)
+    assert MARKUP_MODEL in page.text("#worker-rows")
+    assert MARKUP_ID in explain(page, MARKUP_MODEL, "1 2 3 4 5 6 7 8")
+    assert page.count("body img, body script, #worker-rows b") == 0
+    assert page.driver.title == "kvindex"
+    fleet[0].command("unregister", MARKUP_ID)
+    until("the worker disappears", lambda: MARKUP_ID not in page.text("#worker-rows"))
+
+
+def test_explain_takes_token_ids_text_and_hashes(page):
+    assert "whole blocks of 16" in explain(page, "chat", "1 2 3")
+    assert f"48 of {len(STORY)} tokens" in explain(page, "simulated", STORY, "text")
+    assert "three" in explain(page, "chat", "1, 2, three")
+    result = explain(page, "chat", f"[{0xFEDCBA9876543211}] 0xfedcba9876543211", "sequence_hashes", "16")
+    assert "never stored" in result
+    assert ", vllm-" in result, "equal workers are grouped"
+
+
+def test_a_hot_prefix_can_be_explained(page):
+    page.wait_for("#hot-rows", "chat")
+    page.click("#hot-rows button")
+    page.wait_for("#explain-result", "(100 %)")
+
+
+def test_tiers_have_their_colors(page, fleet, screenshot):
+    tokens = most_varied_prompt(fleet[0], "offload")
+    explain(page, "offload", tokens)
+    drawn = page.run("return [...document.querySelectorAll('.match rect')].map(rect => rect.getAttribute('class'))")
+    expected = {f"t-{tier}" for worker in explanation(fleet[0], "offload", tokens) for tier in tiers(worker)}
+    assert "t-host" in expected and expected <= set(drawn)
+    screenshot("ui-tiers", "#explain-result", 600)
+
+
+def test_explanations_have_reasons_and_clock_times(page, fleet, screenshot):
+    tokens = most_varied_prompt(fleet[0], "chat")
+    # Whether blocks have been removed yet depends on the machine's speed.
+    has_removals = any(worker["reason"] == "removed" for worker in explanation(fleet[0], "chat", tokens))
+    result = explain(page, "chat", tokens)
+    assert "never stored" in result
+    assert "by batch" in result or not has_removals
+    assert " ms" not in result
+    screenshot("ui-explain", "#explain", 900)
+
+
+def test_colors_follow_the_system_unless_the_switch_overrides_them(page, screenshot):
+    light = page.run(BACKGROUND)
+    screenshot("ui-light", "html", 1500)
+    page.set_color_scheme("dark")
+    dark = page.run(BACKGROUND)
+    assert light != dark
+    screenshot("ui-dark", "html", 1500)
+    for expected in [light, dark]:
+        page.click("#theme")
+        assert page.run(BACKGROUND) == expected
+    page.click("#theme")
+
+
+def test_a_narrow_screen_needs_no_horizontal_scrolling(page, fleet, screenshot):
+    explain(page, "offload", most_varied_prompt(fleet[0], "offload"))
+    page.set_size(390, 844)
+    until("the page fits", lambda: page.run("return document.documentElement.scrollWidth") <= 390)
+    screenshot("ui-narrow", "html", 1500)
+    screenshot("ui-narrow-explain", "#explain", 1100)
+
+
+def test_a_prompt_that_the_engine_renders_differently_causes_a_notice(page, fleet, screenshot):
+    node = fleet[0]
+    node.call("/v1/workers", {"worker_id": "support-0", "model": "support"})
+    for number in range(30):
+        tokens = list(range(320)) + [1000 + number] * 40
+        found = node.call("/v1/match", {"prompt": {"model": "support", "token_ids": tokens}, "will_report": True})
+        tokens[50] += 1
+        hashes = [*range(1, 21), 100 + 2 * number, 101 + 2 * number]
+        event = {"type": "stored", "block_hashes": hashes, "token_ids": tokens[:352], "block_size": 16}
+        node.call("/v1/publish", {"worker_id": "support-0", "generation": 1, "seq": number, "events": [event]})
+        for worker in found["workers"]:
+            node.call("/v1/report_route", {"sample_id": worker["sample_id"], "worker_id": "support-0", "served": True})
+    page.wait_for("#notices", "from token 48 on")
+    page.wait_for("#hit-models", "cached at the chosen worker")
+    assert page.count("#hit-models figure rect.bin-never_seen") > 0
+    screenshot("ui-hits", "#hits", 1200)
+
+
+def test_a_node_that_is_down_causes_a_notice(page, fleet, screenshot, module_scope):
+    processes.kill(fleet[2].process)
+    page.wait_for("#notices", "if one more voter fails")
+    assert page.text("#node-rows").count("down") == 1
+    screenshot("ui-cluster", "#cluster", 600)
+    with processes.within(module_scope):
+        fleet[2].start()
+
+
+def test_the_page_asks_for_a_token_and_keeps_it_only_for_the_tab(browser, folder):
+    token = "kvx_status-page"
+    digest = hashlib.sha256(token.encode()).hexdigest()
+    access = folder / "access.toml"
+    access.write_text(f'[[tokens]]\nname = "page"\nsha256 = "{digest}"\nrights = ["read"]\ntenants = ["*"]\n')
+    browser.open(Node("--access-file", access))
+    until("the page asks for a token", lambda: browser.count("#sign-in[open]"))
+    browser.submit("sign-in-form", {"sign-in-token": "wrong"})
+    browser.wait_for("#sign-in-error", "rejected")
+    browser.submit("sign-in-form", {"sign-in-token": token})
+    browser.wait_for("#worker-note", "No workers are registered")
+    browser.wait_for("#cluster-note", "right")
+    assert token in browser.run("return Object.values(sessionStorage)")
+    assert browser.run("return [localStorage.length, document.cookie]") == [0, ""]
+    assert token not in browser.driver.current_url
+    browser.click("#sign-out")
+    until("the page asks again", lambda: browser.count("#sign-in[open]"))
+    assert token not in browser.run("return Object.values(sessionStorage)")
+    assert browser.console_errors(*(f"status of {status}" for status in (401, 403, 429, 503))) == []
+
+
+def test_a_paused_node_causes_a_notice_until_it_continues(browser, node):
+    browser.open(node)
+    browser.wait_for("#age", "up to date")
+    node.process.send_signal(signal.SIGSTOP)
+    browser.wait_for("#notices", "no response within")
+    node.process.send_signal(signal.SIGCONT)
+    until("the notice disappears", lambda: "no response within" not in browser.text("#notices"))
+
+
+def test_an_open_page_costs_little_and_a_hidden_one_nothing(browser, node):
+    for number in range(1000):
+        node.add_worker(f"worker-{number}", "m", list(range(32)), address=f"10.0.0.1:{8000 + number}")
+
+    def share_of_a_core(seconds):
+        before = cpu_seconds(node.process)
+        time.sleep(seconds)
+        return (cpu_seconds(node.process) - before) / seconds
+
+    def listings():
+        return node.metric('api_calls_total{method="list_workers",transport="http"}')
+
+    idle = share_of_a_core(5)
+    browser.open(node)
+    browser.wait_for("#worker-note", "more streams")
+    # The page refreshes every 5 s at this size. A debug build takes about ten times as long as a release.
+    assert share_of_a_core(15) - idle < 0.05
+    assert listings() >= 2
+    page = browser.driver.current_window_handle
+    browser.driver.switch_to.new_window("tab")
+    before = listings()
+    time.sleep(12)
+    assert listings() - before <= 1, "only a request that was under way"
+    browser.driver.close()
+    browser.driver.switch_to.window(page)
