@@ -1,0 +1,142 @@
+"""Real vLLM and SGLang servers on a CPU."""
+
+import json
+from pathlib import Path
+
+from rig import processes, tools, web
+from rig.processes import ports, until
+
+HERE = Path(__file__).parent
+MODEL, SECOND_NAME, ADAPTER = "smol", "smol-latest", "adapter"
+BLOCK_SIZE = 16
+CHAT, COMPLETIONS = "/v1/chat/completions", "/v1/completions"
+RESPONSES, MESSAGES = "/v1/responses", "/v1/messages"
+MAX_RANKS = 2
+NOT_STREAMED = {"stream": False, "stream_options": None}
+
+
+class Engine:
+    """Starts an engine with further flags, fields of `--kv-events-config` and variables. Does not wait for it."""
+
+    def __init__(self, *flags, ranks=1, events=None, env=None):
+        self.port = next(ports)
+        self.address, self.ranks = f"127.0.0.1:{self.port}", ranks
+        self.worker_id = f"{self.kind}-{self.port}"
+        # Rank n adds n to both ports.
+        self.event_port, self.replay_port = ([next(ports) for _ in range(MAX_RANKS)][0] for _ in range(2))
+        sockets = {"endpoint": f"tcp://*:{self.event_port}", "replay_endpoint": f"tcp://*:{self.replay_port}"}
+        events = {"enable_kv_cache_events": True, "publisher": "zmq", **sockets, **(events or {})}
+        self.flags = [
+            *("--host", "127.0.0.1", "--port", self.port, "--chat-template", HERE / "chat_template.jinja"),
+            *("--kv-events-config", json.dumps(events), *flags),
+        ]
+        self.owner = processes.scopes[-1]
+        self.env = {"HF_HUB_OFFLINE": 1, "OMP_NUM_THREADS": 1, "HOME": self.tool / "home", **(env or {})}
+        self.start()
+
+    def launch(self, *arguments, env):
+        python = self.tool / "bin/python"
+        with processes.within(self.owner):
+            self.process = processes.start(self.worker_id, python, *arguments, env=self.env | env)
+
+    def wait_until_ready(self):
+        def is_ready():
+            return web.send(self.address, "/health").status == 200
+
+        until(f"{self.worker_id} is ready", is_ready, seconds=900, process=self.process)
+        return self
+
+    def call(self, path, body=None):
+        return json.loads(web.call(self.address, path, body))
+
+    def register(self, node, event_port=None, replay=True):
+        """Registers the engine as the README describes it. `event_port` is that of a relay."""
+        endpoint = f"tcp://127.0.0.1:{event_port or self.event_port}"
+        sockets = ["--endpoint", endpoint, "--data-parallel-size", self.ranks]
+        if replay:
+            sockets += ["--replay-endpoint", f"tcp://127.0.0.1:{self.replay_port}"]
+        engine = ["--engine", self.kind, "--engine-version", self.version(), "--address", self.address]
+        node.command("register", self.worker_id, "--model", MODEL, *engine, *sockets)
+
+
+class Vllm(Engine):
+    """vLLM with the plugin in vllm_plugin/ in place of the model. It has a second model name and a LoRA adapter."""
+
+    kind, tool = "vllm", tools.VLLM
+
+    def start(self):
+        adapter = self.owner.folder / "adapter"
+        adapter.mkdir(exist_ok=True)
+        (adapter / "adapter_config.json").write_text('{"r": 8, "lora_alpha": 8, "target_modules": ["q_proj"]}')
+        ranks = ["--data-parallel-size", self.ranks, "--api-server-count", 1, "--distributed-executor-backend", "uni"]
+        self.launch(
+            *(self.tool / "bin/vllm", "serve", tools.MODEL_FILES / "files", "--served-model-name", MODEL, SECOND_NAME),
+            *("--enforce-eager", "--max-model-len", 4096, "--block-size", BLOCK_SIZE),
+            *("--num-gpu-blocks-override", 512, "--enable-lora", "--lora-modules", f"{ADAPTER}={adapter}"),
+            *("--enable-auto-tool-choice", "--tool-call-parser", "hermes"),
+            # The first flag adds `cached_tokens` to responses, the second the `/render` routes.
+            *("--enable-prompt-tokens-details", "--enable-scale-out"),
+            *(ranks if self.ranks > 1 else []),
+            *self.flags,
+            env={
+                "PYTHONPATH": HERE / "vllm_plugin",
+                "VLLM_HOST_IP": "127.0.0.1",
+                "VLLM_NO_USAGE_STATS": 1,
+                "VLLM_SERVER_DEV_MODE": 1,  # for /reset_prefix_cache
+                "VLLM_WORKER_MULTIPROC_METHOD": "fork",  # saves importing everything again
+            },
+        )
+
+    def version(self):
+        return self.call("/version")["version"]
+
+    def token_ids(self, path, body):
+        """Returns the token ids that the engine computes for a request."""
+        rendered = self.call(f"{path}/render", body | NOT_STREAMED)
+        return (rendered[0] if isinstance(rendered, list) else rendered)["token_ids"]
+
+    def clear_cache(self):
+        web.call(self.address, "/reset_prefix_cache", method="POST")
+
+    def running_requests(self):
+        return web.metric(self.address, "vllm:num_requests_running")
+
+
+class Sglang(Engine):
+    """SGLang with one layer of random weights."""
+
+    kind, tool = "sglang", tools.SGLANG
+
+    def start(self):
+        # On a plain CPU, SGLang imports this name and never calls it.
+        shim = self.owner.folder / "shim/vllm/_custom_ops.py"
+        shim.parent.mkdir(parents=True, exist_ok=True)
+        shim.write_text("rotary_embedding = None\n")
+        self.launch(
+            *("-m", "sglang.launch_server", "--model-path", tools.MODEL_FILES / "files", "--served-model-name", MODEL),
+            *("--load-format", "dummy", "--json-model-override-args", '{"num_hidden_layers": 1}'),
+            *("--device", "cpu", "--attention-backend", "torch_native", "--dtype", "float32"),
+            *("--disable-overlap-schedule", "--sleep-on-idle", "--skip-server-warmup"),
+            *("--context-length", 4096, "--page-size", BLOCK_SIZE, "--max-total-tokens", 512 * BLOCK_SIZE),
+            *("--tool-call-parser", "qwen", "--enable-cache-report", "--enable-metrics"),
+            *self.flags,
+            env={"PYTHONPATH": shim.parents[1], "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": 0},
+        )
+
+    def version(self):
+        return self.call("/server_info")["version"]
+
+    def token_ids(self, path, body):
+        """Returns the token ids that the engine computes for a chat or a completion."""
+        prompt = body.get("prompt")
+        if isinstance(prompt, list) and len(prompt) == 1:
+            (prompt,) = prompt
+        if isinstance(prompt, list):
+            return prompt
+        return self.call("/tokenize", body | NOT_STREAMED | {"prompt": prompt})["tokens"]
+
+    def clear_cache(self):
+        until("the idle engine clears its cache", lambda: web.call(self.address, "/flush_cache", method="POST"))
+
+    def running_requests(self):
+        return sum(rank["num_running_reqs"] for rank in self.call("/v1/loads")["loads"])

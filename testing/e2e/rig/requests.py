@@ -1,0 +1,69 @@
+"""One request of each kind that clients send to engines."""
+
+import random
+import zlib
+
+from rig.engines import ADAPTER, CHAT, COMPLETIONS, MESSAGES, MODEL, RESPONSES, SECOND_NAME
+
+WORDS = "cache block prefix engine router token river stone garden yellow quickly seven naïve 缓存 42".split()
+# The keys are not sorted, as in most clients' requests.
+PARAMETERS = {"type": "object", "properties": {"unit": {"type": "string"}, "city": {"type": "string"}}}
+TOOLS = [{"type": "function", "function": {"name": "weather", "description": "The weather.", "parameters": PARAMETERS}}]
+TOOL_CALL = {"id": "c1", "type": "function", "function": {"name": "weather", "arguments": '{"city": "Oslo"}'}}
+
+
+def text(seed, words):
+    """Returns the same words for the same seed."""
+    return " ".join(random.Random(str(seed)).choices(WORDS, k=words))
+
+
+def message(role, content, **fields):
+    return {"role": role, "content": content, **fields}
+
+
+def chat(*messages, **fields):
+    return CHAT, {"model": MODEL, "max_tokens": 3, "messages": list(messages), **fields}
+
+
+def completion(prompt, **fields):
+    return COMPLETIONS, {"model": MODEL, "max_tokens": 3, "prompt": prompt, **fields}
+
+
+def all_kinds(prefix="", question=""):
+    """Returns path and body by kind. Each prompt starts with `prefix`.
+
+    Two kinds are left out, because the engine's `cached_tokens` is no hit of an earlier request there: with `n` above
+    1, siblings hit each other's blocks, and with `prompt_logprobs`, vLLM skips its cache.
+    """
+    start = message("system", prefix), message("user", question)
+    prompt = f"{prefix} {question}"
+    ids = [100 + zlib.crc32(word.encode()) % 4000 for word in prompt.split()]
+    parts = [{"type": "text", "text": prefix}, {"type": "text", "text": question}]
+    tool_turn = message("assistant", None, tool_calls=[TOOL_CALL]), message("tool", "rain", tool_call_id="c1")
+    thought = message("assistant", [{"type": "thinking", "thinking": "Hm."}, {"type": "text", "text": "Yes."}])
+    continued = {"continue_final_message": True, "add_generation_prompt": False}
+    responses = {"model": MODEL, "instructions": prefix, "input": question, "max_output_tokens": 16}
+    return {
+        "chat": chat(*start),
+        "streamed": chat(*start, stream=True, stream_options={"include_usage": True}),
+        "text_parts": chat(message("user", parts)),
+        "thinking_part": chat(*start, thought, message("user", "Why?")),
+        "tools": chat(*start, tools=TOOLS),
+        "tool_choice_none": chat(*start, tools=TOOLS, tool_choice="none"),
+        "tool_result": chat(*start, *tool_turn, tools=TOOLS),
+        "template_kwargs": chat(*start, chat_template_kwargs={"enable_thinking": True}),
+        "reasoning_effort": chat(*start, reasoning_effort="low"),
+        "documents": chat(*start, documents=[{"text": "A short document about rivers."}]),
+        "continued": chat(*start, message("assistant", "Well,"), **continued),
+        "truncated": chat(*reversed(start), truncate_prompt_tokens=136),
+        "salt": chat(*start, cache_salt="tenant-1"),
+        "lora": chat(*start, model=ADAPTER),
+        "lora_and_salt": chat(*start, model=ADAPTER, cache_salt="tenant-1"),
+        "second_name": chat(*start, model=SECOND_NAME),
+        "completion": completion(prompt),
+        "token_ids": completion(ids),
+        "list_of_one_text": completion([prompt]),
+        "list_of_one_id_list": completion([ids]),
+        "responses": (RESPONSES, responses),
+        "messages": (MESSAGES, chat(start[1], system=prefix)[1]),
+    }

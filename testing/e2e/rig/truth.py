@@ -1,0 +1,106 @@
+"""Compares the index's predictions with the `cached_tokens` that a real engine reports."""
+
+import random
+import re
+import threading
+from dataclasses import dataclass
+
+import zmq
+
+from rig import requests, web
+from rig.engines import ADAPTER, BLOCK_SIZE, MODEL
+from rig.processes import ports, until
+
+# No two markers of a run are equal.
+markers = random.Random(0)
+
+
+@dataclass
+class Outcome:
+    predicted: int
+    cached: int
+    response: str
+
+
+class Observer:
+    """Sends requests to an engine, and asks a node what the engine has cached."""
+
+    def __init__(self, engine, node):
+        self.engine, self.node = engine, node
+
+    def send(self, path, body, rank=0):
+        return web.call(self.engine.address, path, body, headers=self.rank_header(rank))
+
+    def rank_header(self, rank):
+        return {"x-data-parallel-rank": rank} if self.engine.ranks > 1 else {}
+
+    def match(self, tokens, rank=0, **prompt):
+        """Returns the node's row for a rank. It has none before the rank's first event."""
+        rows = self.node.match(MODEL, tokens, **prompt)
+        own = (row for row in rows if (row["worker_id"], row["dp_rank"]) == (self.engine.worker_id, rank))
+        return next(own, {"matched_tokens": 0})
+
+    def send_marker(self, rank=0):
+        """Makes the engine store one new block, and returns a condition: the node has that block."""
+        tokens = markers.choices(range(100, 4000), k=BLOCK_SIZE + 1)
+        self.send(*requests.completion(tokens, max_tokens=1), rank)
+        return lambda: self.match(tokens, rank)["matched_tokens"] > 0
+
+    def wait_for_subscription(self):
+        """Without a replay socket, events are lost until the subscription has reached the engine."""
+        sent = []
+        until("an event arrives", lambda: any(arrived() for arrived in sent) or sent.append(self.send_marker()))
+
+    def catch_up(self, rank=0):
+        """Waits until the node has applied all events of earlier requests. They arrive before those of a marker."""
+        until("the node has the engine's last event", self.send_marker(rank))
+
+    def predict(self, path, body, rank=0):
+        """Returns the match of a request, by the token ids that the engine computes for it."""
+        identity = {"cache_salt": body.get("cache_salt"), "lora_name": ADAPTER if body["model"] == ADAPTER else None}
+        return self.match(self.engine.token_ids(path, body), rank, **identity)["matched_tokens"]
+
+    def check(self, path, body, rank=0):
+        """Predicts a request's hit, and then sends the request."""
+        self.catch_up(rank)
+        predicted, length = self.predict(path, body, rank), len(self.engine.token_ids(path, body))
+        response = self.send(path, body, rank)
+        return Outcome(usable(predicted, length), usable(cached_tokens(response), length), response)
+
+
+def usable(matched_tokens, prompt_tokens):
+    """An engine always computes the last token, so a hit ends with the block before it."""
+    return min(matched_tokens, (prompt_tokens - 1) // BLOCK_SIZE * BLOCK_SIZE)
+
+
+def cached_tokens(response):
+    """Returns the hit in the text of a whole or streamed response of any API."""
+    numbers = re.findall(r'"(?:cached_tokens|cache_read_input_tokens)": ?(\d+)', response)
+    return max(map(int, numbers), default=0)
+
+
+class LossyRelay:
+    """Forwards an engine's event batches to a port of its own, except while `drops` is true."""
+
+    def __init__(self, engine):
+        self.port, self.drops, self.last_seq = next(ports), False, -1
+        self.context = zmq.Context()
+        threading.Thread(target=self.forward, args=[engine.event_port], daemon=True).start()
+
+    def forward(self, engine_port):
+        with self.context.socket(zmq.SUB) as source, self.context.socket(zmq.PUB) as sink:
+            source.subscribe(b"")
+            source.connect(f"tcp://127.0.0.1:{engine_port}")
+            sink.linger = 0
+            sink.bind(f"tcp://127.0.0.1:{self.port}")
+            try:
+                while True:
+                    _topic, seq, _payload = batch = source.recv_multipart()
+                    if not self.drops:
+                        sink.send_multipart(batch)
+                    self.last_seq = int.from_bytes(seq)
+            except zmq.ContextTerminated:
+                pass
+
+    def close(self):
+        self.context.term()

@@ -1,0 +1,31 @@
+"""Tells vLLM to use `NoModelWorker`."""
+
+from vllm.platforms.interface import Platform, PlatformEnum
+
+
+class NoModelPlatform(Platform):
+    _enum = PlatformEnum.OOT
+    device_name = "cpu"
+    device_type = "cpu"
+    dist_backend = "gloo"
+    device_control_env_var = "NO_MODEL_VISIBLE_DEVICES"
+
+    @classmethod
+    def check_and_update_config(cls, config):
+        config.parallel_config.worker_cls = "no_model.worker.NoModelWorker"
+
+    @classmethod
+    def get_device_name(cls, device_id=0):
+        return "cpu"
+
+    @classmethod
+    def import_kernels(cls):
+        pass
+
+    @classmethod
+    def is_pin_memory_available(cls):
+        return False
+
+    @classmethod
+    def support_hybrid_kv_cache(cls):
+        return True
