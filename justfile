@@ -22,14 +22,13 @@ test *filter:
 demo *args:
     cargo run --bin kvindex -- demo {{ args }}
 
-# Render the chart's golden files and the plain manifests anew, and check all of deploy/ but the dashboard.
+# Render the chart's golden files and the plain manifests anew.
 render:
-    .ci/deploy-checks --write
+    testing/e2e/run test_chart.py --write
 
-# Go through a deployment as a new user would: chart, compose file, three nodes, discovery, an answer.
+# Run nodes with the settings in deploy/: discovery, an answer, TLS on every port.
 try:
-    deploy/try.sh
-    deploy/try-tls.sh
+    testing/e2e/run test_deploy_settings.py test_deploy_tls.py
 
 # Break things under a cluster of three real processes and print what clients noticed; as root, partitions and full disks too.
 faults *args:

@@ -1,4 +1,5 @@
-# Rendered from the chart's defaults by .ci/deploy-checks --write. Set the image, then: kubectl apply -f deploy/manifests/kvindex.yaml
+# Rendered from the chart's defaults by testing/e2e/run test_chart.py --write.
+# Set the image, then: kubectl apply -f deploy/manifests/kvindex.yaml
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -90,7 +91,6 @@ metadata:
     app.kubernetes.io/name: kvindex
     app.kubernetes.io/instance: kvindex
 automountServiceAccountToken: false
-
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -136,7 +136,6 @@ rules:
   - apiGroups: ["discovery.k8s.io"]
     resources: ["endpointslices"]
     verbs: ["get", "list", "watch"]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -177,7 +176,6 @@ spec:
     - name: http
       port: 9590
       targetPort: http
-
 ---
 # Gives each node a stable name and resolves to all nodes. It must include pods that are not ready, because nodes become
 # ready only after they have found each other.

@@ -54,7 +54,6 @@ metadata:
     app.kubernetes.io/name: kvindex
     app.kubernetes.io/instance: kvindex
 automountServiceAccountToken: false
-
 ---
 # Source: kvindex/templates/config.yaml
 apiVersion: v1
@@ -102,7 +101,6 @@ rules:
   - apiGroups: ["discovery.k8s.io"]
     resources: ["endpointslices"]
     verbs: ["get", "list", "watch"]
-
 ---
 # Source: kvindex/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -149,7 +147,6 @@ spec:
     - name: http
       port: 9590
       targetPort: http
-
 ---
 # Source: kvindex/templates/services.yaml
 # Gives each node a stable name and resolves to all nodes. It must include pods that are not ready, because nodes become

@@ -94,7 +94,6 @@ metadata:
     app.kubernetes.io/name: kvindex-picker
   name: kvindex-picker
   namespace: ai-inference
-
 ---
 # Source: kvindex/templates/rbac.yaml
 apiVersion: v1
@@ -109,7 +108,6 @@ metadata:
     app.kubernetes.io/name: kvindex
     app.kubernetes.io/instance: kvindex
 automountServiceAccountToken: false
-
 ---
 # Source: kvindex/templates/config.yaml
 apiVersion: v1
@@ -154,7 +152,6 @@ metadata:
 rules:
   - {apiGroups: [""], resources: ["pods"], verbs: ["get", "list", "watch"]}
   - {apiGroups: ["inference.networking.k8s.io"], resources: ["inferencepools"], verbs: ["get", "list", "watch"]}
-
 ---
 # Source: kvindex/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -175,7 +172,6 @@ rules:
   - apiGroups: ["discovery.k8s.io"]
     resources: ["endpointslices"]
     verbs: ["get", "list", "watch"]
-
 ---
 # Source: kvindex/templates/picker.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -189,7 +185,6 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: kvindex-picker}
 subjects:
   - {kind: ServiceAccount, name: kvindex-picker, namespace: ai-inference}
-
 ---
 # Source: kvindex/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -229,7 +224,6 @@ spec:
   ports:
     - {name: grpc-ext-proc, port: 9002, targetPort: ext-proc, appProtocol: http2}
     - {name: http-admin, port: 9003, targetPort: admin}
-
 ---
 # Source: kvindex/templates/services.yaml
 # For routers and other clients.
@@ -254,7 +248,6 @@ spec:
     - name: http
       port: 9590
       targetPort: http
-
 ---
 # Source: kvindex/templates/services.yaml
 # Gives each node a stable name and resolves to all nodes. It must include pods that are not ready, because nodes become
@@ -285,7 +278,6 @@ spec:
     - name: peers
       port: 9591
       targetPort: peers
-
 ---
 # Source: kvindex/templates/services.yaml
 # Resolves to all ready nodes. Pickers connect to each, and fail over without waiting for Kubernetes.
@@ -355,7 +347,6 @@ spec:
           readinessProbe: {grpc: {port: 9003, service: readiness}, periodSeconds: 2}
           resources: {"limits":{"memory":"2Gi"},"requests":{"cpu":"500m","memory":"512Mi"}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
-
 ---
 # Source: kvindex/templates/statefulset.yaml
 apiVersion: apps/v1

@@ -98,7 +98,6 @@ metadata:
     app.kubernetes.io/name: kvindex
     app.kubernetes.io/instance: kvindex
 automountServiceAccountToken: false
-
 ---
 # Source: kvindex/templates/config.yaml
 apiVersion: v1
@@ -194,7 +193,6 @@ rules:
   - apiGroups: ["discovery.k8s.io"]
     resources: ["endpointslices"]
     verbs: ["get", "list", "watch"]
-
 ---
 # Source: kvindex/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -240,7 +238,6 @@ spec:
     - name: http
       port: 9590
       targetPort: http
-
 ---
 # Source: kvindex/templates/services.yaml
 # Gives each node a stable name and resolves to all nodes. It must include pods that are not ready, because nodes become
@@ -271,7 +268,6 @@ spec:
     - name: peers
       port: 9591
       targetPort: peers
-
 ---
 # Source: kvindex/templates/services.yaml
 # The Service that InferNex's router uses.
@@ -484,7 +480,7 @@ metadata:
     app.kubernetes.io/name: kvindex
     app.kubernetes.io/instance: kvindex
 spec:
-  # Alert rules. Each links to its entry in docs/runbook.md. .ci/dashboard-checks tests them, also on live nodes.
+  # Alert rules. Each links to its entry in docs/runbook.md. testing/e2e/test_monitoring.py tests them.
   # The names of Prometheus jobs that scrape nodes must contain kvindex.
   groups:
     - name: kvindex availability
@@ -898,8 +894,6 @@ spec:
             summary: "{{ $value | humanize }} calls per second have no valid token"
             description: "A router uses an old token, or an unauthorized client tries to connect."
             runbook_url: https://runbooks.example/kvindex#kvindexunauthenticatedcalls
-  
-
 ---
 # Source: kvindex/templates/monitoring.yaml
 apiVersion: monitoring.coreos.com/v1

@@ -102,7 +102,6 @@ metadata:
     app.kubernetes.io/name: kvindex
     app.kubernetes.io/instance: kvindex
 automountServiceAccountToken: false
-
 ---
 # Source: kvindex/templates/config.yaml
 apiVersion: v1
@@ -168,7 +167,6 @@ rules:
   - apiGroups: ["discovery.k8s.io"]
     resources: ["endpointslices"]
     verbs: ["get", "list", "watch"]
-
 ---
 # Source: kvindex/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -215,7 +213,6 @@ spec:
     - name: http
       port: 9590
       targetPort: http
-
 ---
 # Source: kvindex/templates/services.yaml
 # Gives each node a stable name and resolves to all nodes. It must include pods that are not ready, because nodes become
@@ -474,7 +471,6 @@ spec:
     group: cert-manager.io
     kind: Issuer
     name: kvindex-ca
-
 ---
 # Source: kvindex/templates/certificates.yaml
 # Peers connect to addresses and check the first name, which all certificates contain.

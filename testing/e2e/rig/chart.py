@@ -1,5 +1,6 @@
 """Renders the Helm chart."""
 
+import functools
 import json
 
 import yaml
@@ -21,3 +22,21 @@ def template(*arguments, values=None, version="1.33", check=True):
 def objects(text):
     """Returns the objects of a rendered chart by kind and name."""
     return {(item["kind"], item["metadata"]["name"]): item for item in yaml.safe_load_all(text) if item}
+
+
+@functools.cache
+def examples():
+    """Returns the helm arguments of the default values and of each file values-NAME.yaml, by name."""
+    files = sorted(CHART.glob("values-*.yaml"))
+    return {"default": []} | {file.stem.removeprefix("values-"): ["--values", file] for file in files}
+
+
+@functools.cache
+def rendered(example):
+    """Returns the text that the chart renders for one of the `examples`."""
+    return template(*examples()[example]).stdout
+
+
+def node_config(example):
+    """Returns the nodes' configuration file in one of the `examples`."""
+    return objects(rendered(example))["ConfigMap", "kvindex"]["data"]["kvindex.toml"]

@@ -109,6 +109,7 @@ MOONCAKE = Tool(
     wheels=("mooncake-transfer-engine-non-cuda==0.3.13.post1",),
 )
 PROMETHEUS = Tool("prometheus", debian=("prometheus",))
+SYSTEMD = Tool("systemd", debian=("systemd", "libsystemd-shared"))
 # What pip needs to build and install the Python client without a network.
 WHEELHOUSE = Tool("wheelhouse", download=("-m", "pip", "download", "grpcio", "protobuf", "setuptools"))
 

@@ -1,4 +1,4 @@
-# Alert rules. Each links to its entry in docs/runbook.md. .ci/dashboard-checks tests them, also on live nodes.
+# Alert rules. Each links to its entry in docs/runbook.md. testing/e2e/test_monitoring.py tests them.
 # The names of Prometheus jobs that scrape nodes must contain kvindex.
 groups:
   - name: kvindex availability

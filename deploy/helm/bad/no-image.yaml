@@ -1,3 +1,0 @@
-# refused with: image.repository is required
-image:
-  repository: ""

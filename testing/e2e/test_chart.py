@@ -1,0 +1,142 @@
+"""The objects that the Helm chart renders. With `--write`, the golden files and the plain manifests are written."""
+
+import functools
+import json
+import re
+import textwrap
+
+import kubernetes_validate
+import pytest
+
+from rig import ROOT, chart, processes, tools
+
+pytestmark = pytest.mark.needs(tools.HELM)
+each_example = pytest.mark.parametrize("example", chart.examples())
+
+GOLDEN = ROOT / "deploy/helm/golden"
+WRITE = "testing/e2e/run test_chart.py --write"
+# The oldest Kubernetes that the chart supports, and the newest one with available schemas.
+OLDEST, NEWEST = "1.33", "1.37"
+# Kinds of other projects, for which there is no schema.
+FOREIGN_KINDS = {"ServiceMonitor", "PrometheusRule", "Certificate", "InferencePool", "HTTPRoute"}
+
+
+@functools.cache
+def objects(example):
+    return chart.objects(chart.rendered(example))
+
+
+def of_kind(example, *kinds):
+    return [item for item in objects(example).values() if item["kind"] in kinds]
+
+
+def compare(path, text, write):
+    if write:
+        path.write_text(text)
+    assert path.read_text() == text, f"run `{WRITE}` and review the diff"
+
+
+@functools.cache
+def validate(object_as_json):
+    """Validates each object once, because the examples have most objects in common."""
+    for version in OLDEST, NEWEST:
+        assert kubernetes_validate.validate(json.loads(object_as_json), version, strict=True) == version
+
+
+@each_example
+def test_passes_lint(example):
+    values = ["--set", "image.repository=kvindex", *chart.examples()[example]]
+    processes.run(chart.HELM, "lint", "--strict", chart.CHART, *values)
+
+
+@each_example
+def test_is_valid_for_the_oldest_and_the_newest_kubernetes(example):
+    for version in OLDEST, NEWEST:
+        assert chart.template(*chart.examples()[example], version=version).stdout == chart.rendered(example)
+    assert ("StatefulSet", "kvindex") in objects(example)
+    for item in objects(example).values():
+        if item["kind"] not in FOREIGN_KINDS:
+            validate(json.dumps(item))
+
+
+@each_example
+def test_renders_the_golden_file(example, write):
+    dashboard = textwrap.indent((chart.CHART / "files/dashboard.json").read_text(), "    ").rstrip("\n")
+    compare(GOLDEN / f"{example}.yaml", chart.rendered(example).replace(dashboard, "    (dashboard.json)"), write)
+
+
+def test_each_golden_file_has_a_values_file():
+    assert {file.stem for file in GOLDEN.glob("*.yaml")} == set(chart.examples())
+
+
+def test_plain_manifests_are_the_defaults(write):
+    head = f"# Rendered from the chart's defaults by {WRITE}.\n"
+    head += "# Set the image, then: kubectl apply -f deploy/manifests/kvindex.yaml\n"
+    head += f"apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {chart.NAMESPACE}\n"
+    helm_lines = r"(?m)^( *(helm\.sh/chart|app\.kubernetes\.io/managed-by)|# Source):.*\n"
+    compare(ROOT / "deploy/manifests/kvindex.yaml", head + re.sub(helm_lines, "", chart.rendered("default")), write)
+
+
+@pytest.mark.parametrize("file", sorted(ROOT.glob("deploy/helm/bad/*.yaml")), ids=lambda file: file.stem)
+def test_rejects_bad_values_with_the_reason(file):
+    done = chart.template("--values", file, check=False)
+    assert done.returncode != 0
+    assert file.read_text().splitlines()[0].removeprefix("# refused with: ") in done.stderr
+
+
+def test_requires_an_image():
+    done = chart.template("--set", "image.repository=", check=False)
+    assert done.returncode != 0
+    assert "image.repository is required" in done.stderr
+
+
+# The following mistakes are easy to miss in the diff of a golden file.
+
+
+@each_example
+def test_grants_only_the_rights_that_discovery_needs(example):
+    config = chart.node_config(example)
+    assert bool(of_kind(example, "ClusterRole")) == ('namespace = "*"' in config)
+    for role in of_kind(example, "Role", "ClusterRole"):
+        for rule in role["rules"]:
+            assert set(rule["verbs"]) == {"get", "list", "watch"}
+            assert "*" not in rule["resources"] + rule["apiGroups"]
+    pod = objects(example)["StatefulSet", "kvindex"]["spec"]["template"]["spec"]
+    assert pod["automountServiceAccountToken"] == ('source = "kubernetes"' in config)
+
+
+@each_example
+def test_nodes_have_no_privileges_and_time_to_stop(example):
+    pod = objects(example)["StatefulSet", "kvindex"]["spec"]["template"]["spec"]
+    container = pod["containers"][0]
+    assert container["securityContext"] == {
+        "allowPrivilegeEscalation": False,
+        "readOnlyRootFilesystem": True,
+        "privileged": False,
+        "capabilities": {"drop": ["ALL"]},
+    }
+    assert pod["securityContext"]["runAsNonRoot"]
+    assert pod["securityContext"]["seccompProfile"]["type"] == "RuntimeDefault"
+    # A node drains its calls and transfers its shards.
+    assert pod["terminationGracePeriodSeconds"] > container["lifecycle"]["preStop"]["sleep"]["seconds"] + 10
+
+
+@each_example
+def test_only_nodes_reach_the_peer_port(example):
+    for policy in of_kind(example, "NetworkPolicy"):
+        for rule in policy["spec"]["ingress"]:
+            if any(port["port"] == "peers" for port in rule["ports"]):
+                assert rule["from"] == [{"podSelector": policy["spec"]["podSelector"]}]
+
+
+def test_pickers_connect_to_every_ready_node():
+    """A Service with a cluster IP would give each picker one connection."""
+    found = objects("picker")
+    picker = found["Deployment", "kvindex-picker"]["spec"]["template"]["spec"]["containers"][0]
+    name, port = re.search(r"--server=https?://([\w-]+)\S*:(\d+)", " ".join(picker["args"])).groups()
+    service, nodes = found["Service", name]["spec"], found["StatefulSet", "kvindex"]["spec"]
+    assert service.get("clusterIP") == "None"
+    assert not service.get("publishNotReadyAddresses")
+    assert service["selector"] == nodes["selector"]["matchLabels"]
+    # A headless Service does not translate ports.
+    assert {"name": "http", "containerPort": int(port)} in nodes["template"]["spec"]["containers"][0]["ports"]

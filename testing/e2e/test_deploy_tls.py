@@ -1,0 +1,126 @@
+"""Three nodes with the configuration that the chart renders for TLS on every port, client certificates and tokens."""
+
+import http.client
+import json
+import re
+import socket
+import ssl
+import sys
+from pathlib import Path
+
+import pytest
+
+from rig import KVINDEX, chart, processes, tools
+from rig.node import Node
+from rig.processes import ports, until
+
+pytestmark = pytest.mark.needs(tools.HELM)
+
+# Installed with the tests' Python.
+OPENSSL = Path(sys.executable).with_name("openssl")
+PUBLIC_HOST, PEERS_HOST = f"kvindex.{chart.NAMESPACE}.svc", f"kvindex-peers.{chart.NAMESPACE}.svc"
+
+
+def issue(secret, *hosts):
+    """Writes tls.crt, tls.key and ca.crt into a folder, as cert-manager does. Each folder has its own authority."""
+    secret.mkdir(parents=True, exist_ok=True)
+    new = [OPENSSL, *"req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30".split()]
+    if not (secret / "ca.crt").exists():
+        processes.run(*new, "-subj", f"/CN={secret.name}-ca", "-keyout", "ca.key", "-out", "ca.crt", cwd=secret)
+    names = ",".join(f"DNS:{host}" for host in hosts)
+    for extension in f"subjectAltName={names}", "extendedKeyUsage=serverAuth,clientAuth", "basicConstraints=CA:FALSE":
+        new += ["-addext", extension]
+    files = "-CA ca.crt -CAkey ca.key -keyout tls.key -out tls.crt".split()
+    processes.run(*new, "-subj", f"/CN={secret.name}", *files, cwd=secret)
+
+
+class TlsCluster:
+    """The nodes, and the files that Kubernetes would mount. The ports are those of the first node."""
+
+    def __init__(self, folder):
+        self.secrets, self.token = folder / "tls", folder / "token"
+        issue(self.secrets / "public", PUBLIC_HOST, f"*.{PEERS_HOST}")
+        issue(self.secrets / "peer", PEERS_HOST, f"*.{PEERS_HOST}")
+        issue(self.secrets / "clients", "router")
+        flags = "--name admin --rights read,publish,admin,metrics --tenants * --output json".split()
+        made = json.loads(processes.run(KVINDEX, "token", "new", *flags).stdout)
+        self.token.write_text(made["token"])
+        (folder / "access").mkdir()
+        (folder / "access/access.toml").write_text(made["entry"])
+
+        config = re.sub(r"\[discovery\]\n(\w.*\n)*", "", chart.node_config("tls")).replace("/etc/kvindex", str(folder))
+        peers, metrics, nodes = [next(ports) for _ in range(3)], [next(ports) for _ in range(3)], []
+        for peer, metrics_port in zip(peers, metrics, strict=True):
+            flags = ["--cluster-peers", ",".join(f"127.0.0.1:{port}" for port in peers)]
+            flags += ["--cluster-listen", f"127.0.0.1:{peer}", "--metrics-listen", f"127.0.0.1:{metrics_port}"]
+            nodes.append(Node(*flags, "--data-dir", folder / f"data-{peer}", config=config, wait=False))
+        for node, port in zip(nodes, metrics, strict=True):
+            until("the node is ready", lambda port=port: self.probe(port, "/readyz")[0] == 200, process=node.process)
+        self.address, self.peer_port, self.metrics_port = nodes[0].address, peers[0], metrics[0]
+
+    def connect(self, port, host=PUBLIC_HOST, trusted="public", own=None):
+        """Opens a connection that trusts the authority of one secret, and shows the certificate of another."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(self.secrets / trusted / "ca.crt")
+        if own:
+            context.load_cert_chain(self.secrets / own / "tls.crt", self.secrets / own / "tls.key")
+        return context.wrap_socket(socket.create_connection(("127.0.0.1", port), 60), server_hostname=host)
+
+    def probe(self, port, path, headers=None):
+        """Returns the status and the text of a response."""
+        connection = http.client.HTTPConnection(PUBLIC_HOST)
+        with self.connect(port) as connection.sock:
+            connection.request("GET", path, headers=headers or {})
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    def command(self, *words, has_token=True, has_certificate=True):
+        flags = ["--server", f"https://{self.address}", "--server-name", PUBLIC_HOST]
+        flags += ["--ca", self.secrets / "public/ca.crt"]
+        if has_token:
+            flags += ["--token-file", self.token]
+        if has_certificate:
+            flags += ["--client-cert", self.secrets / "clients/tls.crt"]
+            flags += ["--client-key", self.secrets / "clients/tls.key"]
+        return processes.run(KVINDEX, *words, *flags, check=False)
+
+
+@pytest.fixture(scope="module")
+def tls(module_scope):
+    return TlsCluster(module_scope.folder)
+
+
+def test_prometheus_needs_no_client_certificate(tls):
+    status, text = tls.probe(tls.metrics_port, "/metrics", {"authorization": f"Bearer {tls.token.read_text()}"})
+    assert status == 200
+    assert "\nkvindex_tls_certificate_expiry_seconds" in text
+
+
+def test_clients_need_tls_a_certificate_and_a_token(tls):
+    assert tls.command("register", "w1", "--model", "m").returncode == 0
+    assert "w1" in tls.command("workers").stdout
+    assert tls.command("workers", has_token=False).returncode != 0
+    assert tls.command("workers", has_certificate=False).returncode != 0
+    plain = ["--server", f"http://{tls.address}", "--token-file", tls.token]
+    assert processes.run(KVINDEX, "workers", *plain, check=False).returncode != 0
+
+
+def test_peer_port_rejects_the_certificate_of_a_client(tls):
+    def first_byte(secret):
+        """A node that accepts the certificate sends its HTTP/2 settings."""
+        with tls.connect(tls.peer_port, host=PEERS_HOST, trusted="peer", own=secret) as connection:
+            return connection.recv(1)
+
+    assert first_byte("peer")
+    with pytest.raises((ssl.SSLError, ConnectionError)):
+        first_byte("clients")
+
+
+def test_running_node_loads_a_renewed_certificate(tls):
+    def serial_number():
+        with tls.connect(tls.metrics_port) as connection:
+            return connection.getpeercert()["serialNumber"]
+
+    before = serial_number()
+    issue(tls.secrets / "public", PUBLIC_HOST, f"*.{PEERS_HOST}")
+    until("the node shows the new certificate", lambda: serial_number() != before)
