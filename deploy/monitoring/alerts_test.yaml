@@ -41,6 +41,8 @@ tests:
               description: 'Routers route without the index until a node is back.'
               runbook_url: 'docs/runbook.md#kvindexalldown'
               summary: 'No node of kvindex-peers can be scraped'
+      - {eval_time: 20m, alertname: KvindexPickerDown, exp_alerts: []}
+      - {eval_time: 20m, alertname: KvindexAllPickersDown, exp_alerts: []}
   - name: 10 % of the calls fail with internal or unavailable; readyz is not counted
     interval: 1m
     input_series:
@@ -831,6 +833,164 @@ tests:
               description: 'A router uses an old token, or an unauthorized client tries to connect.'
               runbook_url: 'docs/runbook.md#kvindexunauthenticatedcalls'
               summary: '2 calls per second have no valid token'
+  - name: 20 % of the picks are blind for two reasons; images are not counted
+    interval: 1m
+    input_series:
+      - series: 'kvindex_picker_pick_duration_seconds_count{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
+        values: '0+600x40'
+      - series: 'kvindex_picker_blind_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",reason="index_unavailable"}'
+        values: '0+60x40'
+      - series: 'kvindex_picker_blind_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",reason="tokenizer_failed"}'
+        values: '0+60x40'
+      - series: 'kvindex_picker_blind_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",reason="multimodal"}'
+        values: '0+300x40'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: KvindexPicksBlind
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-picker'
+              namespace: 'ai-inference'
+              severity: 'warning'
+            exp_annotations:
+              description: 'The pickers lack token ids or matches, so requests miss cached prefixes.'
+              runbook_url: 'docs/runbook.md#kvindexpicksblind'
+              summary: '20% of the picks are blind'
+  - name: the gateway ignores half of the picks
+    interval: 1m
+    input_series:
+      - series: 'kvindex_picker_served_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",by="pick"}'
+        values: '0+300x40'
+      - series: 'kvindex_picker_served_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",by="other"}'
+        values: '0+300x40'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: KvindexPicksIgnored
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-picker'
+              namespace: 'ai-inference'
+              severity: 'warning'
+            exp_annotations:
+              description: 'Other endpoints than the picked ones serve these requests.'
+              runbook_url: 'docs/runbook.md#kvindexpicksignored'
+              summary: 'The gateway ignores 50% of the picks'
+  - name: a picker refuses every request, and has never picked
+    interval: 1m
+    input_series:
+      - series: 'kvindex_picker_pick_duration_seconds_count{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
+        values: '0x40'
+      - series: 'kvindex_picker_refused_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",reason="gateway_mode"}'
+        values: '0+120x40'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: KvindexPickerRefusesRequests
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-picker'
+              namespace: 'ai-inference'
+              reason: 'gateway_mode'
+              severity: 'critical'
+            exp_annotations:
+              description: 'Clients get errors for valid requests.'
+              runbook_url: 'docs/runbook.md#kvindexpickerrefusesrequests'
+              summary: 'Pickers refuse or end 2 requests per second: gateway_mode'
+  - name: a picker loses its endpoints
+    interval: 1m
+    input_series:
+      - series: 'kvindex_picker_endpoints{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
+        values: '2x5 0x30'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: KvindexPickerWithoutEndpoints
+        exp_alerts:
+          - exp_labels:
+              instance: '10.0.1.1:9003'
+              job: 'kvindex-picker'
+              namespace: 'ai-inference'
+              severity: 'critical'
+            exp_annotations:
+              description: 'It answers all requests with 503.'
+              runbook_url: 'docs/runbook.md#kvindexpickerwithoutendpoints'
+              summary: 'The picker 10.0.1.1:9003 has no ready endpoint'
+  - name: one picker fails, then the other; pickers are not nodes
+    interval: 1m
+    input_series:
+      - series: 'up{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
+        values: '1x5 0x40'
+      - series: 'up{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.2:9003"}'
+        values: '1x20 0x25'
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: KvindexPickerDown
+        exp_alerts:
+          - exp_labels:
+              instance: '10.0.1.1:9003'
+              job: 'kvindex-picker'
+              namespace: 'ai-inference'
+              severity: 'warning'
+            exp_annotations:
+              description: 'Gateways use the other pickers.'
+              runbook_url: 'docs/runbook.md#kvindexpickerdown'
+              summary: 'The picker 10.0.1.1:9003 cannot be scraped'
+      - {eval_time: 15m, alertname: KvindexAllPickersDown, exp_alerts: []}
+      - eval_time: 30m
+        alertname: KvindexAllPickersDown
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-picker'
+              namespace: 'ai-inference'
+              severity: 'critical'
+            exp_annotations:
+              description: 'With FailClose all requests fail. With FailOpen the gateway routes without the index.'
+              runbook_url: 'docs/runbook.md#kvindexallpickersdown'
+              summary: 'No picker of kvindex-picker can be scraped'
+      - {eval_time: 30m, alertname: KvindexNodeDown, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexAllDown, exp_alerts: []}
+  - name: the last picker is deleted
+    interval: 1m
+    input_series:
+      - series: 'up{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
+        values: '1x5 stale'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: KvindexAllPickersDown
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-picker'
+              namespace: 'ai-inference'
+              severity: 'critical'
+            exp_annotations:
+              description: 'With FailClose all requests fail. With FailOpen the gateway routes without the index.'
+              runbook_url: 'docs/runbook.md#kvindexallpickersdown'
+              summary: 'No picker of kvindex-picker can be scraped'
+      - {eval_time: 70m, alertname: KvindexAllPickersDown, exp_alerts: []}
+  - name: a healthy picker, with invalid requests and a few blind, ignored and ended ones
+    interval: 1m
+    input_series:
+      - series: 'up{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
+        values: '1x40'
+      - series: 'kvindex_picker_endpoints{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
+        values: '2x40'
+      - series: 'kvindex_picker_pick_duration_seconds_count{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
+        values: '0+600x40'
+      - series: 'kvindex_picker_blind_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",reason="not_indexed"}'
+        values: '0+30x40'
+      - series: 'kvindex_picker_served_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",by="pick"}'
+        values: '0+594x40'
+      - series: 'kvindex_picker_served_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",by="other"}'
+        values: '0+6x40'
+      - series: 'kvindex_picker_refused_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",reason="invalid_body"}'
+        values: '0+600x40'
+      - series: 'kvindex_picker_refused_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",reason="memory_full"}'
+        values: '0+3x40'
+    alert_rule_test:
+      - {eval_time: 30m, alertname: KvindexPicksBlind, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexPicksIgnored, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexPickerRefusesRequests, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexPickerWithoutEndpoints, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexPickerDown, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexAllPickersDown, exp_alerts: []}
   - name: a healthy cluster
     interval: 1m
     input_series:

@@ -140,3 +140,70 @@ def test_pickers_connect_to_every_ready_node():
     assert service["selector"] == nodes["selector"]["matchLabels"]
     # A headless Service does not translate ports.
     assert {"name": "http", "containerPort": int(port)} in nodes["template"]["spec"]["containers"][0]["ports"]
+
+
+def with_picker(*settings):
+    """Returns the `spec` of each object of the example `picker`, with further values."""
+    flags = [f"--set-json={setting}" for setting in settings]
+    found = chart.objects(chart.template(*chart.examples()["picker"], *flags).stdout)
+    for item in found.values():
+        if item["kind"] not in FOREIGN_KINDS:
+            validate(json.dumps(item))
+    return {key: item.get("spec") for key, item in found.items()}
+
+
+def picker_selector():
+    return objects("picker")["Deployment", "kvindex-picker"]["spec"]["selector"]
+
+
+def peers_by_port(rules):
+    """Returns the peers of a NetworkPolicy's rules. None stands for any port or any peer."""
+    return {port.get("port"): rule.get("from", rule.get("to")) for rule in rules for port in rule["ports"]}
+
+
+def test_pickers_are_evicted_one_at_a_time():
+    budget = with_picker()["PodDisruptionBudget", "kvindex-picker"]
+    assert (budget["selector"], budget["maxUnavailable"]) == (picker_selector(), 1)
+
+
+def test_pickers_avoid_only_the_pickers_of_their_revision():
+    pod = with_picker('podAntiAffinity="hard"')["Deployment", "kvindex-picker"]["template"]["spec"]
+    [machines] = pod["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    [zones] = pod["topologySpreadConstraints"]
+    for term in machines, zones:
+        assert (term["labelSelector"], term["matchLabelKeys"]) == (picker_selector(), ["pod-template-hash"])
+
+
+def test_network_policies_allow_exactly_the_connections_of_a_picker():
+    gateways, prometheus = ([{"podSelector": {"matchLabels": {"app": app}}}] for app in ("gateway", "prometheus"))
+    found = with_picker(f"networkPolicy={json.dumps({'gateways': gateways, 'monitoring': prometheus, 'clients': []})}")
+    pickers, nodes = found["NetworkPolicy", "kvindex-picker"], found["NetworkPolicy", "kvindex"]
+    assert pickers["podSelector"] == picker_selector()
+    assert peers_by_port(pickers["ingress"]) == {"ext-proc": gateways, "admin": prometheus}
+    index, engines = [{"podSelector": nodes["podSelector"]}], [{"podSelector": {}}]
+    assert peers_by_port(pickers["egress"]) == {53: None, 9590: index, 8000: engines, 443: None, 6443: None}
+    from_pickers = {"from": [{"podSelector": picker_selector()}], "ports": [{"port": "http", "protocol": "TCP"}]}
+    assert from_pickers in nodes["ingress"]
+
+
+def test_pickers_reach_the_engines_of_an_existing_pool_on_any_port():
+    policy = with_picker("picker.inferencePool.selector=null")["NetworkPolicy", "kvindex-picker"]
+    assert peers_by_port(policy["egress"])[None] == [{"podSelector": {}}]
+
+
+@pytest.mark.parametrize("monitor, job", [("kvindex", "kvindex-peers"), ("kvindex-picker", "kvindex-picker")])
+def test_each_service_monitor_selects_one_service_and_a_port_of_it(monitor, job):
+    spec = with_picker("monitoring.serviceMonitor.enabled=true")["ServiceMonitor", monitor]
+    wanted = spec["selector"]["matchLabels"].items()
+    [service] = [item for item in of_kind("picker", "Service") if wanted <= item["metadata"]["labels"].items()]
+    assert service["metadata"]["name"] == job
+    assert spec["endpoints"][0]["port"] in [port["name"] for port in service["spec"]["ports"]]
+
+
+def test_switches_of_the_nodes_apply_to_the_pickers():
+    switches = ["networkPolicy.enabled=false", "podDisruptionBudget.enabled=false"]
+    found = with_picker(*switches, "topologySpread=false", 'podAntiAffinity="none"')
+    assert not {kind for kind, _ in found} & {"NetworkPolicy", "PodDisruptionBudget", "ServiceMonitor"}
+    assert not {"affinity", "topologySpreadConstraints"} & set(
+        found["Deployment", "kvindex-picker"]["template"]["spec"]
+    )

@@ -289,8 +289,8 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
-              app.kubernetes.io/name: kvindex
               app.kubernetes.io/instance: kvindex
+              app.kubernetes.io/name: kvindex
       containers:
         - name: kvindex
           image: "registry.example/kvindex:0.1.0"

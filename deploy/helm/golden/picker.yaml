@@ -62,6 +62,49 @@ spec:
         - {port: 443, protocol: TCP}
         - {port: 6443, protocol: TCP}
 ---
+# Source: kvindex/templates/networkpolicy.yaml
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: kvindex-picker
+  namespace: ai-inference
+  labels:
+    app.kubernetes.io/name: kvindex-picker
+    app.kubernetes.io/instance: kvindex
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: kvindex-picker
+      app.kubernetes.io/instance: kvindex
+  policyTypes: ["Ingress", "Egress"]
+  ingress:
+    - from:
+        - podSelector: {}
+      ports:
+        - {port: ext-proc, protocol: TCP}
+  egress:
+    # DNS at any address, because node-local DNS caches are not pods.
+    - ports:
+        - {port: 53, protocol: UDP}
+        - {port: 53, protocol: TCP}
+    # The index. Pickers connect to the pods, so this is not service.port.
+    - to:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/instance: kvindex
+              app.kubernetes.io/name: kvindex
+      ports:
+        - {port: 9590, protocol: TCP}
+    # Engines: tokenizer and metrics. The chart knows their ports only if it creates the pool.
+    - to:
+        - podSelector: {}
+      ports:
+        - {port: 8000, protocol: TCP}
+    # The API server, which no pod selector matches.
+    - ports:
+        - {port: 443, protocol: TCP}
+        - {port: 6443, protocol: TCP}
+---
 # Source: kvindex/templates/poddisruptionbudget.yaml
 # Only one pod at a time, because two of three nodes are needed to commit changes.
 apiVersion: policy/v1
@@ -82,6 +125,24 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: kvindex
+      app.kubernetes.io/instance: kvindex
+---
+# Source: kvindex/templates/poddisruptionbudget.yaml
+# Only one picker at a time, because a gateway cannot route without one.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: kvindex-picker
+  namespace: ai-inference
+  labels:
+    app.kubernetes.io/name: kvindex-picker
+    app.kubernetes.io/instance: kvindex
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: kvindex-picker
       app.kubernetes.io/instance: kvindex
 
 ---
@@ -328,6 +389,28 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 600
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/instance: kvindex
+                  app.kubernetes.io/name: kvindex-picker
+              matchLabelKeys:
+              - pod-template-hash
+              topologyKey: kubernetes.io/hostname
+            weight: 100
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/instance: kvindex
+              app.kubernetes.io/name: kvindex-picker
+          matchLabelKeys:
+          - pod-template-hash
       containers:
         - name: picker
           image: "registry.example/kvindex:0.1.0"
@@ -415,8 +498,8 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
-              app.kubernetes.io/name: kvindex
               app.kubernetes.io/instance: kvindex
+              app.kubernetes.io/name: kvindex
       containers:
         - name: kvindex
           image: "registry.example/kvindex:0.1.0"

@@ -117,7 +117,10 @@ networkPolicy:
   # Allowed clients: a list of NetworkPolicyPeer. Default: every pod of the namespace.
   clients:
     - podSelector: {}
-  # Additional peers that may scrape /metrics.
+  # The gateways' pods, which may call the pickers. Default: every pod of the namespace.
+  gateways:
+    - podSelector: {}
+  # Additional peers that may scrape /metrics. Only these can reach the pickers' admin port.
   monitoring: []
   # Publishing and replay ports of engines. Data-parallel rank n uses the first port plus n.
   enginePorts:
@@ -159,8 +162,9 @@ resources:
   limits:
     memory: 4Gi
 
-podAntiAffinity: soft       # soft, hard or none: run the nodes on different machines
-topologySpread: true        # spread the nodes over zones, if there are several
+# These six values apply to nodes and to pickers.
+podAntiAffinity: soft       # soft, hard or none: run the replicas on different machines
+topologySpread: true        # spread the replicas over zones, if there are several
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []

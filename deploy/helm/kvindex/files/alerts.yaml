@@ -1,10 +1,10 @@
 # Alert rules. Each links to its entry in docs/runbook.md. testing/e2e/test_monitoring.py tests them.
-# The names of Prometheus jobs that scrape nodes must contain kvindex.
+# The names of Prometheus jobs must contain kvindex. Those of pickers, and no others, must end in -picker.
 groups:
   - name: kvindex availability
     rules:
       - alert: KvindexNodeDown
-        expr: 'up{job=~".*kvindex.*"} == 0'
+        expr: 'up{job=~".*kvindex.*", job!~".*-picker"} == 0'
         for: 1m
         labels:
           severity: critical
@@ -13,7 +13,7 @@ groups:
           description: "A cluster of three nodes tolerates the loss of one. After the loss of two, no change can be committed."
           runbook_url: docs/runbook.md#kvindexnodedown
       - alert: KvindexAllDown
-        expr: 'sum by (namespace, job) (up{job=~".*kvindex.*"}) == 0'
+        expr: 'sum by (namespace, job) (up{job=~".*kvindex.*", job!~".*-picker"}) == 0'
         for: 1m
         labels:
           severity: critical
@@ -412,3 +412,68 @@ groups:
           summary: "{{ $value | humanize }} calls per second have no valid token"
           description: "A router uses an old token, or an unauthorized client tries to connect."
           runbook_url: docs/runbook.md#kvindexunauthenticatedcalls
+  - name: kvindex picker
+    rules:
+      - alert: KvindexPicksBlind
+        expr: |
+          sum by (namespace, job) (rate(kvindex_picker_blind_total{reason!~"multimodal|too_large|hidden_identity"}[5m]))
+            / sum by (namespace, job) (rate(kvindex_picker_pick_duration_seconds_count[5m])) > 0.1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the picks are blind"
+          description: "The pickers lack token ids or matches, so requests miss cached prefixes."
+          runbook_url: docs/runbook.md#kvindexpicksblind
+      - alert: KvindexPicksIgnored
+        expr: |
+          sum by (namespace, job) (rate(kvindex_picker_served_total{by="other"}[5m]))
+            / sum by (namespace, job) (rate(kvindex_picker_served_total[5m])) > 0.05
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The gateway ignores {{ $value | humanizePercentage }} of the picks"
+          description: "Other endpoints than the picked ones serve these requests."
+          runbook_url: docs/runbook.md#kvindexpicksignored
+      - alert: KvindexPickerRefusesRequests
+        expr: |
+          sum by (namespace, job, reason) (rate(kvindex_picker_refused_total{reason=~"no_endpoints|empty_subset|gateway_mode|gateway_message|memory_full"}[5m]))
+            > on (namespace, job) group_left () 0.01 * sum by (namespace, job) (rate(kvindex_picker_pick_duration_seconds_count[5m]))
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Pickers refuse or end {{ $value | humanize }} requests per second: {{ $labels.reason }}"
+          description: "Clients get errors for valid requests."
+          runbook_url: docs/runbook.md#kvindexpickerrefusesrequests
+      - alert: KvindexPickerWithoutEndpoints
+        expr: 'kvindex_picker_endpoints == 0'
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The picker {{ $labels.instance }} has no ready endpoint"
+          description: "It answers all requests with 503."
+          runbook_url: docs/runbook.md#kvindexpickerwithoutendpoints
+      - alert: KvindexPickerDown
+        expr: 'up{job=~".*kvindex.*-picker"} == 0'
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The picker {{ $labels.instance }} cannot be scraped"
+          description: "Gateways use the other pickers."
+          runbook_url: docs/runbook.md#kvindexpickerdown
+      # Deleted pods have no series, so the rule remembers the job for an hour.
+      - alert: KvindexAllPickersDown
+        expr: |
+          count by (namespace, job) (last_over_time(up{job=~".*kvindex.*-picker"}[1h]))
+            unless sum by (namespace, job) (up{job=~".*kvindex.*-picker"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No picker of {{ $labels.job }} can be scraped"
+          description: "With FailClose all requests fail. With FailOpen the gateway routes without the index."
+          runbook_url: docs/runbook.md#kvindexallpickersdown

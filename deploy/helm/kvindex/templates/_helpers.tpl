@@ -40,6 +40,14 @@ labels:
   {{- include "kvindex.labels" .root | nindent 2 }}
 {{- end -}}
 
+{{/* The same for the pickers' objects. */}}
+{{- define "kvindex.pickerMetadata" -}}
+name: {{ include "kvindex.fullname" . }}-picker
+namespace: {{ .Release.Namespace }}
+labels:
+  {{- include "kvindex.pickerLabels" . | nindent 2 }}
+{{- end -}}
+
 {{- define "kvindex.serviceAccountName" -}}
 {{- if .Values.serviceAccount.create -}}
 {{- default (include "kvindex.fullname" .) .Values.serviceAccount.name -}}

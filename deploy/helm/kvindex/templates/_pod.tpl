@@ -1,4 +1,4 @@
-{{/* Parts of the pod's definition, used by the StatefulSet. */}}
+{{/* Parts of the pods' definitions. */}}
 
 {{/* The kubelet has no client certificate. If the public port requires one, probes use the metrics port. */}}
 {{- define "kvindex.probe" -}}
@@ -14,49 +14,45 @@ httpGet:
 {{- if and .Values.tls.public.clientCASecretName (eq .Values.tls.public.clientAuth "require") -}}metrics{{ else }}http{{ end -}}
 {{- end -}}
 
+{{/* Where pods run. "siblings" selects the pods that should run apart: labelSelector, and optionally matchLabelKeys. */}}
 {{- define "kvindex.placement" -}}
-{{- with .Values.nodeSelector }}
+{{- $values := .root.Values -}}
+{{- with $values.nodeSelector }}
 nodeSelector:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with .Values.tolerations }}
+{{- with $values.tolerations }}
 tolerations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- $affinity := deepCopy .Values.affinity -}}
-{{- if ne .Values.podAntiAffinity "none" -}}
+{{- $affinity := deepCopy $values.affinity -}}
+{{- if ne $values.podAntiAffinity "none" -}}
   {{- $affinity = mergeOverwrite (include "kvindex.antiAffinity" . | fromYaml) $affinity -}}
 {{- end }}
 {{- with $affinity }}
 affinity:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- if .Values.topologySpread }}
+{{- if $values.topologySpread }}
 topologySpreadConstraints:
   - maxSkew: 1
     topologyKey: topology.kubernetes.io/zone
     whenUnsatisfiable: ScheduleAnyway
-    labelSelector:
-      matchLabels:
-        {{- include "kvindex.selectorLabels" . | nindent 8 }}
+    {{- toYaml .siblings | nindent 4 }}
 {{- end }}
 {{- end -}}
 
 {{- define "kvindex.antiAffinity" -}}
 podAntiAffinity:
-  {{- if eq .Values.podAntiAffinity "hard" }}
+  {{- if eq .root.Values.podAntiAffinity "hard" }}
   requiredDuringSchedulingIgnoredDuringExecution:
     - topologyKey: kubernetes.io/hostname
-      labelSelector:
-        matchLabels:
-          {{- include "kvindex.selectorLabels" . | nindent 10 }}
+      {{- toYaml .siblings | nindent 6 }}
   {{- else }}
   preferredDuringSchedulingIgnoredDuringExecution:
     - weight: 100
       podAffinityTerm:
         topologyKey: kubernetes.io/hostname
-        labelSelector:
-          matchLabels:
-            {{- include "kvindex.selectorLabels" . | nindent 12 }}
+        {{- toYaml .siblings | nindent 8 }}
   {{- end }}
 {{- end -}}

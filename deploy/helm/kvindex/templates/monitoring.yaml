@@ -33,6 +33,27 @@ spec:
         credentials:
           {{- toYaml . | nindent 10 }}
       {{- end }}
+{{- if .Values.picker.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  {{- include "kvindex.pickerMetadata" . | nindent 2 }}
+    {{- with $monitor.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  # The job gets the Service's name. Alerts tell pickers from nodes by its suffix.
+  selector:
+    matchLabels:
+      {{- include "kvindex.pickerLabels" . | nindent 6 }}
+  namespaceSelector:
+    matchNames: [{{ .Release.Namespace | quote }}]
+  endpoints:
+    - port: http-admin
+      path: /metrics
+      interval: {{ $monitor.interval }}
+{{- end }}
 {{- end }}
 {{- if .Values.monitoring.prometheusRule.enabled }}
 ---

@@ -40,10 +40,7 @@ spec:
     {{- toYaml . | nindent 4 }}
     {{- end }}
   egress:
-    # DNS at any address, because node-local DNS caches are not pods.
-    - ports:
-        - {port: 53, protocol: UDP}
-        - {port: 53, protocol: TCP}
+    {{- include "kvindex.dnsEgress" . | nindent 4 }}
     {{- if .Values.cluster.enabled }}
     - to:
         {{- toYaml (list $own) | nindent 8 }}
@@ -60,17 +57,7 @@ spec:
         - {port: {{ .from }}, endPort: {{ .to }}, protocol: TCP}
         {{- end }}
     {{- if include "kvindex.discovers" . }}
-    # The API server, which no pod selector matches.
-    - ports:
-        {{- range $policy.apiServer.ports }}
-        - {port: {{ . }}, protocol: TCP}
-        {{- end }}
-      {{- with $policy.apiServer.cidrs }}
-      to:
-        {{- range . }}
-        - ipBlock: {cidr: {{ . | quote }}}
-        {{- end }}
-      {{- end }}
+    {{- include "kvindex.apiServerEgress" . | nindent 4 }}
     {{- end }}
     {{- with dig "trace" "endpoint" "" .Values.config }}
     # Traces.
@@ -80,7 +67,72 @@ spec:
     {{- with $policy.extraEgress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
+{{- if .Values.picker.enabled }}
+{{- $pool := .Values.picker.inferencePool }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "kvindex.pickerMetadata" . | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "kvindex.pickerLabels" . | nindent 6 }}
+  policyTypes: ["Ingress", "Egress"]
+  ingress:
+    - from:
+        {{- required "networkPolicy.gateways must list the pods that may call the pickers" $policy.gateways | toYaml | nindent 8 }}
+      ports:
+        - {port: ext-proc, protocol: TCP}
+    {{- with $policy.monitoring }}
+    - from:
+        {{- toYaml . | nindent 8 }}
+      ports:
+        - {port: admin, protocol: TCP}
+    {{- end }}
+  egress:
+    {{- include "kvindex.dnsEgress" . | nindent 4 }}
+    # The index. Pickers connect to the pods, so this is not service.port.
+    - to:
+        {{- toYaml (list $own) | nindent 8 }}
+      ports:
+        - {port: 9590, protocol: TCP}
+    # Engines: tokenizer and metrics. The chart knows their ports only if it creates the pool.
+    - to:
+        - podSelector: {}
+        {{- range $policy.engineCIDRs }}
+        - ipBlock: {cidr: {{ . | quote }}}
+        {{- end }}
+      ports:
+        {{- if $pool.selector }}
+        {{- range $pool.targetPorts }}
+        - {port: {{ . }}, protocol: TCP}
+        {{- end }}
+        {{- else }}
+        - {protocol: TCP}
+        {{- end }}
+    {{- include "kvindex.apiServerEgress" . | nindent 4 }}
 {{- end }}
+{{- end }}
+{{- define "kvindex.dnsEgress" -}}
+# DNS at any address, because node-local DNS caches are not pods.
+- ports:
+    - {port: 53, protocol: UDP}
+    - {port: 53, protocol: TCP}
+{{- end -}}
+{{- define "kvindex.apiServerEgress" -}}
+# The API server, which no pod selector matches.
+- ports:
+    {{- range .Values.networkPolicy.apiServer.ports }}
+    - {port: {{ . }}, protocol: TCP}
+    {{- end }}
+  {{- with .Values.networkPolicy.apiServer.cidrs }}
+  to:
+    {{- range . }}
+    - ipBlock: {cidr: {{ . | quote }}}
+    {{- end }}
+  {{- end }}
+{{- end -}}
 {{- define "kvindex.enginePeers" -}}
 {{- $watched := default .Release.Namespace (dig "discovery" "namespace" "" .Values.config) -}}
 {{- if eq $watched "*" -}}

@@ -2,9 +2,9 @@
 {{- $picker := .Values.picker }}
 {{- $pool := $picker.inferencePool }}
 {{- $_ := required "picker.inferencePool.name is required: the InferencePool that this picker serves" $pool.name }}
-{{- $name := printf "%s-picker" (include "kvindex.fullname" .) }}
-{{- $labels := include "kvindex.pickerLabels" . | fromYaml }}
-{{- $metadata := dict "name" $name "namespace" .Release.Namespace "labels" $labels }}
+{{- $metadata := include "kvindex.pickerMetadata" . | fromYaml }}
+{{- $name := $metadata.name }}
+{{- $labels := $metadata.labels }}
 {{- $tls := include "kvindex.publicSecret" . }}
 {{- if and .Values.access.secretName (not $picker.tokenSecretName) }}
   {{- fail "access.secretName needs picker.tokenSecretName: a Secret whose key `token` has the right `read`" }}
@@ -64,11 +64,14 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ $picker.drainSeconds }}
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
-      {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
+      {{- range $key := list "imagePullSecrets" "priorityClassName" }}
       {{- with get $.Values $key }}
       {{ $key }}: {{ toJson . }}
       {{- end }}
       {{- end }}
+      {{- /* Only pods of one revision count. Otherwise an update would need a spare machine. */}}
+      {{- $siblings := dict "labelSelector" (dict "matchLabels" $labels) "matchLabelKeys" (list "pod-template-hash") }}
+      {{- include "kvindex.placement" (dict "root" . "siblings" $siblings) | trim | nindent 6 }}
       containers:
         - name: picker
           image: {{ include "kvindex.image" . | quote }}

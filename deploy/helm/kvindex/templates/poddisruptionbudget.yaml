@@ -12,3 +12,17 @@ spec:
     matchLabels:
       {{- include "kvindex.selectorLabels" . | nindent 6 }}
 {{- end }}
+{{- if and .Values.podDisruptionBudget.enabled .Values.picker.enabled (gt (int .Values.picker.replicaCount) 1) }}
+---
+# Only one picker at a time, because a gateway cannot route without one.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "kvindex.pickerMetadata" . | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      {{- include "kvindex.pickerLabels" . | nindent 6 }}
+{{- end }}

@@ -54,7 +54,8 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
-      {{- include "kvindex.placement" . | nindent 6 }}
+      {{- $siblings := dict "labelSelector" (dict "matchLabels" (include "kvindex.selectorLabels" . | fromYaml)) }}
+      {{- include "kvindex.placement" (dict "root" . "siblings" $siblings) | nindent 6 }}
       containers:
         - name: kvindex
           image: {{ include "kvindex.image" . | quote }}
