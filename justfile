@@ -8,6 +8,10 @@ default:
 verify:
     bash .ci/run
 
+# The second tier of tests, which takes hours; `just nightly sim fuzz` runs only these parts.
+nightly *parts:
+    bash .ci/nightly {{ parts }}
+
 # Format all code.
 fmt:
     cargo fmt --all
@@ -29,14 +33,6 @@ render:
 # Run nodes with the settings in deploy/: discovery, an answer, TLS on every port.
 try:
     testing/e2e/run test_deploy_settings.py test_deploy_tls.py
-
-# Break things under a cluster of three real processes and print what clients noticed; as root, partitions and full disks too.
-faults *args:
-    cargo run --release -p kvindex-faults -- {{ args }}
-
-# Nodes, clients and engines on networks of every kind (root and `ip`)
-networks *args:
-    cargo run -p kvindex-faults --bin kvindex-networks -- {{ args }}
 
 # Compares the index with others and three nodes with one, and measures the ingest of recorded engines; needs an idle machine; writes docs/benchmarks/.
 bench *args:
@@ -63,54 +59,3 @@ bench-instructions *args:
 sanitize:
     RUSTFLAGS=-Zsanitizer=address cargo +nightly test -p kvindex-core --target-dir target/sanitize --target "$(rustc -vV | sed -n 's/^host: //p')" --lib index::lock
     RUSTFLAGS=-Zsanitizer=address cargo +nightly test -p kvindex-core --target-dir target/sanitize --target "$(rustc -vV | sed -n 's/^host: //p')" --test it beside_a_writer
-
-# The log store's crash rounds: 20 each of killed processes, losses of power and torn writes. Needs a C compiler.
-crash-rounds:
-    cargo test -p kvindex-core --features replication --test log_store -- --ignored --exact --nocapture crash::twenty_rounds_lose_nothing
-
-# Live through simulated clusters under every fault, seed by seed; `just sim --seed 7` replays one with its trace.
-sim *args="--seeds 1000":
-    cargo sim {{ args }}
-
-# Feed random bytes to everything that takes bytes from outside. Needs a nightly toolchain and `cargo install cargo-fuzz`.
-fuzz seconds="60":
-    for target in decode entry http dialect grpc config snapshot; do CXXFLAGS= cargo +nightly fuzz run --fuzz-dir testing/fuzz $target -- -max_total_time={{ seconds }} || exit 1; done
-
-# The same with so many inputs for each, 10 million unless told otherwise; without nightly by `just inputs`.
-fuzz-all count="10000000":
-    #!/usr/bin/env bash
-    set -euo pipefail
-    if rustup toolchain list | grep -q nightly && cargo fuzz --version >/dev/null 2>&1; then
-        for target in decode entry http dialect grpc config snapshot; do
-            CXXFLAGS= cargo +nightly fuzz run --fuzz-dir testing/fuzz "$target" -- -runs={{ count }}
-        done
-    else
-        echo "no nightly toolchain or no cargo-fuzz: random changes of inputs that are in order instead"
-        just inputs {{ count }}
-    fi
-
-# So many random changes of inputs that are in order through the entry points of the fuzz targets, on any toolchain, optimised.
-inputs count="10000000":
-    KVINDEX_INPUTS={{ count }} cargo test --release --workspace --test inputs -- --nocapture
-
-# The index against the naive model on so many random histories, optimised; `just test` runs 10,000.
-histories count="1000000":
-    KVINDEX_HISTORIES={{ count }} cargo test --release -p kvindex-core --test it against_naive
-
-# Three real nodes at full ingest, fleets that come and go, a tenant under a memory cap: is memory flat, are answers right?
-soak-cluster minutes="30" *flags:
-    cargo run --release -p kvindex-faults -- --loopback --soak --minutes {{ minutes }} {{ flags }}
-
-# The randomised tests, again and again with new seeds, until one fails or the minutes are over.
-soak minutes="30":
-    #!/usr/bin/env bash
-    set -euo pipefail
-    end=$((SECONDS + {{ minutes }} * 60))
-    round=0
-    while [ "$SECONDS" -lt "$end" ]; do
-        round=$((round + 1))
-        echo "==== round $round, $((end - SECONDS))s left"
-        cargo test -p kvindex-core --test it exactness
-        cargo test -p kvindex-server --lib simulation
-        cargo test -p kvindex-server --test it faults
-    done

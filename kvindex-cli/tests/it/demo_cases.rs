@@ -83,25 +83,39 @@ const OPEN: [(&str, &str, &[&str]); 23] = [
     ("xxhash-cbor", "3876 of 3880 equal, 4 flagged as uncertain", &["hidden_identity, 4 answers"]),
 ];
 
+/// Plays a recording and checks its verdict: all answers are equal, or differ as [`OPEN`] says.
+fn check_verdict(name: &str) {
+    let (code, out) = demo(&case(name));
+    assert_eq!(code, 0, "{name}: {out}");
+    let Some((_, verdict, doubts)) = OPEN.iter().find(|(of, ..)| *of == name) else {
+        assert!(last_line(&out).ends_with(" equal"), "{name}: {out}");
+        return;
+    };
+    assert_eq!(last_line(&out), *verdict, "{name}: {out}");
+    for doubt in *doubts {
+        assert!(out.lines().any(|line| line.trim_start().starts_with(doubt)), "{name}: {out}");
+    }
+}
+
 #[test]
-fn recordings_differ_only_where_events_are_ambiguous() {
+fn each_kind_of_ambiguous_events_is_flagged() {
+    for name in ["dynamo-sglang-v0.5.23", "offload-cpu", "hybrid-dflash-small-v0.35.0"] {
+        check_verdict(name);
+    }
+}
+
+#[test]
+#[ignore = "plays every recording"]
+fn nightly_recordings_differ_only_where_events_are_ambiguous() {
     let files = std::fs::read_dir(case("")).unwrap().map(|file| file.unwrap().file_name());
     let names = files.filter_map(|file| Some(file.to_str()?.strip_suffix(".kvrec.gz")?.to_owned()));
-    let mut open = 0;
-    for name in names {
-        let (code, out) = demo(&case(&name));
-        assert_eq!(code, 0, "{name}: {out}");
-        let Some((_, verdict, doubts)) = OPEN.iter().find(|(of, ..)| *of == name) else {
-            assert!(last_line(&out).ends_with(" equal"), "{name}: {out}");
-            continue;
-        };
-        open += 1;
-        assert_eq!(last_line(&out), *verdict, "{name}: {out}");
-        for doubt in *doubts {
-            assert!(out.lines().any(|line| line.trim_start().starts_with(doubt)), "{name}: {out}");
-        }
+    let names: Vec<String> = names.collect();
+    for (open, ..) in OPEN {
+        assert!(names.iter().any(|name| name == open), "{open} is not a recording");
     }
-    assert_eq!(open, OPEN.len());
+    for name in names {
+        check_verdict(&name);
+    }
 }
 
 /// Returns a copy of a case in which one engine's answer is a block shorter.

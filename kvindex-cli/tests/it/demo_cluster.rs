@@ -6,7 +6,8 @@ use serde_json::Value;
 use crate::node::run;
 
 #[test]
-fn answers_stay_equal_after_the_leader_is_killed() {
+#[ignore = "plays a whole recording on three processes"]
+fn nightly_answers_stay_equal_after_the_leader_is_killed() {
     let (code, out, err) = run(&["demo", "--nodes", "3", "--output", "json"]);
     assert_eq!(code, 0, "{out}\n{err}");
     let lines: Vec<Value> = out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();

@@ -145,16 +145,27 @@ async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_planted_fault_is_named_and_a_sound_fleet_has_no_finding() {
+async fn wrong_template_is_named_and_a_sound_fleet_has_no_finding() {
+    check_findings(&FAULTS[..2]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs twelve fleets"]
+async fn nightly_each_planted_fault_is_named() {
+    check_findings(&FAULTS).await;
+}
+
+/// Runs a fleet for each of `faults`, which must include the wrong template.
+async fn check_findings(faults: &[(&str, &str, &str)]) {
     let node = Node::start(&[]);
     let client =
         Client::connect(ClientConfig::new(&*node.server).routing_timeout(PATIENCE).admin_timeout(PATIENCE))
             .unwrap();
     let mut totals = Vec::new();
-    for (fault, ..) in FAULTS {
+    for (fault, ..) in faults {
         totals.push(run_fleet(&client, fault).await);
     }
-    for ((fault, cause, message), (queried, reused)) in FAULTS.into_iter().zip(totals) {
+    for (&(fault, cause, message), (queried, reused)) in faults.iter().zip(totals) {
         // The first query is not checked, because the block size is still unknown.
         let is_checked = matches!(cause, "" | "prompt_mismatch" | "stale_stream");
         let (checks, deadline) =

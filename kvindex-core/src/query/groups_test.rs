@@ -175,7 +175,7 @@ fn stream() -> impl Strategy<Value = (Vec<GroupShape>, Vec<Owned>)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: ProptestConfig::default().cases.max(4000), ..ProptestConfig::default() })]
+    #![proptest_config(kvindex_tiers::cases(1_000, 100_000))]
 
     #[test]
     fn hits_match_the_unit_by_unit_model((shapes, owned) in stream()) {

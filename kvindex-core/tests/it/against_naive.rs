@@ -1,7 +1,5 @@
 //! Compares the index with the naive model on random histories: outcomes, contents, matches, and an index restored from
 //! a snapshot with its original.
-//!
-//! Set `KVINDEX_HISTORIES=1000000` to run that many histories, or `KVINDEX_SEED=17` to repeat a failed one.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,8 +14,6 @@ use crate::naive::history::{History, Step, history};
 use crate::naive::{Followed, Naive, View, compare, hold};
 use crate::rig::state;
 
-/// Default number of histories.
-const HISTORIES: u64 = 10_000;
 /// Time limit for shrinking a failing history.
 const SHRINKING: Duration = Duration::from_secs(60);
 
@@ -240,17 +236,9 @@ fn shorten<T: Clone>(
     }
 }
 
-fn variable(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name} is a number")))
-}
-
 /// Runs every second history, so that two tests share the work.
 fn check(odd: u64) {
-    let seeds = match variable("KVINDEX_SEED") {
-        Some(seed) => seed..=seed,
-        None => 1..=variable("KVINDEX_HISTORIES").unwrap_or(HISTORIES),
-    };
-    for seed in seeds.filter(|seed| seed % 2 == odd) {
+    for seed in kvindex_tiers::seeds(1_000, 1_000_000).filter(|seed| seed % 2 == odd) {
         let whole = history(seed);
         let Err(error) = run(&whole) else { continue };
         let short = shrink(whole);
@@ -258,7 +246,7 @@ fn check(odd: u64) {
         let shown: String = short.steps.iter().map(|step| format!("{step:?}\n")).collect();
         let History { fleet, paths, names, .. } = &short;
         panic!(
-            "{error}\nrun again with KVINDEX_SEED={seed}; shortened: {last:?}, after\n{shown}\
+            "{error}\nrun again with TEST_SEED={seed}; shortened: {last:?}, after\n{shown}\
              workers {:?}\nqueries {paths:?} and {names:?}",
             fleet
                 .workers

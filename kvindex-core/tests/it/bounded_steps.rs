@@ -12,14 +12,13 @@ const OTHERS: u64 = 200_000;
 /// Maximum number of runs and owners visited per step: a thousand blocks, each searched for among 64 owners, twice on
 /// offload tiers.
 const MOST: u64 = 150_000;
-const SEEDS: u64 = 40;
 
 #[test]
 fn cost_of_a_single_step_is_bounded() {
     let mut index = crowded(OTHERS);
     let others = index.digest();
     let (mut worst, mut steps) = (0, 0);
-    for seed in 1..=SEEDS {
+    for seed in kvindex_tiers::seeds(8, 40) {
         let mut dice = Dice::new(seed);
         index.apply(&Command::register(spec(HOSTILE)));
         for at in 0..12 {

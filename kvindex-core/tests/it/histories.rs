@@ -1,7 +1,5 @@
 //! Random histories, consistent and hostile ones. Invariants of the index always hold, a restored index behaves exactly
 //! like the original, and matches by tokens never exceed those by engine hashes.
-//!
-//! Set `KVINDEX_SOAK=100` to run a hundred times as many histories, or `KVINDEX_SEED=17` to repeat a failed one.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,8 +12,6 @@ use kvindex_core::{
 use crate::history::{ADAPTER, Plan, Step, WORKERS, history, local, registration};
 use crate::rig::{BLOCK, MODEL, engine_hash, state, stream};
 
-/// Histories per plan.
-const HISTORIES: u64 = 40;
 /// A small number of orphans, so that the limit is reached.
 pub(crate) fn limits() -> IndexLimits {
     IndexLimits { max_orphans_per_owner: 6, ..IndexLimits::default() }
@@ -221,22 +217,14 @@ fn shrink(mut steps: Vec<Step>, fails: impl Fn(&[Step]) -> bool) -> Vec<Step> {
     steps
 }
 
-fn variable(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name} is a number")))
-}
-
 fn check(plan: Plan, claims: Claims) {
-    let seeds = match variable("KVINDEX_SEED") {
-        Some(seed) => seed..=seed,
-        None => 1..=HISTORIES * variable("KVINDEX_SOAK").unwrap_or(1),
-    };
-    for seed in seeds {
+    for seed in kvindex_tiers::seeds(15, 4_000) {
         let (steps, paths) = history(plan, seed);
         let Err(error) = run(&steps, &paths, plan, claims) else { continue };
         let steps = shrink(steps, |steps| run(steps, &paths, plan, claims).is_err());
         let last = run(&steps, &paths, plan, claims).unwrap_err();
         let shown: String = steps.iter().map(|step| format!("{step:?}\n")).collect();
-        panic!("{error}\nrun again with KVINDEX_SEED={seed}; shortened: {last}, after\n{shown}");
+        panic!("{error}\nrun again with TEST_SEED={seed}; shortened: {last}, after\n{shown}");
     }
 }
 

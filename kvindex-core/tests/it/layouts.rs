@@ -367,7 +367,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: ProptestConfig::default().cases.max(1500), ..ProptestConfig::default() })]
+    #![proptest_config(kvindex_tiers::cases(400, 40_000))]
 
     #[test]
     fn matches_are_what_the_engine_can_reuse(

@@ -49,8 +49,9 @@ fn check_command(index: &mut Index, command: &Command) -> usize {
 fn panic_at_any_point_costs_only_the_blocks_of_one_worker() {
     let all = Plan { sparse: true, tiers: true, groups: true, reregistered: true, ..Plan::default() };
     let plans = [Plan::default(), Plan { sizes: true, ..all }, Plan { hostile: true, content: true, ..all }];
+    let (histories, min_panics) = kvindex_tiers::count((6, 1000), (24, 5000));
     let mut panics = 0;
-    for (seed, plan) in (1..=24).zip(plans.into_iter().cycle()) {
+    for (seed, plan) in (1..=histories).zip(plans.into_iter().cycle()) {
         let mut index = Index::default();
         for worker in WORKERS {
             index.apply(&registration(worker));
@@ -60,7 +61,7 @@ fn panic_at_any_point_costs_only_the_blocks_of_one_worker() {
             panics += commands.iter().map(|command| check_command(&mut index, command)).sum::<usize>();
         }
     }
-    assert!(panics > 5000, "{panics}");
+    assert!(panics > min_panics, "{panics}");
 }
 
 #[test]

@@ -1,8 +1,6 @@
 //! Checks the assumptions of replication on random histories. Workers are partitioned into shards. An index that
 //! applies each shard's log in order has the same contents and matches, however the logs are interleaved, and whether
 //! it applied all commands or imported some shards and continued from there.
-//!
-//! Set `KVINDEX_HISTORIES=1000000` to run that many histories, or `KVINDEX_SEED=17` to repeat a failed one.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,9 +12,6 @@ use crate::histories::{self, Answers};
 use crate::history::{self, ADAPTER, Dice, Plan, WORKERS, registration};
 use crate::naive::history::Step;
 use crate::naive::{self, Naive, View, compare, hold};
-
-/// Default number of histories of each kind.
-const HISTORIES: u64 = 500;
 
 /// The complete commands of a history, by shard.
 struct Logs {
@@ -244,16 +239,11 @@ fn same<T: PartialEq + Debug>(answers: &[T], expected: &[T]) -> Result<(), Strin
 }
 
 fn check(run: impl Fn(u64) -> Result<(), String>) {
-    let variable = |name: &str| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
-    let seeds = match variable("KVINDEX_SEED") {
-        Some(seed) => seed..=seed,
-        None => 1..=variable("KVINDEX_HISTORIES").unwrap_or(HISTORIES),
-    };
-    for seed in seeds {
+    for seed in kvindex_tiers::seeds(100, 20_000) {
         let result = catch_unwind(AssertUnwindSafe(|| run(seed)));
         let result = result.unwrap_or_else(|_| Err("panicked, see above".into()));
         if let Err(error) = result {
-            panic!("{error}\nrun again with KVINDEX_SEED={seed}");
+            panic!("{error}\nrun again with TEST_SEED={seed}");
         }
     }
 }

@@ -341,12 +341,6 @@ fn table(count: u32) {
 }
 
 #[test]
-fn two_rounds_lose_nothing() {
-    table(2);
-}
-
-#[test]
-#[ignore = "takes minutes"]
-fn twenty_rounds_lose_nothing() {
-    table(20);
+fn crash_rounds_lose_nothing() {
+    table(kvindex_tiers::count(2, 20));
 }

@@ -284,15 +284,18 @@ mod tests {
 
     #[test]
     fn json_is_limited_by_its_decoded_size() {
-        let limits = Config::defaults().limits;
+        // Only the full tier uses the default `limits.max_body`.
+        let scaled = |size: usize| kvindex_tiers::count(size / 16, size);
+        let mut limits = Config::defaults().limits;
+        limits.body_bytes = scaled(limits.body_bytes);
         for part in ["{},", "[],", "\"\","] {
             let list = |count: usize| format!("{{\"requests\":[{}", part.repeat(count));
             check_json(list(100).as_bytes(), &limits).unwrap();
-            let refused = check_json(list(4 << 20).as_bytes(), &limits).unwrap_err();
+            let refused = check_json(list(scaled(4 << 20)).as_bytes(), &limits).unwrap_err();
             assert!(refused.to_message().message.contains("when decoded"), "{part}");
         }
-        check_json("1234,".repeat(4 << 20).as_bytes(), &limits).unwrap();
-        check_json("0,".repeat(32 << 20).as_bytes(), &limits).unwrap_err();
+        check_json("1234,".repeat(scaled(4 << 20)).as_bytes(), &limits).unwrap();
+        check_json("0,".repeat(scaled(32 << 20)).as_bytes(), &limits).unwrap_err();
     }
 
     #[test]

@@ -9,7 +9,13 @@ use prost::Message;
 use tokio_stream::StreamExt;
 
 fn limits() -> ApiLimits {
-    ApiLimits { batch: 4, candidates: 3, ..Config::defaults().limits }
+    let defaults = Config::defaults().limits;
+    ApiLimits { batch: 4, candidates: 3, body_bytes: scaled(defaults.body_bytes), ..defaults }
+}
+
+/// Scales a size. Only the full tier uses the default `limits.max_body`, and messages that exceed it.
+fn scaled(size: usize) -> usize {
+    kvindex_tiers::count(size / 16, size)
 }
 
 fn framed(message: &[u8]) -> Vec<u8> {
@@ -54,7 +60,8 @@ fn numbers_are_limited_by_their_decoded_size() {
         let prompt = v1::Prompt { token_ids: vec![token; count], ..v1::Prompt::default() };
         framed(&v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() }.encode_to_vec())
     };
-    let (wide, narrow, too_many) = (request(70_000, 4 << 20), request(1, 4 << 20), request(1, 30 << 20));
+    let (wide, narrow, too_many) =
+        (request(70_000, scaled(4 << 20)), request(1, scaled(4 << 20)), request(1, scaled(30 << 20)));
     for cut in [1000, usize::MAX] {
         scan_in_pieces("match", &wide, cut).unwrap();
         scan_in_pieces("match", &narrow, cut).unwrap();
@@ -139,9 +146,9 @@ fn empty_elements_are_limited_by_their_decoded_size() {
     let usual = batch(vec![event(2); 1000]);
     scan_in_pieces("publish", &framed(&usual.encode_to_vec()), 4096).unwrap();
     // Two bytes each on the wire.
-    let events = [0x32, 0].repeat(1 << 20);
-    let keys = batch(vec![event(1 << 20)]).encode_to_vec();
-    assert!(keys.len() < 5 << 20);
+    let events = [0x32, 0].repeat(scaled(1 << 20));
+    let keys = batch(vec![event(scaled(1 << 20))]).encode_to_vec();
+    assert!(keys.len() < scaled(5 << 20));
     for bytes in [events, keys] {
         let refused = scan_in_pieces("publish", &framed(&bytes), 16 << 10).unwrap_err();
         assert!(refused.contains("when decoded") && refused.contains("limits.max_body"), "{refused}");
@@ -182,6 +189,7 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
+    #![proptest_config(kvindex_tiers::cases(256, 10_000))]
     /// Messages above the limits do not pass, and decodable messages within the limits do.
     #[test]
     fn accepted_messages_decode_within_the_limits(bytes in bytes(), cut in 1usize..9) {

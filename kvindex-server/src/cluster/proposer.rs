@@ -223,7 +223,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
+        #![proptest_config(kvindex_tiers::cases(8, 1_000))]
 
         #[test]
         fn entries_are_bounded_and_in_order_until_a_failure(

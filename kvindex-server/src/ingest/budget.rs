@@ -95,6 +95,7 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(kvindex_tiers::cases(256, 10_000))]
         /// Half of the streams are led and wait for a replay, the others are on standby.
         #[test]
         fn largest_stream_drops_its_oldest_batches(

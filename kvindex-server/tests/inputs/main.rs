@@ -1,5 +1,4 @@
-//! Feeds randomly mutated inputs to the entry points of the fuzz targets, with any toolchain. Every test run uses some
-//! thousand inputs per target; `KVINDEX_INPUTS` sets another number.
+//! Feeds randomly mutated inputs to the entry points of the fuzz targets, with any toolchain.
 #![allow(clippy::unwrap_used)]
 
 mod change;
@@ -9,20 +8,12 @@ use change::Random;
 use kvindex_server::fuzz;
 use std::time::Instant;
 
-/// Default number of inputs per target.
-const DEFAULT_INPUTS: u64 = 20_000;
-
-fn input_count() -> u64 {
-    std::env::var("KVINDEX_INPUTS").map_or(DEFAULT_INPUTS, |count| count.parse().unwrap())
-}
-
 /// Feeds mutated inputs to a target. A panic prints its input, so that it can become a regression test.
 fn test_target(target: &str, seeds: &[Vec<u8>], accepts: fn(&[u8]) -> bool) {
     let valid_seeds = seeds.iter().filter(|seed| accepts(seed)).count();
     assert_eq!(valid_seeds, seeds.len(), "every seed of {target} is valid");
-    let (began, count) = (Instant::now(), input_count());
-    // Runs with a different number of inputs use different random numbers.
-    let mut random = Random::new(count ^ target.len() as u64);
+    let (began, count) = (Instant::now(), kvindex_tiers::count(5_000u64, 10_000_000));
+    let mut random = Random::new(kvindex_tiers::seed() ^ target.len() as u64);
     let (mut valid, mut input) = (0u64, Vec::new());
     for number in 0..count {
         change::create_input(&mut random, seeds, &mut input);

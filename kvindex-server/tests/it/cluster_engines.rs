@@ -100,7 +100,8 @@ async fn stopping_a_leader_loses_no_batches() {
 /// A restarted node becomes leader again only after it was connected for a while. It has not received what engines
 /// published just before it was back, and no engine can replay that.
 #[tokio::test(flavor = "multi_thread")]
-async fn restarted_node_waits_before_leading() {
+#[ignore = "waits for 10 s of leadership timers"]
+async fn nightly_restarted_node_waits_before_leading() {
     let mut rig = Rig::start_three().await;
     let publisher = Arc::new(Publisher::start(recording("dup"), PublisherOptions::default()).unwrap());
     register_all(&mut rig, &publisher).await;

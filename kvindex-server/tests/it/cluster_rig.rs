@@ -66,10 +66,11 @@ impl std::fmt::Debug for Server {
     }
 }
 
-/// Blocks until fewer tests use clusters than the machine has cores. With more, heartbeats starve and elections repeat.
+/// Blocks until fewer than two tests per core use clusters. Such tests mostly wait, but with many of them, heartbeats
+/// starve and elections repeat.
 fn wait_for_a_core() {
     static CORES: LazyLock<Semaphore> =
-        LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().unwrap().get()));
+        LazyLock::new(|| Semaphore::new(2 * std::thread::available_parallelism().unwrap().get()));
     thread_local! {
         /// Released when the test's thread ends.
         static CORE: SemaphorePermit<'static> = loop {

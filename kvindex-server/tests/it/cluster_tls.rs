@@ -87,16 +87,16 @@ async fn cluster_continues_while_certificates_are_replaced() {
     rig.wait_ready().await;
     check_replication(&mut rig, "w-1").await;
     folder.put(&ca.sign(&["127.0.0.1"]));
-    // Longer than the interval in which nodes check their certificate files.
-    tokio::time::sleep(Duration::from_millis(2500)).await;
     let taken = "kvindex_tls_reloads_total{listener=\"peer\",result=\"taken\"} 1";
-    for poll in 0.. {
-        let (_, metrics) = rig.node(0).http("GET", "/metrics", "").await;
-        if metrics.contains(taken) {
-            break;
+    for slot in 0..3 {
+        for poll in 0.. {
+            let (_, metrics) = rig.node(slot).http("GET", "/metrics", "").await;
+            if metrics.contains(taken) {
+                break;
+            }
+            assert!(poll < polls(50), "{metrics}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        assert!(poll < polls(50), "{metrics}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     check_replication(&mut rig, "w-2").await;
     let (_, metrics) = rig.node(0).http("GET", "/metrics", "").await;

@@ -35,7 +35,8 @@ async fn wait_for_comparison() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn denied_access_sets_a_condition_until_it_is_granted() {
+#[ignore = "waits for discovery's grace period of 10 s"]
+async fn nightly_denied_access_sets_a_condition_until_it_is_granted() {
     for (access, name) in [
         (Access { forbidden: vec![("list", Resource::Pods)], ..Access::default() }, "forbidden"),
         (Access { token: Some("secret".into()), ..Access::default() }, "unauthorized"),
@@ -55,7 +56,8 @@ async fn denied_access_sets_a_condition_until_it_is_granted() {
 
 /// A real API server rejects requests until it has loaded its roles.
 #[tokio::test(flavor = "multi_thread")]
-async fn rejections_right_after_an_api_server_start_set_no_condition() {
+#[ignore = "waits for discovery's grace period of 10 s"]
+async fn nightly_rejections_right_after_an_api_server_start_set_no_condition() {
     let mut kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let server = server(&kube).await;
@@ -83,7 +85,8 @@ async fn rejections_right_after_an_api_server_start_set_no_condition() {
 
 /// Tokens in a kubeconfig are valid for an hour to a day.
 #[tokio::test(flavor = "multi_thread")]
-async fn renewed_kubeconfig_is_reloaded() {
+#[ignore = "waits for discovery's grace period of 10 s"]
+async fn nightly_renewed_kubeconfig_is_reloaded() {
     let mut kube = Kube::start().await;
     let only = |token: &str| Access { token: Some(token.into()), ..Access::default() };
     kube.write_kubeconfig(Some("first"));
@@ -135,7 +138,8 @@ async fn revoked_rights_remove_no_worker() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unreachable_api_server_removes_no_worker() {
+#[ignore = "waits for discovery's grace period of 10 s"]
+async fn nightly_unreachable_api_server_removes_no_worker() {
     let mut kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let server = server(&kube).await;
@@ -255,7 +259,8 @@ async fn missing_kubeconfig_sets_the_not_configured_condition() {
 
 /// A Role without `watch`: lists succeed and watches are rejected.
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_watch_right_sets_a_condition_and_slows_retries() {
+#[ignore = "waits for discovery's grace period of 10 s"]
+async fn nightly_missing_watch_right_sets_a_condition_and_slows_retries() {
     let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let forbidden = vec![("watch", Resource::Pods)];

@@ -260,7 +260,8 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_selector_removes_workers_only_after_a_resync() {
+#[ignore = "waits for two resyncs"]
+async fn nightly_wrong_selector_removes_workers_only_after_a_resync() {
     let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let mut now = config(|config| {

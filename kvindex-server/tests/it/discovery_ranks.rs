@@ -79,7 +79,8 @@ async fn ranks_are_found_in_every_distribution_over_pods() {
 
 /// With host networking, the ports where a starting engine's ranks could be may belong to other engines.
 #[tokio::test(flavor = "multi_thread")]
-async fn ports_of_other_processes_are_not_followed() {
+#[ignore = "waits for 5 s in which nothing may happen"]
+async fn nightly_ports_of_other_processes_are_not_followed() {
     let kube = Kube::start().await;
     let port = free_ports(4);
     // Four engines of one deployment; the second has not opened its ports yet.

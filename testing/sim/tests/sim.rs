@@ -3,17 +3,19 @@
 use kvindex_sim::Run;
 
 #[test]
-fn invariants_hold_for_seeds_1_to_12() {
-    check(1..=12);
+fn invariants_hold_for_odd_seeds() {
+    check(1);
 }
 
 #[test]
-fn invariants_hold_for_seeds_13_to_24() {
-    check(13..=24);
+fn invariants_hold_for_even_seeds() {
+    check(0);
 }
 
-fn check(seeds: std::ops::RangeInclusive<u64>) {
-    for seed in seeds {
+/// Runs every second seed, so that two tests share the work. The seeds are fixed, because few entries are possible
+/// with others.
+fn check(odd: u64) {
+    for seed in (1..=kvindex_tiers::count(4, 24)).filter(|seed| seed % 2 == odd) {
         let report = Run { seed, ..Run::default() }.execute();
         assert_eq!(report.violation, None, "seed {seed}: {}\n{}", report.plan, report.recent.join("\n"));
         assert!(

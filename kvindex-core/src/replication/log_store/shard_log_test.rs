@@ -222,7 +222,7 @@ async fn follows_the_model(storage: &Storage, steps: &[Step]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(128) })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..kvindex_tiers::cases(64, 2_000) })]
     #[test]
     fn memory_follows_the_model(steps in steps()) {
         Runtime::new().unwrap().block_on(follows_the_model(&Storage::new(BackendKind::Memory, Durability::ASYNC), &steps));
@@ -230,7 +230,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(10) })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..kvindex_tiers::cases(4, 100) })]
     #[test]
     fn fjall_follows_the_model(steps in steps()) {
         Runtime::new().unwrap().block_on(follows_the_model(&Storage::new(BackendKind::Fjall, Durability::Fsync), &steps));

@@ -103,8 +103,9 @@ async fn passes(kind: BackendKind, durability: Durability) {
 }
 
 macro_rules! suite {
-    ($($name:ident: $kind:ident, $durability:expr;)*) => {
+    ($($(#[$attribute:meta])* $name:ident: $kind:ident, $durability:expr;)*) => {
         $(#[tokio::test]
+        $(#[$attribute])*
         async fn $name() {
             passes(BackendKind::$kind, $durability).await;
         })*
@@ -114,11 +115,15 @@ macro_rules! suite {
 suite! {
     fjall_fsync: Fjall, Durability::Fsync;
     fjall_async: Fjall, Durability::ASYNC;
-    fjall_memory: Fjall, Durability::Memory;
+    #[ignore = "openraft's suite waits for 8 s"]
+    nightly_fjall_memory: Fjall, Durability::Memory;
     sled_fsync: Sled, Durability::Fsync;
     sled_async: Sled, Durability::ASYNC;
-    sled_memory: Sled, Durability::Memory;
-    memory_fsync: Memory, Durability::Fsync;
-    memory_async: Memory, Durability::ASYNC;
+    #[ignore = "openraft's suite waits for 8 s"]
+    nightly_sled_memory: Sled, Durability::Memory;
+    #[ignore = "openraft's suite waits for 8 s"]
+    nightly_memory_fsync: Memory, Durability::Fsync;
+    #[ignore = "openraft's suite waits for 8 s"]
+    nightly_memory_async: Memory, Durability::ASYNC;
     memory_memory: Memory, Durability::Memory;
 }

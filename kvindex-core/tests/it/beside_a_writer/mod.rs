@@ -4,8 +4,7 @@
 //! which had started when it returned. Each result must equal the naive model's at one moment in between, for all
 //! workers at once. Every single block stored or removed creates a moment; a clear removes blocks in any order.
 //!
-//! Set `KVINDEX_SOAK=100` to run a hundred times as many rounds, or `KVINDEX_SEED=17` to repeat the commands of a
-//! failed round. Thread timing varies, so a failure may need several runs to reproduce.
+//! A seed repeats the commands of a round. Thread timing varies, so a failure may need several runs to reproduce.
 
 mod moments;
 mod moves;
@@ -23,13 +22,12 @@ use moves::{CHAINS, Plan, WORKERS, chain, plan, registrations};
 const READERS: usize = 2;
 /// Commands per round.
 const COMMANDS: usize = 300;
-const ROUNDS: u64 = 200;
 /// Minimum over all rounds for the test to be meaningful: results returned during a command, and results that are only
 /// valid in the middle of one.
 const BESIDE: usize = 500;
 const AMID: usize = 20;
-/// Maximum number of rounds, as a multiple of the requested one, before the test gives up on a busy machine.
-const PATIENCE: u64 = 20;
+/// Maximum number of additional rounds before the test gives up on a busy machine.
+const EXTRA_ROUNDS: u64 = 3_950;
 
 /// Progress of the writer.
 #[derive(Debug, Default)]
@@ -166,13 +164,10 @@ fn round(seed: u64) -> Result<Proof, String> {
 
 #[test]
 fn concurrent_queries_are_linearizable() {
-    let variable = |name: &str| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
-    let (one, soak) = (variable("KVINDEX_SEED"), variable("KVINDEX_SOAK").unwrap_or(1));
-    let wanted = ROUNDS * soak;
+    let wanted = kvindex_tiers::count(50, 20_000);
     let mut all = Proof::default();
-    for number in 1..=wanted * PATIENCE {
-        let seed = one.unwrap_or(number);
-        all += round(seed).unwrap_or_else(|error| panic!("{error}\nrun again with KVINDEX_SEED={seed}"));
+    for (number, seed) in (1..=wanted + EXTRA_ROUNDS).zip(kvindex_tiers::seed()..) {
+        all += round(seed).unwrap_or_else(|error| panic!("{error}\nrun again with TEST_SEED={seed}"));
         if number >= wanted && all.beside >= BESIDE && all.amid >= AMID {
             break;
         }

@@ -253,7 +253,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: ProptestConfig::default().cases.max(4_000), ..ProptestConfig::default() })]
+    #![proptest_config(kvindex_tiers::cases(1_000, 100_000))]
 
     #[test]
     fn with_replay_everything_buffered_is_applied_once_and_in_order(

@@ -445,7 +445,7 @@ fn mixed_engine_runs_are_separated_at_the_last_number() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: ProptestConfig::default().cases.max(4_000), ..ProptestConfig::default() })]
+    #![proptest_config(kvindex_tiers::cases(1_000, 100_000))]
 
     #[test]
     fn with_replay_the_index_matches_the_engine_under_any_leader(

@@ -1,0 +1,27 @@
+# Runs the second tier of tests, with one job for each part of .ci/nightly.
+name: nightly
+on:
+  schedule:
+    - cron: "17 1 * * *"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  nightly:
+    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [full, sim, faults, soak, fuzz, peers]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      # The fault tests need root. sudo would replace PATH and HOME, where rustup is.
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" bash .ci/nightly ${{ matrix.part }}
+      - name: Keep the inputs that crashed a fuzz target
+        if: failure() && matrix.part == 'fuzz'
+        uses: actions/upload-artifact@v4
+        with:
+          name: fuzz-artifacts
+          path: testing/fuzz/artifacts
