@@ -317,7 +317,8 @@ mod tests {
     use kvindex_recording::splitmix64;
 
     #[test]
-    fn estimates_of_a_single_node_are_near_the_truth() {
+    #[ignore = "simulates a fleet for several CPU seconds"]
+    fn nightly_estimates_of_a_single_node_are_near_the_truth() {
         // Users are drawn at random, and begin a new conversation when theirs is long.
         let mut conversations = vec![Vec::new(); 200];
         let request = |number: usize| {

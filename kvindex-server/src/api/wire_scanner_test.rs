@@ -9,8 +9,7 @@ use prost::Message;
 use tokio_stream::StreamExt;
 
 fn limits() -> ApiLimits {
-    let defaults = Config::defaults().limits;
-    ApiLimits { batch: 4, candidates: 3, body_bytes: scaled(defaults.body_bytes), ..defaults }
+    ApiLimits { batch: 4, candidates: 3, ..Config::defaults().limits }
 }
 
 /// Scales a size. Only the full tier uses the default `limits.max_body`, and messages that exceed it.
@@ -24,7 +23,16 @@ fn framed(message: &[u8]) -> Vec<u8> {
 
 /// Scans a body in pieces of `cut` bytes. Returns the error's message if the body is refused.
 fn scan_in_pieces(call: &str, bytes: &[u8], cut: usize) -> Result<(), String> {
-    let mut scanner = WireScanner::new(MessageLimits::of(call, &limits()));
+    scan_with(&limits(), call, bytes, cut)
+}
+
+/// Like [`scan_in_pieces`], with a [`scaled`] `limits.max_body`.
+fn scan_scaled(call: &str, bytes: &[u8], cut: usize) -> Result<(), String> {
+    scan_with(&ApiLimits { body_bytes: scaled(limits().body_bytes), ..limits() }, call, bytes, cut)
+}
+
+fn scan_with(limits: &ApiLimits, call: &str, bytes: &[u8], cut: usize) -> Result<(), String> {
+    let mut scanner = WireScanner::new(MessageLimits::of(call, limits));
     let mut pieces = bytes.chunks(cut);
     pieces.try_for_each(|piece| scanner.read(piece)).map_err(|error| error.to_message().message)?;
     assert!(
@@ -63,9 +71,9 @@ fn numbers_are_limited_by_their_decoded_size() {
     let (wide, narrow, too_many) =
         (request(70_000, scaled(4 << 20)), request(1, scaled(4 << 20)), request(1, scaled(30 << 20)));
     for cut in [1000, usize::MAX] {
-        scan_in_pieces("match", &wide, cut).unwrap();
-        scan_in_pieces("match", &narrow, cut).unwrap();
-        let refused = scan_in_pieces("match", &too_many, cut).unwrap_err();
+        scan_scaled("match", &wide, cut).unwrap();
+        scan_scaled("match", &narrow, cut).unwrap();
+        let refused = scan_scaled("match", &too_many, cut).unwrap_err();
         assert!(refused.contains("when decoded"), "{refused}");
     }
 }
@@ -144,13 +152,13 @@ fn empty_elements_are_limited_by_their_decoded_size() {
     };
     let batch = |events| v1::PublishRequest { events, ..v1::PublishRequest::default() };
     let usual = batch(vec![event(2); 1000]);
-    scan_in_pieces("publish", &framed(&usual.encode_to_vec()), 4096).unwrap();
+    scan_scaled("publish", &framed(&usual.encode_to_vec()), 4096).unwrap();
     // Two bytes each on the wire.
     let events = [0x32, 0].repeat(scaled(1 << 20));
     let keys = batch(vec![event(scaled(1 << 20))]).encode_to_vec();
     assert!(keys.len() < scaled(5 << 20));
     for bytes in [events, keys] {
-        let refused = scan_in_pieces("publish", &framed(&bytes), 16 << 10).unwrap_err();
+        let refused = scan_scaled("publish", &framed(&bytes), 16 << 10).unwrap_err();
         assert!(refused.contains("when decoded") && refused.contains("limits.max_body"), "{refused}");
     }
 }

@@ -82,7 +82,8 @@ impl<F: Future<Output = Result<Option<v1::WatchEvent>, tonic::Status>>> NowOrNon
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_watcher_gets_drop_counts_and_blocks_no_writes() {
+#[ignore = "fills the buffers of the transport with 4,000 events"]
+async fn nightly_slow_watcher_gets_drop_counts_and_blocks_no_writes() {
     let mut server = Server::with(config(|c| c.limits.watch_buffer = 16)).await;
     server.register("a").await;
     let mut changes = server.query.watch(v1::WatchRequest::default()).await.unwrap().into_inner();

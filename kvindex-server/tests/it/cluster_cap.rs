@@ -152,7 +152,8 @@ fn chain(first: u32, parent: Option<u32>) -> v1::PublishEvent {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn prefix_that_was_announced_once_outlives_the_prompts_below_it() {
+#[ignore = "replicates 60,000 blocks"]
+async fn nightly_prefix_that_was_announced_once_outlives_the_prompts_below_it() {
     const CAP: u64 = 500_000;
     let mut rig = Rig::of(3);
     rig.start_some(0..3, |_, config| {

@@ -137,7 +137,8 @@ async fn query_with_expired_deadline_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rejected_queries_keep_the_connection_open() {
+#[ignore = "sends 3,000 queries"]
+async fn nightly_rejected_queries_keep_the_connection_open() {
     let node = node_with_one_slot().await;
     let json = connect(&node).await;
     for _ in 0..30 {

@@ -96,7 +96,8 @@ async fn costly_queries_of_one_tenant_do_not_get_another_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rate_limit_counts_the_work_of_a_query() {
+#[ignore = "hashes gigabytes"]
+async fn nightly_rate_limit_counts_the_work_of_a_query() {
     let node = node("queries_per_s = 1\nburst = 1000", |_| {}).await;
     add_worker(&node, "a", 1000..1064).await;
     let mut client = query(node.channel().await, "a");
