@@ -30,9 +30,9 @@ demo *args:
 render:
     testing/e2e/run test_chart.py --write
 
-# Run nodes with the settings in deploy/: discovery, an answer, TLS on every port.
-try:
-    testing/e2e/run test_deploy_settings.py test_deploy_tls.py
+# The end-to-end tests; `just e2e -k picker` runs those that match.
+e2e *args:
+    testing/e2e/run {{ args }}
 
 # Compares the index with others and three nodes with one, and measures the ingest of recorded engines; needs an idle machine; writes docs/benchmarks/.
 bench *args:

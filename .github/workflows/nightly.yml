@@ -17,7 +17,10 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      # The fault tests need root. sudo would replace PATH and HOME, where rustup is.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      # The fault tests need root. sudo would replace PATH and HOME, where rustup and micromamba are.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" bash .ci/nightly ${{ matrix.part }}
       - name: Keep the inputs that crashed a fuzz target
         if: failure() && matrix.part == 'fuzz'

@@ -12,6 +12,10 @@ concurrency:
 jobs:
   checks:
     runs-on: ubuntu-24.04
+    # The end-to-end tests unpack packages of Debian 12, and create namespaces as root.
+    container:
+      image: rust:bookworm
+      options: --privileged
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -20,5 +24,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      # The script needs root. sudo would replace PATH and HOME, where rustup and micromamba are.
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" bash .ci/run
+      - run: |
+          apt-get update
+          apt-get install --yes python3-venv
+          rustup component add rustfmt clippy
+      - run: bash .ci/run

@@ -271,8 +271,9 @@ def test_an_open_page_costs_little_and_a_hidden_one_nothing(browser, node):
     idle = share_of_a_core(5)
     browser.open(node)
     browser.wait_for("#worker-note", "more streams")
-    # The page refreshes every 5 s at this size. A debug build takes about ten times as long as a release.
-    assert share_of_a_core(15) - idle < 0.05
+    limit = 0.01 if KVINDEX.parent.name in ("release", "dist") else 0.05
+    # The page refreshes every 5 s at this size.
+    assert share_of_a_core(15) - idle < limit
     assert listings() >= 2
     page = browser.driver.current_window_handle
     browser.driver.switch_to.new_window("tab")
