@@ -21,10 +21,11 @@ NEEDS = {
     "vllm": pytest.mark.needs(tools.VLLM, tools.MODEL_FILES),
     "sglang": pytest.mark.needs(tools.SGLANG, tools.MODEL_FILES),
 }
+# SGLang does not tell the token ids of Responses and Messages, and does not truncate. An adapter would need weights.
+NOT_FOR_SGLANG = ("responses", "messages", "truncated", "lora", "lora_and_salt")
 KINDS = {
     "vllm": list(requests.all_kinds()),
-    # SGLang does not tell the token ids of Responses and Messages. An adapter would need weights.
-    "sglang": [kind for kind in requests.all_kinds() if kind not in ("responses", "messages", "lora", "lora_and_salt")],
+    "sglang": [kind for kind in requests.all_kinds() if kind not in NOT_FOR_SGLANG],
 }
 both_engines = pytest.mark.parametrize("engine", [pytest.param(k, marks=NEEDS[k]) for k in NEEDS], indirect=True)
 
@@ -54,14 +55,17 @@ def observe(engine, node):
 
 def mixed_traffic(observer, rounds):
     """Yields kind and outcome of requests whose prefixes repeat, and are more than the engine's cache holds."""
-    dice, conversations = random.Random(1), defaultdict(list)
-    for turn in range(rounds):
+    dice, conversations, earlier = random.Random(1), defaultdict(list), []
+
+    def check(kind, seed, rank):
+        prefix, question = text(seed, dice.choice([200, 400])), text(dice.random(), 30)
+        return kind, observer.check(*requests.all_kinds(prefix, question)[kind], rank)
+
+    for _ in range(rounds):
         for kind in KINDS[observer.engine.kind]:
-            rank = dice.randrange(observer.engine.ranks)
-            # The first request may hit what an earlier round has left. The second hits the first, or a part of it.
-            for words in dice.choice([(300, 300), (300, 180), (180, 300)]):
-                prefix, question = text((kind, turn % 2), words), text(dice.random(), 30)
-                yield kind, observer.check(*requests.all_kinds(prefix, question)[kind], rank)
+            earlier.append((kind, dice.random(), dice.randrange(observer.engine.ranks)))
+            # A miss, a hit, and a prefix that may be evicted in whole or in part.
+            yield from (check(*request) for request in [earlier[-1], earlier[-1], dice.choice(earlier[-20:])])
         for user in range(2):
             conversations[user].append(message("user", text(dice.random(), 60)))
             outcome = observer.check(*chat(*conversations[user], max_tokens=20))
@@ -79,7 +83,7 @@ def check_after_abort(observer, prompt):
     return observer.check(*chat(prompt))
 
 
-def assert_exact(name, observer, record_property, rounds=3):
+def assert_exact(name, observer, record_property, rounds=2):
     outcomes = list(mixed_traffic(observer, rounds))
     low = [(kind, it.predicted, it.cached) for kind, it in outcomes if it.predicted < it.cached]
     high = [(kind, it.predicted, it.cached) for kind, it in outcomes if it.predicted > it.cached]
@@ -99,7 +103,7 @@ def test_the_match_equals_cached_tokens(engine, node, record_property):
 OFFLOADING = {
     "kv_connector": "OffloadingConnector",
     "kv_role": "kv_both",
-    "kv_connector_extra_config": {"cpu_bytes_to_use": 2_500_000, "self_describing_kv_events": True},
+    "kv_connector_extra_config": {"cpu_bytes_to_use": 16 << 20, "self_describing_kv_events": True},
 }
 SETUPS = {
     "two_ranks": lambda: Vllm(ranks=2),
@@ -241,8 +245,12 @@ KNOWN_FAULTS = [
     ("picker", "vllm sglang", "list_of_one_text list_of_one_id_list", "a list of prompts is not tokenized"),
     ("picker", "vllm", "messages", "Messages are not matched"),
     ("picker", "vllm", "truncated", "truncation is ignored"),
+    ("picker", "sglang", "tool_choice_none", "tool_choice does not reach the tokenizer"),
+    ("picker", "sglang", "documents", "documents are tokenized, but the engine ignores them"),
+    ("picker", "sglang", "continued", "the tokenizer refuses add_generation_prompt: false"),
     ("command", "vllm sglang", "tools tool_choice_none tool_result", "the keys of tools are sorted"),
     ("command", "vllm sglang", "template_kwargs reasoning_effort salt", "fields of the request are dropped"),
+    ("command", "sglang", "continued", "fields of the request are dropped"),
     ("command", "vllm", "documents truncated lora lora_and_salt messages", "fields of the request are dropped"),
     ("command", "vllm sglang", "thinking_part list_of_one_text list_of_one_id_list responses", "it is refused"),
     ("router", "vllm sglang", "second_name lora lora_and_salt", "503: no engine serves the model"),

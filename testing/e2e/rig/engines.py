@@ -71,7 +71,7 @@ class Vllm(Engine):
         ranks = ["--data-parallel-size", self.ranks, "--api-server-count", 1, "--distributed-executor-backend", "uni"]
         self.launch(
             *(self.tool / "bin/vllm", "serve", tools.MODEL_FILES / "files", "--served-model-name", MODEL, SECOND_NAME),
-            *("--enforce-eager", "--max-model-len", 4096, "--block-size", BLOCK_SIZE),
+            *("--enforce-eager", "--max-model-len", 2048, "--block-size", BLOCK_SIZE),
             *("--num-gpu-blocks-override", 512, "--enable-lora", "--lora-modules", f"{ADAPTER}={adapter}"),
             *("--enable-auto-tool-choice", "--tool-call-parser", "hermes"),
             # The first flag adds `cached_tokens` to responses, the second the `/render` routes.
@@ -133,7 +133,9 @@ class Sglang(Engine):
             (prompt,) = prompt
         if isinstance(prompt, list):
             return prompt
-        return self.call("/tokenize", body | NOT_STREAMED | {"prompt": prompt})["tokens"]
+        # Unlike the chat route, this one refuses `continue_final_message` without a generation prompt.
+        fields = {"prompt": prompt, "add_generation_prompt": True}
+        return self.call("/tokenize", body | NOT_STREAMED | fields)["tokens"]
 
     def clear_cache(self):
         until("the idle engine clears its cache", lambda: web.call(self.address, "/flush_cache", method="POST"))
