@@ -2,6 +2,7 @@
 //! hashes.
 
 use smallvec::SmallVec;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::columns::Column;
@@ -56,7 +57,7 @@ pub struct BlockStored {
     pub extra_keys: Vec<Vec<ExtraKey>>,
     /// Cache salt of the whole chain (SGLang).
     pub cache_salt: Option<String>,
-    /// For each block, the tokens after it that its engine hash also covers (vLLM 0.33 with speculative decoding).
+    /// For each block, the tokens after it that its engine hash also covers (speculative decoding).
     pub lookahead: Vec<Vec<u32>>,
     /// KV-cache group of a hybrid model.
     pub group: Group,
@@ -77,6 +78,9 @@ pub struct BlockRemoved {
     pub group: Group,
 }
 
+/// For the blocks of a batch's salted prompts: the extra keys of the prompt's first hash unit.
+type Salts<'a> = BTreeMap<EngineBlockHash, &'a [ExtraKey]>;
+
 impl EventBatch {
     /// Hashes the tokens of every stored block. The result contains no token ids; only it is indexed, logged and sent
     /// to other nodes.
@@ -86,15 +90,34 @@ impl EventBatch {
     #[must_use]
     pub fn seal(&self, engine: &EngineProfile, hasher: &mut BlockHasher) -> Changes {
         let unit = self.block_sizes().fold(engine.hash_unit.unwrap_or(0), gcd);
-        self.events.iter().map(|event| event.seal(engine, unit, hasher)).collect()
+        let salts = self.salts();
+        self.events.iter().map(|event| event.seal(engine, unit, &salts, hasher)).collect()
+    }
+
+    fn stored(&self) -> impl Iterator<Item = &BlockStored> {
+        self.events.iter().filter_map(|event| match event {
+            KvEvent::BlockStored(stored) => Some(stored),
+            _ => None,
+        })
+    }
+
+    /// Returns the salts that the batch shows; empty if no event needs the salt of another.
+    fn salts(&self) -> Salts<'_> {
+        let mut salts = Salts::new();
+        if self.stored().any(BlockStored::may_omit_salt) {
+            for event in self.stored() {
+                let Some(salt) = event.salt() else { continue };
+                salts.extend(event.block_hashes.iter().map(|block| (*block, salt)));
+            }
+        }
+        salts
     }
 
     /// Returns the block size of each (tier, group): the largest one announced, because partial blocks are announced
     /// with fewer tokens.
     fn block_sizes(&self) -> impl Iterator<Item = u32> {
         let mut largest: SmallVec<[(&Tier, Group, u32); 4]> = SmallVec::new();
-        for event in &self.events {
-            let KvEvent::BlockStored(BlockStored { tier, group, block_size, .. }) = event else { continue };
+        for BlockStored { tier, group, block_size, .. } in self.stored() {
             match largest.iter_mut().find(|(of, known, _)| (*of, known) == (tier, group)) {
                 Some((_, _, size)) => *size = (*size).max(*block_size),
                 None => largest.push((tier, *group, *block_size)),
@@ -105,9 +128,9 @@ impl EventBatch {
 }
 
 impl KvEvent {
-    fn seal(&self, engine: &EngineProfile, unit: u32, hasher: &mut BlockHasher) -> Change {
+    fn seal(&self, engine: &EngineProfile, unit: u32, salts: &Salts<'_>, hasher: &mut BlockHasher) -> Change {
         match self {
-            Self::BlockStored(stored) => Change::Stored(stored.seal(engine, unit, hasher)),
+            Self::BlockStored(stored) => Change::Stored(stored.seal(engine, unit, salts, hasher)),
             Self::BlockRemoved(removed) => Change::Removed {
                 tier: removed.tier.clone(),
                 group: removed.group,
@@ -124,7 +147,13 @@ impl KvEvent {
 }
 
 impl BlockStored {
-    fn seal(&self, engine: &EngineProfile, unit: u32, hasher: &mut BlockHasher) -> StoredRun {
+    fn seal(
+        &self,
+        engine: &EngineProfile,
+        unit: u32,
+        salts: &Salts<'_>,
+        hasher: &mut BlockHasher,
+    ) -> StoredRun {
         let stride =
             if self.block_size.is_multiple_of(unit) { self.block_size / unit.max(1) } else { 1 }.max(1);
         StoredRun {
@@ -138,7 +167,7 @@ impl BlockStored {
             sliding_window: self.sliding_window,
             parent: self.parent,
             engine_hashes: self.block_hashes.as_slice().into(),
-            local_hashes: self.local_hashes(stride as usize, hasher),
+            local_hashes: self.local_hashes(stride as usize, salts, hasher),
         }
     }
 
@@ -149,7 +178,12 @@ impl BlockStored {
 
     /// Returns the local hashes of all units that the tokens cover, `stride` per block. Empty if the event does not
     /// show which tokens or extra keys belong to which block.
-    fn local_hashes(&self, stride: usize, hasher: &mut BlockHasher) -> Column<LocalBlockHash> {
+    fn local_hashes(
+        &self,
+        stride: usize,
+        salts: &Salts<'_>,
+        hasher: &mut BlockHasher,
+    ) -> Column<LocalBlockHash> {
         let (size, hashes) = (self.block_size as usize, self.block_hashes.len());
         let whole = size > 0 && self.token_ids.len().is_multiple_of(size);
         if hashes == 0 || !whole || self.token_ids.len() / size < hashes {
@@ -158,16 +192,46 @@ impl BlockStored {
         let aligned = stride == 1 && self.token_ids.len() == size * hashes;
         let plain = self.lookahead.is_empty() && self.cache_salt.is_none();
         if plain && (self.extra_keys.is_empty() || !aligned) {
-            if (0..self.extra_keys.len()).any(|i| !self.extra_keys_of(i).is_empty()) {
-                return Column::new();
-            }
-            return self.token_ids.chunks_exact(size / stride).map(|t| hasher.local(t, &[])).collect();
+            return self.unit_hashes(size / stride, salts, hasher);
         }
         if !aligned {
             return Column::new();
         }
         let chunks = self.token_ids.chunks_exact(size).enumerate();
         chunks.map(|(i, tokens)| hasher.local(tokens, &self.identity_of(i))).collect()
+    }
+
+    /// Hashes the tokens in units of `unit` tokens. Empty if a block has an extra key other than the salt, because only
+    /// the salt's unit is known: the first of the prompt.
+    fn unit_hashes(
+        &self,
+        unit: usize,
+        salts: &Salts<'_>,
+        hasher: &mut BlockHasher,
+    ) -> Column<LocalBlockHash> {
+        let mut salt = self.salt();
+        let mut other_blocks = usize::from(salt.is_some())..self.extra_keys.len();
+        if other_blocks.any(|i| !self.extra_keys_of(i).is_empty()) {
+            return Column::new();
+        }
+        if salt.is_none() && self.may_omit_salt() {
+            // An engine hash covers the whole prefix, so events that share one have the same salt.
+            salt = self.block_hashes.iter().find_map(|block| salts.get(block).copied());
+        }
+        let units = self.token_ids.chunks_exact(unit);
+        units.map(|tokens| hasher.local(tokens, salt.take().unwrap_or_default())).collect()
+    }
+
+    /// Returns the extra keys of the prompt's first block, if the event lists it and they consist of a salt.
+    fn salt(&self) -> Option<&[ExtraKey]> {
+        let keys = self.extra_keys_of(0);
+        (self.parent.is_none() && matches!(keys, [ExtraKey::Text(_)])).then_some(keys)
+    }
+
+    /// Returns true if the event starts a prompt and leaves out blocks. Only the first block carries the salt.
+    fn may_omit_salt(&self) -> bool {
+        let listed_tokens = self.block_hashes.len().saturating_mul(self.block_size as usize);
+        self.parent.is_none() && self.token_ids.len() > listed_tokens
     }
 
     /// Returns the extra keys of block `i` without the adapter's name, which is part of the namespace.

@@ -17,6 +17,7 @@ mod histories;
 mod history;
 mod hostile;
 mod hybrid;
+mod hybrid_extra_keys;
 mod layouts;
 mod many_groups;
 mod mirrors;

@@ -68,6 +68,19 @@ impl BatchApplier<'_> {
         // Blocks without owner at the end of a run are not kept.
         touched.into_iter().for_each(|run| self.index.trim(run));
         self.wake(owner, placed);
+        self.place_off_chain(namespace_id, owner, run);
+    }
+
+    /// Places the remaining blocks where the stream holds the same engine hashes. An event does not show the extra keys
+    /// of the blocks that it leaves out, so from such a block on, its chain is not that of the prompt.
+    fn place_off_chain(&mut self, namespace_id: NamespaceId, owner: OwnerSlot, run: &StoredRun) {
+        for block in &run.engine_hashes {
+            if self.position(owner, *block).is_none()
+                && let Some(at) = self.position_within(namespace_id, owner, *block)
+            {
+                self.place_at(owner, *block, at);
+            }
+        }
     }
 
     /// Returns the index of each block's last unit on the chain, if known. An event of a hybrid model may list fewer

@@ -187,7 +187,7 @@ impl BatchApplier<'_> {
     }
 
     /// Makes `owner` hold a block at a position that another owner of the stream has for it.
-    fn place_at(&mut self, owner: OwnerSlot, block: EngineBlockHash, at: Position) {
+    pub(crate) fn place_at(&mut self, owner: OwnerSlot, block: EngineBlockHash, at: Position) {
         let Some(namespace_id) = self.index.view.tree.run(at.run).map(|run| NamespaceId(run.namespace_id))
         else {
             return;
