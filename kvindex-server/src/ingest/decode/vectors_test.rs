@@ -1,4 +1,4 @@
-//! Payloads from 31 vLLM and 21 SGLang releases, each compared with its expected content.
+//! Payloads from 31 vLLM and 22 SGLang releases, each compared with its expected content.
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::{
@@ -137,8 +137,9 @@ const UNDERSTOOD: [&str; 14] = [
     "cache_salt",
 ];
 
-/// Ignored fields. They do not affect where a prompt's blocks are.
-const PASSED_OVER: [&str; 2] = ["ownership", "session_id"];
+/// Ignored fields. They do not affect where a prompt's blocks are. SGLang reuses blocks by `cache_salt`, which may
+/// cover more than `request_cache_salt`.
+const PASSED_OVER: [&str; 4] = ["ownership", "session_id", "mm_routing_spans", "request_cache_salt"];
 
 fn names<'a>(schema: &'a Value, list: &str) -> Vec<&'a str> {
     schema[list].as_array().unwrap().iter().map(|name| name.as_str().unwrap()).collect()
@@ -180,7 +181,7 @@ fn every_release_decodes_to_the_expected_events() {
     }
     // Every release and every event of every sample was compared.
     let counts = ["versions", "vectors"].map(|list| ["vllm", "sglang"].map(|e| count(&schemas, e, list)));
-    assert_eq!((counts, compared), ([[31, 21], [139, 53]], 268));
+    assert_eq!((counts, compared), ([[31, 22], [139, 61]], 279));
 }
 
 /// The comparison above does not cover fields that no sample sets, or that are unknown.
