@@ -37,7 +37,7 @@ impl HashProfile {
     ///
     /// Returns `None` if the event does not show everything that the hashes cover. This is the case if it has a parent,
     /// lacks tokens, is not for device memory, belongs to a group that keeps only some blocks, or uses an adapter of
-    /// which the engine hashes more than it announces.
+    /// which the engine hashes more than it announces. Events of SGLang with EAGLE are not compared either.
     #[must_use]
     pub fn compare(&self, event: &BlockStored, release_known: bool, limit: usize) -> Option<Comparison> {
         let size = event.block_size as usize;
@@ -139,6 +139,9 @@ impl SglangProfile {
     fn compare(&self, event: &BlockStored, limit: usize) -> Option<Comparison> {
         if event.lora_name.is_some() {
             return None; // its extra key is hashed, but not announced
+        }
+        if !event.lookahead.is_empty() {
+            return None; // EAGLE hashes pairs of tokens, and a registered profile cannot state that
         }
         let limit = limit.min(event.block_hashes.len());
         let tokens = widen(event.token_ids.get(..limit * event.block_size as usize)?);

@@ -7,6 +7,7 @@ use kvindex_core::mirror::{
     FIXED_SEED, HashProfile, KeyForm, MirrorHash, MirrorItem, MirrorLora, MirrorPrompt, RepeatedItems,
     SglangFormat, SglangProfile, VllmAlgorithm, VllmProfile,
 };
+use kvindex_core::{BlockStored, EngineBlockHash};
 use proptest::prelude::*;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
@@ -186,6 +187,20 @@ fn check_namespace(vector: &Value) {
     let prompt = MirrorPrompt { extra_key, cache_salt, ..plain };
     let published = first(SglangFormat::Dynamo, &prompt);
     assert_eq!(published.wire.0 as i64, wrapped(published), "{vector}");
+}
+
+/// A comparison with the hashes of single tokens would report a wrong profile.
+#[test]
+fn sglang_events_with_eagle_are_not_compared() {
+    let profile = HashProfile::Sglang(SglangProfile::default());
+    let plain = BlockStored {
+        block_hashes: vec![EngineBlockHash(1)],
+        token_ids: vec![1, 2],
+        block_size: 2,
+        ..BlockStored::default()
+    };
+    assert!(profile.compare(&plain, true, 1).is_some());
+    assert_eq!(profile.compare(&BlockStored { lookahead: vec![vec![3]], ..plain }, true, 1), None);
 }
 
 #[test]

@@ -194,11 +194,26 @@ fn malformed_field_skips_only_its_event() {
     assert_eq!(between(without_hashes).skipped.malformed, 1);
 }
 
+fn pairs(pairs: &[[i64; 2]]) -> V {
+    List(pairs.iter().copied().map(ints).collect())
+}
+
+#[test]
+fn token_pairs_become_blocks_with_one_lookahead_token() {
+    let decoded = between(stored(&[("token_ids", pairs(&[[1, 2], [2, 300], [300, 4], [4, 70_000]]))]));
+    let event = only_stored(&decoded);
+    assert_eq!(event.token_ids, [1, 2, 300, 4]);
+    assert_eq!(event.lookahead, [[300], [70_000]]);
+    assert_eq!(decoded.events_without_tokens, 0);
+}
+
 #[test]
 fn invalid_tokens_do_not_drop_the_hashes() {
-    let pairs = List(vec![ints([1, 2]), ints([2, 3]), ints([3, 4]), ints([4, 5])]);
     let forms = [
-        pairs,
+        pairs(&[[1, 2], [2, 3], [9, 4], [4, 5]]),
+        pairs(&[[1, 2], [2, 3], [3, 4], [4, -5]]),
+        pairs(&[[1, 2], [2, 3], [3, 4]]),
+        List(vec![ints([1, 2]), ints([2, 3]), ints([3, 4]), ints([4, 5, 6])]),
         ints([1, -2, 3, 4]),
         List(vec![Int(1), Big(1 << 32), Int(3), Int(4)]),
         List(vec![Int(1), Big(1 << 63), Nil, Text("x")]),

@@ -6,7 +6,7 @@ use kvindex_core::{BlockRemoved, BlockStored, EngineBlockHash, ExtraKey, Group, 
 
 use super::error::DecodeError;
 use super::hashes::{hash_list, optional_hash};
-use super::identity::{Supported, extra_keys, lookahead, tokens};
+use super::identity::{Supported, extra_keys, lookahead, token_pairs, tokens};
 use super::reader::MsgpackReader;
 
 /// A decoded event.
@@ -56,6 +56,8 @@ struct EventFields {
     seq_hashes: Option<Vec<EngineBlockHash>>,
     parent: Option<EngineBlockHash>,
     token_ids: Vec<u32>,
+    /// Whether the tokens were sent as pairs. `token_ids` then ends with the token after the last block.
+    has_token_pairs: bool,
     tokens_unknown: bool,
     block_size: u32,
     tier: Tier,
@@ -163,7 +165,7 @@ impl EventFields {
             "seq_hashes" => self.seq_hashes = Some(hash_list(reader, "seq_hashes")?),
             "parent_block_hash" => self.parent = optional_hash(reader, "parent_block_hash")?.or(self.parent),
             "parent_hash" => self.parent = self.parent.or(optional_hash(reader, "parent_hash")?),
-            "token_ids" => self.token_ids = self.supported_or_default(tokens(reader, "token_ids")?),
+            "token_ids" => self.read_tokens(reader)?,
             "block_size" => self.block_size = block_size(reader)?,
             "lora_id" => self.lora_id = optional_int(reader, "lora_id", u64::MAX)?,
             "medium" => {
@@ -208,6 +210,28 @@ impl EventFields {
         }
     }
 
+    fn read_tokens(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeError> {
+        let paired = token_pairs(reader);
+        self.has_token_pairs = paired.is_some();
+        self.token_ids = match paired {
+            Some(tokens) => tokens,
+            None => self.supported_or_default(tokens(reader, "token_ids")?),
+        };
+        Ok(())
+    }
+
+    /// Converts pages of N token pairs to blocks of N tokens with one lookahead token. The last pair of a page ends
+    /// with the first token of the next page, and the engine reuses the page only if that token is equal too.
+    fn pairs_to_lookahead(&mut self) {
+        let (size, pages) = (self.block_size as usize, self.block_hashes.as_ref().map_or(0, Vec::len));
+        if size == 0 || self.token_ids.len() != pages * size + 1 {
+            self.tokens_unknown = true;
+            return;
+        }
+        self.lookahead = self.token_ids.iter().step_by(size).skip(1).map(|token| vec![*token]).collect();
+        self.token_ids.pop();
+    }
+
     /// Reads the adapter's name. SGLang 0.5.18 and 0.5.19 send a map of metadata in its place.
     fn read_lora_name(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeError> {
         let Some(len) = reader.map("lora_name")? else {
@@ -228,6 +252,9 @@ impl EventFields {
     fn build(mut self, tag: EventType, name: &str) -> Result<DecodedEvent<'_>, DecodeError> {
         if self.is_remote.unwrap_or(self.has_connector_medium && !self.is_standard) {
             self.tier = Tier::External;
+        }
+        if self.has_token_pairs {
+            self.pairs_to_lookahead();
         }
         let tokens_known = tag != EventType::Stored || !self.tokens_unknown;
         let event = match tag {

@@ -14,8 +14,8 @@ pub(super) enum Supported<T> {
     No,
 }
 
-/// Reads token IDs: integers below 2^32, or a byte string of little-endian `u32`. Pairs (SGLang with EAGLE), negative
-/// and larger IDs are not supported.
+/// Reads token IDs: integers below 2^32, or a byte string of little-endian `u32`. Negative and larger IDs are not
+/// supported.
 pub(super) fn tokens(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
@@ -46,6 +46,24 @@ pub(super) fn tokens(
             None => return skip_rest(reader, count - tokens.len(), field),
         }
     }
+}
+
+/// Reads N overlapping pairs of token IDs, `[[a, b], [b, c], ...]`, as SGLang with EAGLE sends them, and returns their
+/// N + 1 tokens. Returns `None` and consumes nothing if the value has another form.
+pub(super) fn token_pairs(reader: &mut MsgpackReader<'_>) -> Option<Vec<u32>> {
+    const FIELD: &str = "token_ids";
+    let mut ahead = *reader;
+    let count = ahead.array(FIELD).ok()?.filter(|count| *count > 0)?;
+    let mut tokens = Vec::new();
+    for done in 0..count {
+        let shared = tokens.pop();
+        let is_pair = ahead.array(FIELD).ok()? == Some(2) && ahead.plain_tokens(2, &mut tokens) == 2;
+        if !is_pair || shared.is_some_and(|shared| tokens.get(done) != Some(&shared)) {
+            return None;
+        }
+    }
+    *reader = ahead;
+    Some(tokens)
 }
 
 fn skip_rest<T>(

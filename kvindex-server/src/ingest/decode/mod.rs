@@ -37,7 +37,7 @@ pub struct DecodedBatch {
     /// Error in the first of them.
     pub skip_error: Option<DecodeError>,
     /// `BlockStored` events kept with their engine hashes only, because their tokens or extra keys have an unsupported
-    /// form (token pairs of EAGLE, negative IDs, unknown extra keys).
+    /// form (negative IDs, unknown extra keys).
     pub events_without_tokens: u32,
 }
 
