@@ -7,3 +7,9 @@ picker:
     targetPorts: [8000]
   gateways:
     - name: inference-gateway
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+
+# These requests and the picker's fit a trial on one node with two cores. For production, remove both.
+resources:
+  requests: {cpu: 100m, memory: 256Mi}
