@@ -85,18 +85,22 @@ class Envoy:
         self.address, self.admin = f"127.0.0.1:{port}", f"127.0.0.1:{admin_port}"
         config = yaml.safe_load((ROOT / "deploy/envoy/envoy.yaml").read_text())
         config["admin"] = {"address": socket_address("127.0.0.1", admin_port)}
+        config["node"] = {"id": "envoy", "cluster": "gateway"}
         (listener,), clusters = config["static_resources"]["listeners"], config["static_resources"]["clusters"]
         listener["address"] = socket_address("127.0.0.1", port)
         manager = listener["filter_chains"][0]["filters"][0]["typed_config"]
         manager["http_filters"] = http_filters(*manager["http_filters"], bool(pickers), **filter_options)
         if engines is not None:
             clusters[0] = cluster_selected_by_metadata(engines)
-        clusters[1]["load_assignment"] = assignment("picker", [("127.0.0.1", picker.port) for picker in pickers])
-        if any(picker.uses_tls for picker in pickers):
-            clusters[1]["transport_socket"] = extension("transport_sockets.tls.v3.UpstreamTlsContext")
+        self._point_at(pickers, clusters[1])
         flags = ["--concurrency", 1, "--disable-hot-restart", "--log-level", "error"]
         self.process = processes.start(f"envoy-{port}", ENVOY, "--config-yaml", json.dumps(config), *flags)
         self.wait_for_pickers(len(pickers))
+
+    def _point_at(self, pickers, cluster):
+        cluster["load_assignment"] = assignment("picker", [("127.0.0.1", picker.port) for picker in pickers])
+        if any(picker.uses_tls for picker in pickers):
+            cluster["transport_socket"] = extension("transport_sockets.tls.v3.UpstreamTlsContext")
 
     def wait_for_pickers(self, number):
         def is_healthy():
