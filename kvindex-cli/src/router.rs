@@ -3,7 +3,7 @@
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use kvindex_client::{Client, ClientConfig, v1};
-use kvindex_gateway::engine::{Engine, EngineOptions};
+use kvindex_gateway::engine::{Engine, EngineOptions, EventEndpoints};
 use kvindex_gateway::{IDLE_TIMEOUT, MAX_HELD_BYTES, Router, RouterOptions, try_out};
 use kvindex_server::net::HostPort;
 use std::pin::pin;
@@ -96,8 +96,13 @@ struct SimulatedEngineArgs {
     )]
     index: String,
     /// Worker id
-    #[arg(long)]
-    id: String,
+    #[arg(long, required_unless_present = "kv_events_config")]
+    id: Option<String>,
+    /// Do not register, and publish at the `endpoint` and `replay_endpoint` of this JSON object, like vLLM; for pods
+    /// that discovery finds
+    #[arg(long, value_name = "JSON", value_parser = parse_event_endpoints,
+        conflicts_with_all = ["id", "role", "group", "ranks"])]
+    kv_events_config: Option<EventEndpoints>,
     /// Address of the engine's HTTP API
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:0")]
     listen: std::net::SocketAddr,
@@ -116,6 +121,10 @@ struct SimulatedEngineArgs {
     /// Number of data-parallel ranks
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     ranks: u32,
+}
+
+fn parse_event_endpoints(text: &str) -> Result<EventEndpoints, serde_json::Error> {
+    serde_json::from_str(text)
 }
 
 pub(crate) fn run(args: RouterArgs) -> anyhow::Result<ExitCode> {
@@ -187,18 +196,25 @@ async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
     let client = crate::connect::nodes(&args.index).admin_timeout(Duration::from_secs(5));
     let client = Client::connect(client).context("--index")?;
     let (model, blocks, ranks) = (args.model, args.blocks, args.ranks);
-    let options = EngineOptions { listen: args.listen, model, blocks, ranks, ..EngineOptions::default() };
+    let events = args.kv_events_config.unwrap_or_default();
+    let options =
+        EngineOptions { listen: args.listen, model, blocks, ranks, events, ..EngineOptions::default() };
     let engine = Engine::start(options.clone()).await?;
+    let Some(id) = args.id else {
+        println!("engine on http://{}; Ctrl-C to stop", engine.address());
+        signals.next().await;
+        return Ok(());
+    };
     let worker = v1::RegisterRequest {
         role: args.role,
         pd_group: args.group,
         replace: true,
-        ..try_out::registration(&args.id, &options, &engine)
+        ..try_out::registration(&id, &options, &engine)
     };
     client.register(worker).await.map_err(|error| crate::failure::from_call(&args.index, error))?;
     let events: Vec<String> = engine.streams().into_iter().map(|stream| stream.endpoint).collect();
-    println!("{} on http://{}, events at {}; Ctrl-C to stop", args.id, engine.address(), events.join(", "));
+    println!("{id} on http://{}, events at {}; Ctrl-C to stop", engine.address(), events.join(", "));
     signals.next().await;
-    client.unregister(args.id).await.context("cannot unregister the engine from the index")?;
+    client.unregister(id).await.context("cannot unregister the engine from the index")?;
     Ok(())
 }

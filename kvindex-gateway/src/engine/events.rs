@@ -1,7 +1,7 @@
 //! KV events over ZeroMQ, as vLLM publishes them: `[topic, seq u64 big-endian, payload]` on a PUB socket, and a ROUTER
 //! that answers `[empty, start seq]` with every kept batch from there on and an end marker.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
@@ -24,6 +24,24 @@ const END_SEQ: [u8; 8] = [0xff; 8];
 #[derive(Debug, Serialize)]
 struct Batch(f64, Vec<Event>, u32);
 
+/// The ZeroMQ endpoints that an engine binds, named as in vLLM's `--kv-events-config`. Default: free ports of
+/// 127.0.0.1.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(default)]
+pub struct EventEndpoints {
+    /// Endpoint for events.
+    pub endpoint: String,
+    /// Endpoint for replay requests.
+    pub replay_endpoint: String,
+}
+
+impl Default for EventEndpoints {
+    fn default() -> Self {
+        let any_port = "tcp://127.0.0.1:*";
+        Self { endpoint: any_port.into(), replay_endpoint: any_port.into() }
+    }
+}
+
 /// Handle of the thread that owns the event sockets.
 #[derive(Debug)]
 pub(super) struct Events {
@@ -34,10 +52,11 @@ pub(super) struct Events {
 }
 
 impl Events {
-    pub(super) fn start(rank: u32) -> anyhow::Result<Self> {
+    pub(super) fn start(rank: u32, endpoints: &EventEndpoints) -> anyhow::Result<Self> {
         let context = zmq::Context::new();
         let (publish, replay) = (context.socket(zmq::PUB)?, context.socket(zmq::ROUTER)?);
-        let (endpoint, replay_endpoint) = (bind(&publish)?, bind(&replay)?);
+        let endpoint = bind(&publish, &endpoints.endpoint)?;
+        let replay_endpoint = bind(&replay, &endpoints.replay_endpoint)?;
         let (sender, batches) = sync_channel(QUEUE_LEN);
         let thread = std::thread::Builder::new().name("kv-events".into()).spawn(move || {
             Publisher { publish, replay, rank, replay_buffer: VecDeque::new(), seq: 0 }.run(&batches);
@@ -71,9 +90,9 @@ impl Drop for Events {
     }
 }
 
-fn bind(socket: &zmq::Socket) -> anyhow::Result<String> {
+fn bind(socket: &zmq::Socket, endpoint: &str) -> anyhow::Result<String> {
     socket.set_linger(0)?;
-    socket.bind("tcp://127.0.0.1:*")?;
+    socket.bind(endpoint)?;
     let endpoint = socket.get_last_endpoint()?;
     endpoint.map_err(|_| anyhow::anyhow!("the endpoint is not valid UTF-8"))
 }

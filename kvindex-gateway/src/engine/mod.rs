@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
+pub use events::EventEndpoints;
 use events::Events;
 
 /// Options of a simulated engine.
@@ -33,6 +34,8 @@ pub struct EngineOptions {
     pub step: Duration,
     /// Number of data-parallel ranks, at least one. Each has its own cache and event thread.
     pub ranks: u32,
+    /// Endpoints that each rank binds. Several ranks need the port `*`.
+    pub events: EventEndpoints,
 }
 
 impl Default for EngineOptions {
@@ -45,6 +48,7 @@ impl Default for EngineOptions {
             prefill: Duration::from_micros(20),
             step: Duration::from_millis(5),
             ranks: 1,
+            events: EventEndpoints::default(),
         }
     }
 }
@@ -59,14 +63,16 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Starts an engine. It publishes events on free ports of 127.0.0.1.
+    /// Starts an engine.
     ///
     /// # Errors
     /// If no port can be bound.
     pub async fn start(options: EngineOptions) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(options.listen).await.context("cannot bind the engine's port")?;
         let address = listener.local_addr()?;
-        let start = |rank| Events::start(rank).map(Arc::new).context("cannot open the event sockets");
+        let start = |rank| {
+            Events::start(rank, &options.events).map(Arc::new).context("cannot open the event sockets")
+        };
         let events = (0..options.ranks.max(1)).map(start).collect::<anyhow::Result<Vec<_>>>()?;
         let routes = http::routes(options, &events, address);
         let serving = tokio::spawn(async move {
