@@ -428,7 +428,7 @@ spec:
             - {name: admin, containerPort: 9003}
           livenessProbe: {grpc: {port: 9003, service: liveness}, timeoutSeconds: 5}
           readinessProbe: {grpc: {port: 9003, service: readiness}, periodSeconds: 2}
-          resources: {"limits":{"memory":"2Gi"},"requests":{"cpu":"500m","memory":"512Mi"}}
+          resources: {"limits":{"memory":"2Gi"},"requests":{"cpu":"100m","memory":"128Mi"}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 ---
 # Source: kvindex/templates/statefulset.yaml
@@ -558,8 +558,8 @@ spec:
             limits:
               memory: 4Gi
             requests:
-              cpu: 500m
-              memory: 2Gi
+              cpu: 100m
+              memory: 256Mi
           volumeMounts:
             - name: config
               mountPath: /etc/kvindex/node
