@@ -10,6 +10,7 @@ use crate::command::{Change, Changes, StoredRun};
 use crate::engine::{ClearPolicy, EngineProfile, GroupKind, gcd};
 use crate::hash::{BlockHasher, EngineBlockHash, ExtraKey, LocalBlockHash};
 use crate::ids::{DpRank, Group, Tier};
+use crate::limits::MAX_SALT_BYTES;
 
 /// The events of one engine step, in the order in which the engine emitted them.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -225,7 +226,9 @@ impl BlockStored {
     /// Returns the extra keys of the prompt's first block, if the event lists it and they consist of a salt.
     fn salt(&self) -> Option<&[ExtraKey]> {
         let keys = self.extra_keys_of(0);
-        (self.parent.is_none() && matches!(keys, [ExtraKey::Text(_)])).then_some(keys)
+        // Each event that borrows the salt hashes it again, and no query has a longer one.
+        let is_salt = matches!(keys, [ExtraKey::Text(salt)] if salt.len() <= MAX_SALT_BYTES);
+        (self.parent.is_none() && is_salt).then_some(keys)
     }
 
     /// Returns true if the event starts a prompt and leaves out blocks. Only the first block carries the salt.

@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use kvindex_core::limits::MAX_SALT_BYTES;
 use kvindex_core::{
     BlockStored, Doubt, EngineBlockHash, ExtraKey, Group, GroupKind, KvEvent, Prompt, PromptItem, Query,
     Scratch, Tier, Tokens, WorkerMatch, find_matches,
@@ -144,6 +145,18 @@ fn salts_match_if_the_full_group_has_larger_blocks() {
         check(request, [LARGE_FULL, WINDOW]);
         check(request, [LARGE_FULL, MAMBA]);
         check(request, [MAMBA, LARGE_FULL]);
+    }
+}
+
+/// Otherwise many small events could each make the node hash one huge text.
+#[test]
+fn texts_that_are_too_long_for_a_salt_are_not_borrowed() {
+    for (bytes, is_placed) in [(MAX_SALT_BYTES, true), (MAX_SALT_BYTES + 1, false)] {
+        let request = Request { salt: Some("s".repeat(bytes).leak()), ..PLAIN };
+        let mut rig = Rig::new(&["a"]);
+        send(&mut rig, request.events([LARGE_FULL, WINDOW], 0..8));
+        let answer = PLAIN.ask(&rig, 8);
+        assert_eq!((answer.matched_tokens, answer.doubts.contains(Doubt::UnplacedBlocks)), (0, !is_placed));
     }
 }
 
