@@ -5,6 +5,7 @@ import re
 import signal
 
 import pytest
+
 from rig import processes, release, tools
 from rig.browser import Browser
 from rig.node import Node, start_cluster

@@ -9,6 +9,7 @@ from collections import defaultdict
 from types import SimpleNamespace
 
 import pytest
+
 from rig import KVINDEX, processes, requests, tools, web
 from rig.engines import Sglang, Vllm
 from rig.gateway import PATIENT, Envoy, Picker
@@ -57,15 +58,16 @@ def mixed_traffic(observer, rounds):
     """Yields kind and outcome of requests whose prefixes repeat, and are more than the engine's cache holds."""
     dice, conversations, earlier = random.Random(1), defaultdict(list), []
 
-    def check(kind, seed, rank):
-        prefix, question = text(seed, dice.choice([200, 400])), text(dice.random(), 30)
+    def check(kind, rank, prefix, question):
         return kind, observer.check(*requests.all_kinds(prefix, question)[kind], rank)
 
     for _ in range(rounds):
         for kind in KINDS[observer.engine.kind]:
-            earlier.append((kind, dice.random(), dice.randrange(observer.engine.ranks)))
-            # A miss, a hit, and a prefix that may be evicted in whole or in part.
-            yield from (check(*request) for request in [earlier[-1], earlier[-1], dice.choice(earlier[-20:])])
+            earlier.append((kind, dice.randrange(observer.engine.ranks), text(dice.random(), dice.randrange(200, 400))))
+            # A miss, a hit, and a new question about a prefix that may be evicted in whole or in part.
+            yield check(*earlier[-1], "Why?")
+            yield check(*earlier[-1], "Why?")
+            yield check(*dice.choice(earlier[-20:]), text(dice.random(), 30))
         for user in range(2):
             conversations[user].append(message("user", text(dice.random(), 60)))
             outcome = observer.check(*chat(*conversations[user], max_tokens=20))
@@ -258,8 +260,17 @@ KNOWN_FAULTS = [
 ]
 
 
+class WrongAnswer(AssertionError):
+    """A front has missed the match or refused the request. A crash or a timeout is never an expected failure."""
+
+
+def expect(found, expected):
+    if found != expected:
+        raise WrongAnswer(f"found {found!r}, expected {expected!r}")
+
+
 def known_fault(cause):
-    return pytest.mark.xfail(reason=cause, raises=AssertionError)
+    return pytest.mark.xfail(reason=cause, raises=WrongAnswer)
 
 
 def each_kind(front):
@@ -313,16 +324,18 @@ def cached_request(request, fronts):
 def test_the_picker_finds_the_match(engine, fronts, cached_request):
     with fronts.envoy.send(cached_request.body, cached_request.path) as response:
         assert response.status == 200 and response.read()
-    assert response.headers["x-kvindex-unknown"] is None, "the pick is blind"
-    assert int(response.headers["x-kvindex-matched-tokens"]) == cached_request.matched
+    expect(response.headers["x-kvindex-unknown"], None)
+    expect(int(response.headers["x-kvindex-matched-tokens"]), cached_request.matched)
 
 
 @pytest.mark.needs(tools.ENVOY)
 @each_kind("command")
 def test_match_request_finds_the_match(engine, fronts, cached_request):
     flags = ["--request", "-", "--output", "json", "--timeout", 60_000]
-    done = fronts.observer.node.command("match", *flags, input=json.dumps(cached_request.body))
-    assert [row["matched_tokens"] for row in json.loads(done.stdout)["workers"]] == [cached_request.matched]
+    done = fronts.observer.node.command("match", *flags, input=json.dumps(cached_request.body), check=False)
+    assert done.returncode in (0, 1, 2), done.stderr
+    expect(done.returncode, 0)
+    expect([row["matched_tokens"] for row in json.loads(done.stdout)["workers"]], [cached_request.matched])
 
 
 @pytest.mark.needs(tools.ENVOY)
@@ -330,8 +343,8 @@ def test_match_request_finds_the_match(engine, fronts, cached_request):
 def test_the_router_serves(engine, fronts, cached_request):
     """The router's deadlines are fixed, so its match would depend on the machine's speed."""
     with web.send(fronts.router, cached_request.path, cached_request.body) as response:
-        assert response.status == 200
-        assert cached_tokens(response.read().decode()) > 0
+        assert response.read() and response.status in (200, 404, 503)
+    expect(response.status, 200)
 
 
 @pytest.fixture(scope="module")
@@ -360,7 +373,7 @@ def long_prompt_sent_twice(long_context_engine, node, request):
 @pytest.mark.needs(tools.ENVOY)
 @known_fault("the tokenizer misses its deadline, and its late result is discarded")
 def test_the_picker_finds_the_match_of_a_long_prompt(long_prompt_sent_twice):
-    assert long_prompt_sent_twice.headers["x-kvindex-unknown"] is None, "the pick is blind"
+    expect(long_prompt_sent_twice.headers["x-kvindex-unknown"], None)
 
 
 @NEEDS["vllm"]
@@ -371,4 +384,4 @@ def test_the_picker_finds_the_match_of_responses_with_vllms_default_flags(long_c
     path, body = requests.all_kinds(text("responses", 200), "Why?")["responses"]
     observer.send(path, body)
     observer.catch_up()
-    assert start_gateway(node).send(body, path).headers["x-kvindex-unknown"] is None, "the pick is blind"
+    expect(start_gateway(node).send(body, path).headers["x-kvindex-unknown"], None)

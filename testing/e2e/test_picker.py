@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 import pytest
+
 from rig import KVINDEX, processes, tools, web
 from rig.endpoints import EchoEngine, Endpoint, SimulatedEngine
 from rig.gateway import DESTINATION, ENVOY, PATIENT, Envoy, InferencePool, Picker

@@ -9,6 +9,7 @@ import time
 from itertools import takewhile
 
 import pytest
+
 from rig import KVINDEX, ROOT, chart, processes, tools
 from rig.kubefake import Kubefake
 from rig.pool import Master, StoreClient, ascend_keys, node_with_pools, pool_config, sglang_keys, vllm_hashes, vllm_keys

@@ -1,6 +1,7 @@
 """The files of a release start from an empty folder, and the documents' examples work against them."""
 
 import hashlib
+import json
 import os
 import platform
 import re
@@ -8,6 +9,7 @@ import sys
 import tarfile
 
 import pytest
+
 from rig import ROOT, chart, processes, release, tools, web
 from rig.processes import ports, until
 
@@ -65,6 +67,16 @@ def test_each_file_has_its_checksum(release_files):
 def test_the_binary_needs_no_environment(release_files):
     binary = only(release_files, f"kvindex-*-linux-{release.ARCH}")
     assert processes.run("env", "-i", binary, "--version").stdout.startswith("kvindex ")
+
+
+def test_the_images_user_can_run_the_binary_and_write_its_data(release_files):
+    with tarfile.open(only(release_files, f"kvindex-*-image-{release.ARCH}.tar")) as archive:
+        (manifest,) = json.load(archive.extractfile("manifest.json"))
+        user = json.load(archive.extractfile(manifest["Config"]))["config"]["User"]
+        files = {file.name: file for file in tarfile.open(fileobj=archive.extractfile("layer.tar"))}
+    data = files["var/lib/kvindex"]
+    assert f"{data.uid}:{data.gid}" == user != "0:0"
+    assert {file.mode for file in files.values()} == {0o755}
 
 
 def test_the_wheel_runs_the_demo_in_an_empty_folder(venv, folder):

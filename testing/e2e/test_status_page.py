@@ -7,6 +7,7 @@ import signal
 import time
 
 import pytest
+
 from rig import KVINDEX, ROOT, processes, tools, web
 from rig.endpoints import SimulatedEngine
 from rig.node import Node, start_cluster
