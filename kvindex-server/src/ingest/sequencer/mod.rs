@@ -9,6 +9,7 @@
 //!   seq == next ──────────────▶ Apply
 //!   seq <  next, same digest ─▶ Duplicate
 //!   seq <  next, other digest ▶ engine restarted: NewGeneration, replay from 0
+//!   seq <  next, no digest ───▶ the same; but if a replay has overtaken the live batches, a replay decides
 //!   seq >  next ──────────────▶ replay from the last applied batch
 //!                                 first reply has the same digest    ▶ apply the missing batches
 //!                                 other digest, or no batch at all   ▶ engine restarted
@@ -60,6 +61,8 @@ pub struct Sequencer<B> {
     replay: Option<Replay>,
     /// Live batches that wait for the replay to end.
     held: Holdback<B>,
+    /// The last applied batch came from a replay, so live batches with lower numbers may still arrive.
+    replay_is_ahead: bool,
     /// The next live batch is the first one on its connection.
     first_on_connection: bool,
     /// A message of the engine was received, live or by replay.
@@ -139,6 +142,7 @@ impl<B> Sequencer<B> {
             applied,
             replay: None,
             held: Holdback::default(),
+            replay_is_ahead: false,
             first_on_connection: false,
             has_received: false,
             reconnected: false,
@@ -311,12 +315,7 @@ impl<B> Sequencer<B> {
         if self.is_already_indexed(&arrival) {
             out.push(Action::Duplicate);
         } else if seq < self.next {
-            if self.applied.get(seq) == Some(arrival.digest) {
-                self.silent_since_disconnect = false;
-                out.push(Action::Duplicate);
-            } else {
-                self.live_after_restart(arrival, out);
-            }
+            self.process_old_number(arrival, out);
         } else if seq == self.next && !self.verification_failed {
             if std::mem::take(&mut self.silent_since_disconnect) && self.may_have_restarted(seq) {
                 self.live_after_restart(arrival, out);
@@ -328,6 +327,20 @@ impl<B> Sequencer<B> {
         } else {
             self.skip_to(seq, out);
             self.apply(arrival, out);
+        }
+    }
+
+    /// Handles a live batch whose number was already applied or declared lost.
+    fn process_old_number(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
+        match self.applied.get(arrival.seq) {
+            Some(digest) if digest == arrival.digest => {
+                self.silent_since_disconnect = false;
+                out.push(Action::Duplicate);
+            }
+            // The batch may only be late, because replays use another socket. It is dropped if the next replay verifies
+            // the generation.
+            None if self.replay_is_ahead => self.fetch_before(arrival, out),
+            _ => self.live_after_restart(arrival, out),
         }
     }
 
@@ -356,12 +369,14 @@ impl<B> Sequencer<B> {
         self.duplicates = None;
         self.next = 0;
         self.applied = Digests::default();
+        self.replay_is_ahead = false;
         self.newest = None;
         out.push(Action::NewGeneration(self.generation));
     }
 
     fn apply(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         self.applied.insert(arrival.seq, arrival.digest);
+        self.replay_is_ahead = false;
         // No publisher reaches 2^64. Saturation only affects forged numbers.
         self.next = arrival.seq.saturating_add(1);
         let (generation, seq) = (self.generation, BatchSeq(arrival.seq));

@@ -85,6 +85,7 @@ impl<B> Sequencer<B> {
             self.fill_around_gaps(arrival.seq, out);
         }
         self.apply(arrival, out);
+        self.replay_is_ahead = true;
         self.drop_held_duplicates(out);
     }
 
@@ -170,6 +171,8 @@ impl<B> Sequencer<B> {
             self.request_replay(replay.cause, out);
             return;
         }
+        // A batch that may be late cannot be verified now, so it counts as a restart.
+        self.replay_is_ahead = false;
         // In doubt, the first failure does not delay the next request, because the index's blocks are unverified until
         // then.
         if self.doubt.is_none() || self.verification_failed {

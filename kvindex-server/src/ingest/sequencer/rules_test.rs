@@ -163,6 +163,34 @@ fn a_replay_that_starts_later_leaves_a_gap() {
     story.check(live(1, 20), "ask5").check(replayed(1, 15), "gap6-14 a1.15").check(replayed(1, 16), "a1.16");
 }
 
+/// Returns a story in which a replay has overtaken the live batches 11 to 14, which the engine no longer buffers.
+fn overtaken() -> Story {
+    let mut story = Story::at(true, 5);
+    story.check(live(1, 10), "ask5").check(replayed(1, 15), "gap6-9 a1.10 gap11-14 a1.15");
+    story.check(Input::ReplayEnd, "");
+    story
+}
+
+/// Regression test: the first late batch was taken for a restart.
+#[test]
+fn live_batches_that_a_replay_has_overtaken_are_dropped() {
+    let mut story = overtaken();
+    story.check(live(1, 11), "ask15").check(live(1, 12), "").phase(Phase::CatchingUp, true);
+    // Batch 12 arrived after the request, so it needs another one.
+    story.check(replayed(1, 15), "").check(Input::ReplayEnd, "dup ask15");
+    story.check(replayed(1, 15), "").check(Input::ReplayEnd, "dup").phase(Phase::Live, false);
+    story.check(live(1, 15), "dup").check(live(1, 16), "a1.16");
+    // The live batches have caught up, so none can be late any more.
+    story.check(live(2, 11), "gen1 ask0");
+}
+
+#[test]
+fn restart_is_detected_while_a_replay_is_ahead() {
+    overtaken().check(live(2, 11), "ask15").check(Input::ReplayEnd, "gen1 ask0");
+    overtaken().check(live(2, 11), "ask15").check(replayed(2, 15), "gen1 ask0");
+    overtaken().check(live(2, 11), "ask15").check(Input::ReplayFailed, "gen1 ask0");
+}
+
 #[test]
 fn replay_from_the_next_number_starts_a_new_generation() {
     let mut story = Story::at(true, 5);
