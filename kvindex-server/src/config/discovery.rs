@@ -44,7 +44,44 @@ section! {
         pub tenant: String = "discovery.tenant", "default", BoundedName(usize::MAX), live;
         /// Preferred address family if a pod or this node has several addresses: any, ipv4 or ipv6.
         pub family: IpFamily = "server.ip_family", "any", OneOf(&IpFamily::ALL);
+        /// Timers without a key.
+        pub timers: DiscoveryTimers;
     }
+}
+
+/// Timers of discovery. They have no keys; tests shorten them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DiscoveryTimers {
+    /// Interval of comparisons without a change in Kubernetes: a worker may have been unregistered by hand, or the
+    /// leader may have changed.
+    pub reconcile: Duration,
+    /// A watch works if it lasts this long or delivers an event. A server that permits list but not watch rejects the
+    /// request earlier.
+    pub healthy_after: Duration,
+    /// Time for which a watch must fail before the failure is reported. Connections break, tokens are renewed, and an
+    /// API server that has just started denies all requests until it has loaded the roles.
+    pub grace: Duration,
+    /// Shortest pause before a watch is restarted.
+    pub min_backoff: Duration,
+    /// Shortest pause between two searches for a pod's ranks. It grows to a quarter of the time since the pod became
+    /// ready.
+    pub min_search_interval: Duration,
+}
+
+impl Section for DiscoveryTimers {
+    fn read(_: &Reader) -> Result<Self, ConfigError> {
+        Ok(Self {
+            reconcile: Duration::from_secs(2),
+            healthy_after: Duration::from_secs(5),
+            grace: Duration::from_secs(10),
+            min_backoff: Duration::from_millis(500),
+            min_search_interval: Duration::from_secs(1),
+        })
+    }
+
+    fn show(&self, _: &mut Shown) {}
+
+    fn keys(_: &mut Vec<Key>) {}
 }
 
 section! {

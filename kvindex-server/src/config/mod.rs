@@ -31,7 +31,7 @@ use kvindex_core::limits::IndexLimits;
 use crate::workers::{RawWorker, WorkerDefinition};
 pub use cluster::{ClusterConfig, DEFAULT_SHARDS};
 pub use dialects::{DialectsConfig, L3Source, MooncakeJson, TokenizerFile};
-pub use discovery::{DiscoveryConfig, LabelKeys, PortSettings};
+pub use discovery::{DiscoveryConfig, DiscoveryTimers, LabelKeys, PortSettings};
 use forms::{Listen, Time};
 pub use ingest::IngestConfig;
 pub use keys::{Flags, Key};

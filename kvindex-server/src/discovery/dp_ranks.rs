@@ -24,8 +24,6 @@ const MAX_CONCURRENT_SEARCHES: usize = 32;
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum pods of a deployment whose ranks are probed.
 const MAX_PODS: u32 = 64;
-/// First pause between two searches of one pod. Later pauses are a quarter of the time since the pod became ready.
-const MIN_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a pod is no longer searched. Loading a model takes less; engines with KV events off never publish.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(3600);
 
@@ -149,8 +147,9 @@ impl DpRanks {
         }
     }
 
-    /// Waits until a search finds a different first rank for an engine.
-    pub(crate) async fn changed(&mut self) {
+    /// Waits until a search finds a different first rank for an engine. A pod is searched again after `min_interval`
+    /// at the earliest.
+    pub(crate) async fn changed(&mut self, min_interval: Duration) {
         while let Some(searched) = self.searches.join_next().await {
             let (worker, first, port) = match searched.map_err(JoinError::try_into_panic) {
                 Ok(found) => found,
@@ -159,7 +158,7 @@ impl DpRanks {
             };
             let Some(engine) = self.engines.get_mut(&worker) else { continue };
             engine.port = Some(port);
-            engine.next_search = Instant::now() + (engine.ready_since.elapsed() / 4).max(MIN_SEARCH_INTERVAL);
+            engine.next_search = Instant::now() + (engine.ready_since.elapsed() / 4).max(min_interval);
             if engine.first != first {
                 tracing::info!(%worker, first_rank = first, "found the engine's data-parallel ranks by its ports");
                 engine.first = first;

@@ -27,9 +27,6 @@ use crate::tasks::Tasks;
 
 /// Time to wait for further changes, so that they are processed together.
 const DEBOUNCE: Duration = Duration::from_millis(50);
-/// Interval of comparisons without a change in Kubernetes: a worker may have been unregistered by hand, or the leader
-/// may have changed.
-const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for finding similar labels.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum failed changes listed in one log line.
@@ -107,7 +104,7 @@ impl Discovery {
                 self.discover().await;
                 self.reset();
             } else {
-                tokio::time::sleep(RECONCILE_INTERVAL).await;
+                tokio::time::sleep(self.config.timers.reconcile).await;
             }
         }
     }
@@ -120,7 +117,7 @@ impl Discovery {
                 self.conditions.begin(failure);
                 self.gauges.set_conditions(&self.conditions);
                 while self.should_continue() {
-                    tokio::time::sleep(RECONCILE_INTERVAL).await;
+                    tokio::time::sleep(self.config.timers.reconcile).await;
                     if kubernetes::connect(&self.config).await.is_ok() {
                         return;
                     }
@@ -157,8 +154,8 @@ impl Discovery {
             }
             tokio::select! {
                 () = watches.changed() => tokio::time::sleep(DEBOUNCE).await,
-                () = self.dp_ranks.changed() => {}
-                () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
+                () = self.dp_ranks.changed(self.config.timers.min_search_interval) => {}
+                () = tokio::time::sleep(self.config.timers.reconcile) => {}
             }
         }
     }

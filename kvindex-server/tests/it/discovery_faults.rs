@@ -3,11 +3,11 @@
 
 use kubefake::{Access, Resource};
 use serde_json::json;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::api_server::{Server, config};
-use crate::discovery_rig::{EnginePod, Kube, pods, until};
-use crate::patience::polls;
+use crate::discovery_rig::{EnginePod, Kube, pods, until, wait_for_comparisons};
+use crate::patience::{PATIENCE, polls};
 
 async fn server(kube: &Kube) -> Server {
     Server::with(config(|config| config.discovery = kube.settings())).await
@@ -29,14 +29,8 @@ fn condition(name: &str, holds: u8) -> String {
     format!("kvindex_discovery_condition{{condition=\"{name}\"}} {holds}")
 }
 
-/// Waits until discovery has compared the workers again, which it does every 2 s.
-async fn wait_for_comparison() {
-    tokio::time::sleep(Duration::from_millis(2500)).await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for discovery's grace period of 10 s"]
-async fn nightly_denied_access_sets_a_condition_until_it_is_granted() {
+async fn denied_access_sets_a_condition_until_it_is_granted() {
     for (access, name) in [
         (Access { forbidden: vec![("list", Resource::Pods)], ..Access::default() }, "forbidden"),
         (Access { token: Some("secret".into()), ..Access::default() }, "unauthorized"),
@@ -56,37 +50,29 @@ async fn nightly_denied_access_sets_a_condition_until_it_is_granted() {
 
 /// A real API server rejects requests until it has loaded its roles.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for discovery's grace period of 10 s"]
-async fn nightly_rejections_right_after_an_api_server_start_set_no_condition() {
-    let mut kube = Kube::start().await;
+async fn rejections_within_the_grace_period_set_no_condition() {
+    let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
-    let server = server(&kube).await;
+    let mut settings = kube.settings();
+    settings.timers.grace = PATIENCE * 2;
+    let server = Server::with(config(|config| config.discovery = settings)).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let forbidden = vec![("list", Resource::Pods), ("watch", Resource::Pods)];
-    kube.fake.stop();
     kube.fake.allow(Access { forbidden, ..Access::default() });
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    kube.fake.listen().await.unwrap();
-    // Measured by the clock, because the rejections must end within discovery's grace period of 10 s.
-    let (began, mut allowed) = (std::time::Instant::now(), false);
-    while !allowed || began.elapsed() < Duration::from_secs(15) {
-        if !allowed && began.elapsed() >= Duration::from_secs(6) {
-            kube.fake.allow(Access::default());
-            kube.run(&EnginePod::new("vllm-1", 5558));
-            allowed = true;
-        }
-        let (_, metrics) = server.http("GET", "/metrics", "").await;
-        assert!(metrics.contains(&condition("forbidden", 0)), "after {:?}", began.elapsed());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    kube.fake.cut_watches();
+    kube.until_requests(kube.fake.requests() + 3).await;
+    wait_for_comparisons().await;
+    let (_, metrics) = server.http("GET", "/metrics", "").await;
+    assert!(metrics.contains(&condition("forbidden", 0)), "{metrics}");
+    kube.fake.allow(Access::default());
+    kube.run(&EnginePod::new("vllm-1", 5558));
     until("both found", || pods(&server.running) == ["vllm-0", "vllm-1"]).await;
     server.running.shutdown().await.unwrap();
 }
 
 /// Tokens in a kubeconfig are valid for an hour to a day.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for discovery's grace period of 10 s"]
-async fn nightly_renewed_kubeconfig_is_reloaded() {
+async fn renewed_kubeconfig_is_reloaded() {
     let mut kube = Kube::start().await;
     let only = |token: &str| Access { token: Some(token.into()), ..Access::default() };
     kube.write_kubeconfig(Some("first"));
@@ -130,7 +116,7 @@ async fn revoked_rights_remove_no_worker() {
     kube.fake.cut_watches();
     until_metric(&server, &condition("forbidden", 1)).await;
     kube.delete("vllm-0", 0);
-    wait_for_comparison().await;
+    wait_for_comparisons().await;
     assert_eq!(pods(&server.running), ["vllm-0"], "the pod was not reported as deleted");
     kube.fake.allow(Access::default());
     until("gone", || pods(&server.running).is_empty()).await;
@@ -138,8 +124,7 @@ async fn revoked_rights_remove_no_worker() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for discovery's grace period of 10 s"]
-async fn nightly_unreachable_api_server_removes_no_worker() {
+async fn unreachable_api_server_removes_no_worker() {
     let mut kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let server = server(&kube).await;
@@ -162,11 +147,15 @@ async fn unfinished_list_removes_no_worker() {
     kube.run(&EnginePod::new("vllm-0", 5557));
     let server = server(&kube).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
+    // The list and the watch.
+    kube.until_requests(2).await;
     // The next complete list is slow.
-    kube.fake.fail(|faults| faults.slow_lists = Duration::from_secs(3));
+    kube.fake.fail(|faults| faults.slow_lists = Duration::from_secs(1));
+    let before = kube.fake.requests();
     kube.fake.compact();
     kube.fake.expire_watches();
-    wait_for_comparison().await;
+    kube.until_requests(before + 1).await;
+    wait_for_comparisons().await;
     assert_eq!(pods(&server.running), ["vllm-0"]);
     kube.fake.fail(|faults| faults.slow_lists = Duration::ZERO);
     kube.run(&EnginePod::new("vllm-1", 5558));
@@ -187,7 +176,8 @@ async fn resync_requests_changes_instead_of_a_list() {
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     // From now on, a worker that is found only by a list is found too late.
     kube.fake.fail(|faults| faults.slow_lists = Duration::from_secs(3600));
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    // Each of the three watches has begun, and was resumed at least once.
+    kube.until_requests(kube.fake.requests() + 6).await;
     kube.delete("vllm-0", 0);
     kube.run(&EnginePod::new("vllm-1", 5557));
     until("reported by the watch", || pods(&server.running) == ["vllm-1"]).await;
@@ -259,26 +249,38 @@ async fn missing_kubeconfig_sets_the_not_configured_condition() {
 
 /// A Role without `watch`: lists succeed and watches are rejected.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for discovery's grace period of 10 s"]
-async fn nightly_missing_watch_right_sets_a_condition_and_slows_retries() {
+async fn missing_watch_right_sets_a_condition_and_slows_retries() {
     let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let forbidden = vec![("watch", Resource::Pods)];
     kube.fake.allow(Access { forbidden, ..Access::default() });
-    let server = server(&kube).await;
+    let mut settings = kube.settings();
+    // A late rejection must not count as a working watch.
+    settings.timers.healthy_after = PATIENCE * 2;
+    // The shortest pause keeps within the client's rate limit, and has doubled after the grace period.
+    let min_backoff = Duration::from_millis(250);
+    (settings.timers.min_backoff, settings.timers.grace) = (min_backoff, min_backoff * 8);
+    let server = Server::with(config(|config| config.discovery = settings)).await;
     until_metric(&server, &condition("forbidden", 1)).await;
-    let before = kube.fake.requests();
-    for _ in 0..80 {
+    // One list and one watch per attempt, so six requests span two or three pauses.
+    let (began, before) = (Instant::now(), kube.fake.requests());
+    while kube.fake.requests() < before + 6 {
         let (_, metrics) = server.http("GET", "/metrics", "").await;
         assert!(metrics.contains(&condition("forbidden", 1)), "the condition must persist");
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert!(began.elapsed() < PATIENCE, "no more attempts");
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // One list and one watch per attempt. Without increasing pauses there would be sixteen attempts in 8 s.
-    let requests = kube.fake.requests() - before;
-    assert!(requests <= 16, "{requests} requests in 8 s");
+    assert!(began.elapsed() > min_backoff * 3, "three attempts in {:?}", began.elapsed());
     kube.fake.allow(Access::default());
+    // Only an event shows that the watch works, and a change before the next list is no event.
+    let mut pod = EnginePod::new("vllm-0", 5557);
+    while !server.http("GET", "/metrics", "").await.1.contains(&condition("forbidden", 0)) {
+        assert!(began.elapsed() < PATIENCE, "the condition stays");
+        pod.ready = !pod.ready;
+        kube.run(&pod);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
     until("found", || pods(&server.running) == ["vllm-0"]).await;
-    until_metric(&server, &condition("forbidden", 0)).await;
     server.running.shutdown().await.unwrap();
 }
 
@@ -290,7 +292,7 @@ async fn deleted_pod_is_removed_before_the_label_survey() {
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let survey = Duration::from_secs(8);
     kube.fake.fail(|faults| faults.slow_lists = survey);
-    let started = std::time::Instant::now();
+    let started = Instant::now();
     kube.delete("vllm-0", 0);
     until("gone", || pods(&server.running).is_empty()).await;
     let took = started.elapsed();

@@ -4,13 +4,13 @@ use kvindex_proto::v1;
 use kvindex_server::RunningApp;
 use kvindex_server::config::{Config, Setting};
 use serde_json::json;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::api_engine::one_block;
 use crate::api_server::{Server, config, prompt, tokens};
 use crate::discovery_rig::{EnginePod, Kube, discovered, pods, until};
 use crate::ingest_node::free_ports;
-use crate::patience::polls;
+use crate::patience::{PATIENCE, polls};
 
 async fn server(kube: &Kube) -> Server {
     Server::with(config(|config| config.discovery = kube.settings())).await
@@ -260,13 +260,12 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for two resyncs"]
-async fn nightly_wrong_selector_removes_workers_only_after_a_resync() {
+async fn wrong_selector_removes_workers_only_after_a_resync() {
     let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let mut now = config(|config| {
         config.discovery = kube.settings();
-        config.discovery.resync = Duration::from_secs(8);
+        config.discovery.resync = PATIENCE * 2;
     });
     let server = Server::with(now.clone()).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
@@ -290,14 +289,18 @@ async fn nightly_wrong_selector_removes_workers_only_after_a_resync() {
     let before = discovered(&server.running);
     now.discovery.pod_selector = right;
     take(&now);
-    tokio::time::sleep(Duration::from_secs(9)).await;
+    kube.run(&EnginePod::new("vllm-1", 5558));
+    until("the corrected selector is used", || pods(&server.running) == ["vllm-0", "vllm-1"]).await;
     assert_eq!(
-        discovered(&server.running),
+        discovered(&server.running)[..1],
         before,
-        "a selector corrected before the resync must keep the workers"
+        "a selector corrected in time must keep the workers"
     );
     now.discovery.pod_selector = Some("app=vlm".parse().unwrap());
+    now.discovery.resync = Duration::from_secs(1);
+    let mistyped = Instant::now();
     take(&now);
     until("removed after the resync", || pods(&server.running).is_empty()).await;
+    assert!(mistyped.elapsed() >= now.discovery.resync, "removed after {:?}", mistyped.elapsed());
     server.running.shutdown().await.unwrap();
 }

@@ -1,5 +1,6 @@
 //! Pods of one data-parallel deployment: each publishes on the ports of its own ranks.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use serde_json::json;
 
 use crate::api_engine::one_block;
 use crate::api_server::{Server, config, prompt, tokens};
-use crate::discovery_rig::{EnginePod, Kube, discovered, until};
+use crate::discovery_rig::{EnginePod, Kube, discovered, until, wait_for_comparisons};
 use crate::ingest_node::free_ports;
 
 /// Returns the address of a pod.
@@ -68,8 +69,11 @@ async fn ranks_are_found_in_every_distribution_over_pods() {
         // Restart discovery, as on another node that does not know the previous attempts.
         config.discovery.resync += Duration::from_secs(1);
         let setting = Setting { key: "discovery.resync", value: "61s".into(), origin: "test".into() };
+        let before = kube.fake.requests();
         assert_eq!(server.running.live_config().apply(&config, &[setting]).applied.len(), 1);
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        // The new list and the new watch.
+        kube.until_requests(before + 2).await;
+        wait_for_comparisons().await;
         assert_eq!(streams(&server.running), expected);
         let found = server.find(prompt(tokens(16))).await.workers.remove(0);
         assert_eq!((found.dp_rank, found.matched_blocks), (u32::from(rank) - 1, 1));
@@ -79,8 +83,7 @@ async fn ranks_are_found_in_every_distribution_over_pods() {
 
 /// With host networking, the ports where a starting engine's ranks could be may belong to other engines.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for 5 s in which nothing may happen"]
-async fn nightly_ports_of_other_processes_are_not_followed() {
+async fn ports_of_other_processes_are_not_followed() {
     let kube = Kube::start().await;
     let port = free_ports(4);
     // Four engines of one deployment; the second has not opened its ports yet.
@@ -97,10 +100,17 @@ async fn nightly_ports_of_other_processes_are_not_followed() {
     let other = std::net::TcpListener::bind((address(1), port + 3)).unwrap();
     let server = Server::with(config(|config| config.discovery = kube.settings())).await;
     until("all found", || streams(&server.running).len() == 5).await;
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    // Each search ends at the silent server, so a second connection shows that the first search is complete.
+    other.set_nonblocking(true).unwrap();
+    let probes = RefCell::new(Vec::new());
+    until("two searches", || {
+        probes.borrow_mut().extend(other.accept());
+        probes.borrow().len() == 2
+    })
+    .await;
     let of_second = |rank: u16| vec![(u32::from(rank), format!("tcp://{}:{}", address(1), port + rank))];
     assert_eq!(streams(&server.running)["p1"], of_second(0));
-    drop(other);
+    drop((other, probes));
     engines.push(bound(zmq::PUB, 1, port + 3));
     until("its own port", || streams(&server.running)["p1"] == of_second(3)).await;
     server.running.shutdown().await.unwrap();

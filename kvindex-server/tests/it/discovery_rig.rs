@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use kubefake::{Fake, Key, Resource};
 use kvindex_server::RunningApp;
-use kvindex_server::config::DiscoveryConfig;
+use kvindex_server::config::{DiscoveryConfig, DiscoveryTimers};
 use kvindex_server::node::{RegisteredWorker, WorkerOrigin};
 use serde_json::{Value, json};
 
@@ -15,6 +15,14 @@ use crate::ingest_node::free_ports;
 use crate::patience::PATIENCE;
 
 pub(crate) const NAMESPACE: &str = "ai-inference";
+
+const SHORT_TIMERS: DiscoveryTimers = DiscoveryTimers {
+    reconcile: Duration::from_millis(100),
+    healthy_after: Duration::from_millis(200),
+    grace: Duration::from_millis(200),
+    min_backoff: Duration::from_millis(100),
+    min_search_interval: Duration::from_millis(100),
+};
 
 pub(crate) struct Kube {
     pub(crate) fake: Fake,
@@ -38,14 +46,20 @@ impl Kube {
         self.folder.path().join("kubeconfig")
     }
 
-    /// Returns settings that find pods with the label app=vllm on this server.
+    /// Returns settings that find pods with the label app=vllm on this server, with short timers.
     pub(crate) fn settings(&self) -> DiscoveryConfig {
         DiscoveryConfig {
             enabled: true,
             kubeconfig: Some(self.kubeconfig()),
             pod_selector: Some("app=vllm".parse().unwrap()),
+            timers: SHORT_TIMERS,
             ..DiscoveryConfig::default()
         }
+    }
+
+    /// Waits until the server has received `count` requests since its start.
+    pub(crate) async fn until_requests(&self, count: u64) {
+        until(&format!("{count} requests"), || self.fake.requests() >= count).await;
     }
 
     /// Starts an engine's pod.
@@ -117,6 +131,11 @@ pub(crate) fn discovered(running: &RunningApp) -> Vec<RegisteredWorker> {
 pub(crate) fn pods(running: &RunningApp) -> Vec<String> {
     let pods = discovered(running).into_iter().filter_map(|known| known.definition.spec.pod);
     pods.map(|pod| pod.name).collect()
+}
+
+/// Gives discovery time to compare the workers a few times, before a check that nothing has changed.
+pub(crate) async fn wait_for_comparisons() {
+    tokio::time::sleep(SHORT_TIMERS.reconcile * 3).await;
 }
 
 pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {

@@ -19,6 +19,11 @@ async fn until_count(what: &str, count: usize, counted: impl Fn() -> usize) -> D
     start.elapsed()
 }
 
+/// Returns settings with the timers of a real node.
+fn settings(kube: &Kube) -> DiscoveryConfig {
+    DiscoveryConfig { timers: DiscoveryConfig::default().timers, ..kube.settings() }
+}
+
 /// Creates pods on addresses that refuse connections at once.
 fn fleet(kube: &Kube, size: u16) {
     for number in 0..size {
@@ -33,7 +38,7 @@ fn fleet(kube: &Kube, size: u16) {
 #[ignore = "a measurement"]
 async fn a_thousand_pods_on_a_single_node() {
     let kube = Kube::start().await;
-    let server = Server::with(config(|config| config.discovery = kube.settings())).await;
+    let server = Server::with(config(|config| config.discovery = settings(&kube))).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let known = || pods(&server.running).len();
     fleet(&kube, FLEET);
@@ -46,7 +51,7 @@ async fn a_thousand_pods_on_a_single_node() {
     println!("single node: {FLEET} deleted pods unregistered after {took:.2?}");
     server.running.shutdown().await.unwrap();
     fleet(&kube, FLEET);
-    let server = Server::with(config(|config| config.discovery = kube.settings())).await;
+    let server = Server::with(config(|config| config.discovery = settings(&kube))).await;
     let took = until_count("listed", FLEET.into(), || pods(&server.running).len()).await;
     println!("single node: {FLEET} existing pods registered {took:.2?} after its start");
     server.running.shutdown().await.unwrap();
@@ -57,7 +62,7 @@ async fn a_thousand_pods_on_a_single_node() {
 async fn a_thousand_pods_in_a_cluster_of_three() {
     let kube = Kube::start().await;
     let mut rig = Rig::of(3);
-    rig.discovery = Some(DiscoveryConfig { resync: Duration::from_secs(300), ..kube.settings() });
+    rig.discovery = Some(DiscoveryConfig { resync: Duration::from_secs(300), ..settings(&kube) });
     rig.start_all(|_| ()).await;
     rig.wait_ready().await;
     tokio::time::sleep(Duration::from_secs(3)).await;

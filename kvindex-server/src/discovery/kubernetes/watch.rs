@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 
 use super::client::{KubeClient, MAX_PAGES, PAGE_SIZE, endless_list, watch_failure};
 use super::convert;
-use crate::config::DiscoveryConfig;
+use crate::config::{DiscoveryConfig, DiscoveryTimers};
 use crate::discovery::condition::{Condition, DiscoveryFailure};
 use crate::discovery::view::{ObjectCache, View};
 
@@ -31,14 +31,8 @@ use crate::discovery::view::{ObjectCache, View};
 const MAX_WATCH_DURATION: Duration = Duration::from_secs(290);
 /// Maximum time without progress while a list is received.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
-/// A watch works if it lasts this long or delivers an event. A server that permits list but not watch rejects the
-/// request earlier.
-const HEALTHY_AFTER: Duration = Duration::from_secs(5);
-/// Time for which a watch must fail before the failure is reported. Connections break, tokens are renewed, and an API
-/// server that has just started denies all requests until it has loaded the roles.
-const GRACE: Duration = Duration::from_secs(10);
-/// Shortest and longest pause before a watch is restarted.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+/// Longest pause before a watch is restarted.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Running watches. Dropping this value stops them.
 #[derive(Debug)]
@@ -61,7 +55,7 @@ struct WatchFailure {
     failure: DiscoveryFailure,
     /// When the watch began to fail with this condition.
     since: Instant,
-    /// Whether the watch still failed after [`GRACE`].
+    /// Whether the watch still failed after [`DiscoveryTimers::grace`].
     persistent: bool,
 }
 
@@ -82,7 +76,7 @@ impl KubeWatches {
         read(&self.shared.view.lock())
     }
 
-    /// Returns the failures that have lasted longer than [`GRACE`].
+    /// Returns the failures that have lasted longer than [`DiscoveryTimers::grace`].
     pub(crate) fn failures(&self) -> Vec<DiscoveryFailure> {
         let failing = self.shared.failing.lock();
         failing.values().filter(|watch| watch.persistent).map(|watch| watch.failure.clone()).collect()
@@ -99,6 +93,7 @@ pub(crate) fn watch(connection: &KubeClient, config: &DiscoveryConfig) -> KubeWa
     let pods = ResourceWatch {
         resource: "pods",
         shared: Arc::clone(&shared),
+        timers: config.timers,
         kind: |view| &mut view.pods,
         convert: Box::new(move |pod| Some(convert::pod(pod, &keys))),
     };
@@ -113,12 +108,14 @@ pub(crate) fn watch(connection: &KubeClient, config: &DiscoveryConfig) -> KubeWa
         let services = ResourceWatch {
             resource: "services",
             shared: Arc::clone(&shared),
+            timers: config.timers,
             kind: |view| &mut view.services,
             convert: Box::new(|service| Some(convert::service(&service))),
         };
         let slices = ResourceWatch {
             resource: "endpointslices",
             shared: Arc::clone(&shared),
+            timers: config.timers,
             kind: |view| &mut view.slices,
             convert: Box::new(convert::slice),
         };
@@ -135,6 +132,7 @@ pub(crate) fn watch(connection: &KubeClient, config: &DiscoveryConfig) -> KubeWa
 struct ResourceWatch<K, T> {
     resource: &'static str,
     shared: Arc<SharedView>,
+    timers: DiscoveryTimers,
     kind: fn(&mut View) -> &mut ObjectCache<T>,
     convert: Box<dyn Fn(K) -> Option<T> + Send + Sync>,
 }
@@ -165,7 +163,7 @@ where
                 self.record_failure(failure);
                 self.shared.changed.notify_one();
             }
-            tokio::time::sleep(backoff(since.elapsed())).await;
+            tokio::time::sleep(backoff(since.elapsed(), self.timers.min_backoff)).await;
             connection.reload_credentials(&settings).await;
         }
     }
@@ -178,7 +176,7 @@ where
             let event = if let Some(since) = synced_at {
                 tokio::select! {
                     event = events.next() => event,
-                    () = tokio::time::sleep_until(since + HEALTHY_AFTER), if !healthy => {
+                    () = tokio::time::sleep_until(since + self.timers.healthy_after), if !healthy => {
                         healthy = true;
                         self.clear_failure();
                         continue;
@@ -219,7 +217,8 @@ where
         let before =
             failing.remove(self.resource).filter(|before| before.failure.condition == failure.condition);
         let since = before.map_or_else(Instant::now, |before| before.since);
-        failing.insert(self.resource, WatchFailure { failure, since, persistent: since.elapsed() >= GRACE });
+        let persistent = since.elapsed() >= self.timers.grace;
+        failing.insert(self.resource, WatchFailure { failure, since, persistent });
     }
 
     /// Removes the failure of this watch.
@@ -268,7 +267,7 @@ where
 
 /// Returns a quarter of the time since the watch last worked. Up to a quarter of that is subtracted at random, so that
 /// nodes do not reconnect at the same moment.
-fn backoff(failing: Duration) -> Duration {
-    let delay = (failing / 4).clamp(BACKOFF.0, BACKOFF.1);
+fn backoff(failing: Duration, min: Duration) -> Duration {
+    let delay = (failing / 4).max(min).min(MAX_BACKOFF);
     delay.mul_f64(1.0 - 0.25 * fastrand::f64())
 }
