@@ -100,7 +100,17 @@ async fn stale_node_is_excluded_with_max_age() {
     ask_until(&any, "both answered", |stats| stats.endpoints.iter().all(|endpoint| endpoint.answered > 0))
         .await;
     let age = Duration::from_millis(800);
-    tokio::time::sleep(age * 2).await;
+    // If all nodes are behind, the stale answer is returned, with its age.
+    let only = Client::connect(config(&[&cluster[0]]).max_age(age)).unwrap();
+    let deadline = Instant::now() + SOON;
+    loop {
+        let answer = only.match_tokens(&prompt()).await.known().unwrap();
+        if answer.freshness.is_some_and(|freshness| freshness.age_ms.is_none_or(|ms| ms > 800)) {
+            break;
+        }
+        assert!(Instant::now() < deadline, "the age does not grow");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
     let fresh = Client::connect(config(&[&cluster[0], &current]).max_age(age)).unwrap();
     ask_until(&fresh, "the first node is stale", |stats| stats.endpoints[0].stale > 0).await;
     for _ in 0..50 {
@@ -108,10 +118,6 @@ async fn stale_node_is_excluded_with_max_age() {
         assert_eq!(answer.freshness, None, "the answer is not from the current node: {:#?}", fresh.stats());
     }
     assert_eq!(fresh.stats().endpoints[0].answered, 0);
-    // If all nodes are behind, the stale answer is returned, with its age.
-    let only = Client::connect(config(&[&cluster[0]]).max_age(age)).unwrap();
-    let answer = only.match_tokens(&prompt()).await.known().unwrap();
-    assert!(answer.freshness.is_some_and(|freshness| freshness.age_ms.is_none_or(|ms| ms > 800)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

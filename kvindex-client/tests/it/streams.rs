@@ -142,8 +142,8 @@ async fn silent_node_costs_one_deadline_per_query() {
 /// the deadline opened the node's circuit breaker.
 #[tokio::test(flavor = "multi_thread")]
 async fn late_reads_do_not_count_against_the_node() {
-    const TIMEOUT: Duration = Duration::from_secs(1);
-    const LATE: Duration = Duration::from_secs(2);
+    const TIMEOUT: Duration = Duration::from_millis(300);
+    const LATE: Duration = TIMEOUT.saturating_mul(2);
     let (running, direct) = node::start().await;
     store(&direct, "a", 1).await;
     let link = Link::to(running.local_addr()).await;

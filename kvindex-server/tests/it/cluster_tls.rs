@@ -31,6 +31,12 @@ async fn check_replication(rig: &mut Rig, id: &str) {
     rig.wait_equal().await;
 }
 
+/// Waits until a node's attempt to join has failed.
+async fn wait_rejected(rig: &Rig, slot: usize) {
+    let reason = |rig: &Rig| rig.running(slot).cluster().unwrap().not_joined_reason();
+    rig.wait("the attempt to join fails", |rig| !reason(rig).is_empty()).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_without_a_valid_certificate_cannot_join() {
     let (ca, other) = (Authority::new("peers"), Authority::new("other"));
@@ -58,14 +64,14 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
     let foreign = Folder::of(&other.sign(&["peers.test"]), &ca);
     rig.tls = tls(&foreign, Some("peers.test"));
     rig.start(3).await;
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    wait_rejected(&rig, 3).await;
     assert_eq!((rig.id(3), rig.known(0).len()), (0, 3), "a node with a foreign certificate must not join");
     rig.stop(3).await;
     // A certificate of the same CA without a node's name, like that of a client.
     let client = Folder::of(&ca.sign(&["router.test"]), &ca);
     rig.tls = tls(&client, Some("peers.test"));
     rig.start(3).await;
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    wait_rejected(&rig, 3).await;
     assert_eq!((rig.id(3), rig.known(0).len()), (0, 3), "a node with a client's certificate must not join");
     rig.stop(3).await;
     check_replication(&mut rig, "w-2").await;

@@ -48,10 +48,10 @@ fn one_thread_follows_hundreds_of_streams() {
         std::thread::sleep(Duration::from_millis(200));
         let task = rig.thread.lock().clone();
         let before = cpu_ticks_of(&task);
-        std::thread::sleep(Duration::from_secs(2));
+        std::thread::sleep(Duration::from_millis(500));
         let spent = cpu_ticks_of(&task) - before;
-        // A fifth of a core; a busy loop would take all 200 ticks.
-        assert!(spent < 40, "{spent} ticks of 10 ms in 2 s of silence");
+        // A fifth of a core; a busy loop would take all 50 ticks.
+        assert!(spent < 10, "{spent} ticks of 10 ms in 500 ms of silence");
     }
     rig.ingest.shutdown();
 }

@@ -122,14 +122,15 @@ async fn worker_list_changed_without_quorum_replaces_the_old_one() {
         rig.stop(slot).await;
     }
     rig.start_some(0..1, |_, config| config.workers = workers(&ids)).await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // Lets the first attempt begin. The node does not report that.
+    tokio::time::sleep(Duration::from_millis(200)).await;
     list(rig.running(0), workers(&["last"]));
-    tokio::time::sleep(Duration::from_secs(1)).await;
     rig.start_some(1..3, |_, _| ()).await;
     rig.wait_ready().await;
     until("the new list is applied", || known(rig.running(1)).contains(&"last".to_owned())).await;
-    // Attempts for the previous list would have ended by now.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    // Attempts run one after another, so those for the previous list have ended.
+    until_waiting(rig.node(0), "enter", 0).await;
+    until_waiting(rig.node(0), "leave", 0).await;
     until("only the new list is applied", || (0..3).all(|slot| known(rig.running(slot)) == ["last"])).await;
     rig.stop_all().await;
 }

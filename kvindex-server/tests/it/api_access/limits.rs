@@ -65,8 +65,13 @@ async fn token_rate_limit_does_not_affect_other_tokens() {
         let refused = node.metric("root", "kvindex_api_refused_total{reason=\"rate_token\"}").await;
         assert_eq!((limited, refused), (5, 5));
         // One second refills one query.
-        tokio::time::sleep(Duration::from_millis(1100)).await;
-        node.call(way, "brief", "match", question()).await.unwrap();
+        for poll in 0.. {
+            if node.call(way, "brief", "match", question()).await.is_ok() {
+                break;
+            }
+            assert!(poll < 22, "no refill after 1.1 s");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
     }
 }
 

@@ -167,6 +167,23 @@ async fn a_stream_ends_when_its_token_expires_or_loses_the_right() {
     assert_eq!(ended.code(), Code::PermissionDenied, "{ended}");
 }
 
+/// Waits until the node stops answering queries, because the answers fill the buffers.
+async fn until_answers_stop(node: &Guarded) {
+    let series = r#"kvindex_query_tokens_total{kind="asked"}"#;
+    let stopped = timeout(PATIENCE, async {
+        let mut before = 0;
+        loop {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            let answered = node.metric("root", series).await;
+            if answered > 0 && answered == before {
+                return;
+            }
+            before = answered;
+        }
+    });
+    stopped.await.expect("the answers fill the buffers");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_stream_ends_when_its_token_is_removed() {
     let node = Guarded::with(&tokens(), |config| config.limits.streams = 1).await;
@@ -177,8 +194,7 @@ async fn unread_stream_ends_when_its_token_is_removed() {
     let questions = tokio_stream::iter((0..).map(|id| streamed(id, "a")));
     let unread = client.match_stream(questions).await.unwrap().into_inner();
     let open = async || query(node.channel().await, "b").watch(v1::WatchRequest::default()).await;
-    // Wait until its answers fill the buffers.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    until_answers_stop(&node).await;
     assert_eq!(open().await.unwrap_err().code(), Code::ResourceExhausted);
     node.file.write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
     let freed = timeout(PATIENCE, async {
