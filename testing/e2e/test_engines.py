@@ -343,7 +343,8 @@ def test_match_request_finds_the_match(engine, fronts, cached_request):
 def test_the_router_serves(engine, fronts, cached_request):
     """The router's deadlines are fixed, so its match would depend on the machine's speed."""
     with web.send(fronts.router, cached_request.path, cached_request.body) as response:
-        assert response.read() and response.status in (200, 404, 503)
+        answer = response.read()
+    assert response.status in (200, 404, 503), answer
     expect(response.status, 200)
 
 
