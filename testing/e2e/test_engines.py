@@ -386,3 +386,19 @@ def test_the_picker_finds_the_match_of_responses_with_vllms_default_flags(long_c
     observer.send(path, body)
     observer.catch_up()
     expect(start_gateway(node).send(body, path).headers["x-kvindex-unknown"], None)
+
+
+@NEEDS["vllm"]
+@pytest.mark.needs(tools.ENVOY)
+@known_fault("a blind request sends no query, so it is in no bin")
+def test_hits_counts_blind_requests(long_context_engine, node):
+    observe(long_context_engine, node).catch_up()
+    envoy = start_gateway(node)
+    long_and_blind = requests.all_kinds(text("blind", 1000), "Why?")["list_of_one_text"]
+    for path, body in [long_and_blind, completion(text("matched", 50))]:
+        envoy.send(body, path).read()
+
+    def counted_tokens():
+        return sum(it["tokens"] for model in node.call("/v1/hits")["models"] for it in model["bins"])
+
+    expect(until("a request is counted", counted_tokens) > 1000, True)
