@@ -29,6 +29,7 @@ pub(crate) struct MatchArgs {
 pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
     let request = v1::MatchRequest {
         will_report: false,
+        total_tokens: 0,
         prompt: None,
         labels: args.filter.labels(),
         candidates: args.filter.candidates,

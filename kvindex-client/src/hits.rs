@@ -21,17 +21,23 @@ impl Client {
     pub(crate) fn report(&self, worker: &v1::WorkerMatch, served: bool, cached_tokens: Option<u64>) {
         self.pool().speculations.has_routes.store(true, Ordering::Relaxed);
         let v1::WorkerMatch { sample_id: sample_id @ 1.., dp_rank, .. } = *worker else { return };
-        let (Ok(runtime), Some(endpoint)) =
-            (tokio::runtime::Handle::try_current(), self.pool().pick(Health::Behind, &[]))
-        else {
-            return;
-        };
-        let request = v1::ReportRouteRequest {
+        self.report_route(v1::ReportRouteRequest {
             sample_id,
             worker_id: worker.worker_id.clone(),
             dp_rank,
             served,
             cached_tokens,
+            ..v1::ReportRouteRequest::default()
+        });
+    }
+
+    /// Like [`Client::served`], with all fields of a report. Use it for a request that had no query, or whose query had
+    /// only the prompt's beginning.
+    pub fn report_route(&self, request: v1::ReportRouteRequest) {
+        let (Ok(runtime), Some(endpoint)) =
+            (tokio::runtime::Handle::try_current(), self.pool().pick(Health::Behind, &[]))
+        else {
+            return;
         };
         let timeout = self.config.admin_timeout;
         let mut query = query_client(endpoint.call_channel(Some(timeout)), self.config.max_answer_bytes);

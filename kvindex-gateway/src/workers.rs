@@ -124,7 +124,7 @@ mod tests {
             ..v1::Worker::default()
         };
         let workers = workers.chars().map(worker).collect();
-        list.update(v1::ListWorkersResponse { workers, process_id: process.into(), pools: Vec::new() });
+        list.update(v1::ListWorkersResponse { workers, process_id: process.into(), ..Default::default() });
         list.all().map(|worker| worker.worker_id.as_str()).collect()
     }
 

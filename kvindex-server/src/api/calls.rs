@@ -225,7 +225,10 @@ impl Api {
         let workers =
             workers.filter(|listed| is_listed(&listed.definition.spec.tenant, &listed.definition.spec.model));
         let pools = self.pools.states().filter(|(pool, _)| is_listed(&pool.tenant, &pool.model));
+        let namespaces = self.node.base_namespaces().into_iter();
+        let namespaces = namespaces.filter(|namespace| is_listed(&namespace.tenant, &namespace.model));
         Ok(v1::ListWorkersResponse {
+            hashings: namespaces.map(|namespace| convert::block_hashing(&namespace)).collect(),
             workers: workers.map(convert::worker).collect(),
             pools: pools.map(convert::pool).collect(),
             process_id: self.process_id.clone(),

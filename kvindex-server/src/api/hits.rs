@@ -34,7 +34,7 @@ impl Api {
         request: v1::ReportRouteRequest,
     ) -> Result<v1::ReportRouteResponse, ApiError> {
         caller.require(Right::Read)?;
-        let v1::ReportRouteRequest { sample_id, worker_id, dp_rank, served, cached_tokens } = request;
+        let v1::ReportRouteRequest { sample_id, worker_id, dp_rank, served, cached_tokens, .. } = request;
         if sample_id == 0 {
             return Err(ApiError::invalid("sample_id", "is required; report only matches that have one"));
         }

@@ -1,13 +1,14 @@
 //! Queries to the index. Results have trust stamps.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use prometheus_client::registry::Registry;
 
 use kvindex_core::{
-    DpRank, IndexReader, NoMatch, PreparedQuery, Query, QueryCost, QueryError, Scratch, StreamId, StreamRef,
-    StreamStamp, WorkerExplanation, WorkerMatch,
+    DpRank, IndexReader, Namespace, NoMatch, PreparedQuery, Query, QueryCost, QueryError, Scratch, StreamId,
+    StreamRef, StreamStamp, WorkerExplanation, WorkerMatch,
 };
 
 use super::Node;
@@ -226,6 +227,13 @@ impl Node {
                 listed
             })
             .collect()
+    }
+
+    /// Returns the index's namespaces without their adapters, each once.
+    pub(crate) fn base_namespaces(&self) -> BTreeSet<Namespace> {
+        let index = self.index.read();
+        let without_adapter = |namespace: &Namespace| Namespace { lora: None, ..namespace.clone() };
+        index.reader().all_namespaces().map(without_adapter).collect()
     }
 
     /// Returns all metrics in the Prometheus text format. Sizes and stream states are current.

@@ -1,6 +1,6 @@
 //! Converts answers to protocol messages.
 
-use kvindex_core::{GroupKind, NoMatch, Reason, TierMatch, WorkerMatch, WorkerSpec};
+use kvindex_core::{GroupKind, Namespace, NoMatch, Reason, TierMatch, WorkerMatch, WorkerSpec};
 use kvindex_proto::{Encoded, v1};
 use prost::Message;
 
@@ -122,6 +122,18 @@ fn pool_match(answer: &PoolAnswer) -> v1::PoolMatch {
         matched_tokens: content.map(|content| content.end_from(0) as u64),
         age_ms: content.map_or(0, |content| content.age.as_millis() as u64),
         hosts: hosts.map(|(host, tokens)| (host.to_string(), *tokens as u64)).collect(),
+    }
+}
+
+/// Converts the parts of a namespace that a client needs to compute its hashes.
+pub(crate) fn block_hashing(namespace: &Namespace) -> v1::BlockHashing {
+    v1::BlockHashing {
+        tenant: namespace.tenant.to_string(),
+        model: namespace.model.to_string(),
+        block_size: namespace.block_size,
+        salt: namespace.scheme.salt,
+        lookahead: namespace.scheme.lookahead.into(),
+        content_only: namespace.scheme.content_only,
     }
 }
 
@@ -323,6 +335,8 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         blocks: stream.blocks as u64,
         accepts_reports: stream.accepts_reports,
         hash_check: stream.hash_check.name().into(),
+        address: None,
+        rank_header: None,
     };
     v1::Worker {
         worker_id: spec.id.as_str().to_owned(),
@@ -364,6 +378,9 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         pd_group: spec.pd_group,
         labels: spec.labels,
         streams: listed.streams.into_iter().map(stream).collect(),
+        https: false,
+        drained: false,
+        served: None,
     }
 }
 

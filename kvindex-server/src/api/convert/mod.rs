@@ -7,7 +7,9 @@ mod events;
 mod fields;
 mod query;
 
-pub(crate) use answer::{MatchAnswer, explain_response, hot_response, pool, watch_event, worker};
+pub(crate) use answer::{
+    MatchAnswer, block_hashing, explain_response, hot_response, pool, watch_event, worker,
+};
 pub(crate) use definition::raw_worker;
 pub(crate) use descriptions::DescriptionCache;
 pub(crate) use events::publication;

@@ -1,0 +1,41 @@
+//! The HTTP side of inference engines (vLLM, SGLang): what an engine serves, its load, and the way from a request to
+//! its prompt. The node, the command line, the picker and the router all use this crate.
+//!
+//! A request becomes a prompt in three steps:
+//!
+//! 1. [`RequestBody::parse`] splits the JSON into fields, and [`select_model`] finds the engines that serve its model.
+//! 2. [`PromptRequest::read`] finds the prompt in the request, and hashes its leading parts into an [`Outline`].
+//! 3. [`Renderer::token_ids`] has an engine render the request. The engine is the authority: this crate has no
+//!    tokenizer and no chat template. [`PromptMemory`] remembers the result, for requests with the same beginning.
+//!
+//! ```
+//! use kvindex_core::EngineKind;
+//! use kvindex_engines::{Api, PromptRequest, RequestBody};
+//!
+//! let body = RequestBody::parse(&r#"{"model": "m", "prompt": [[7, 8, 9]]}"#.into())?;
+//! let request = PromptRequest::read(Api::Completions, &body, EngineKind::Vllm)?;
+//! assert_eq!(request.given_ids().map(|packed| packed.len() / 4), Some(3));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+mod api;
+mod body;
+mod client;
+mod json;
+pub mod large_work;
+mod memory;
+mod metrics;
+mod models;
+mod outline;
+mod prompt;
+mod render;
+
+pub use api::Api;
+pub use body::{MAX_MODEL_BYTES, RequestBody, TRANSFER};
+pub use client::{EngineAddress, EngineCall, EngineClient, EngineError};
+pub use memory::{BlockHashing, KnownBeginning, PromptMemory};
+pub use metrics::EngineMetrics;
+pub use models::{EngineModel, ModelSelection, ServedModels, UnknownModel, select_model};
+pub use outline::{Outline, PrefixKey};
+pub use prompt::{HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest};
+pub use render::Renderer;

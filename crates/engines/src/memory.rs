@@ -1,0 +1,214 @@
+//! Remembers the block hashes of rendered prompts, so that a request with a known beginning needs no tokenizer.
+//!
+//! A prompt's hashes are stored once, under the key of its whole request. Keys of its leading parts refer to it. The
+//! engine does not say at which token a part ends, so that position is estimated from the bytes of text.
+
+use kvindex_core::{HashScheme, Prompt, Query, Tokens};
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
+use std::sync::Arc;
+
+use crate::outline::Outline;
+use crate::prompt::PromptRequest;
+
+/// Memory for block hashes: 250 million tokens in blocks of 16.
+const MAX_HASH_BYTES: u64 = 128 << 20;
+/// Memory of a prompt besides its hashes.
+const PROMPT_OVERHEAD: u64 = 256;
+/// Number of keys of leading parts. They take about 64 MiB. A prompt of 100,000 tokens has about 100.
+const MAX_BEGINNINGS: usize = 1 << 20;
+/// Stored keys are this fraction of their position apart, and at least [`MIN_DISTANCE`] bytes.
+const KEY_SPACING: usize = 64;
+const MIN_DISTANCE: usize = 1024;
+
+/// How an index splits a model's prompts into blocks and hashes them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlockHashing {
+    /// Tokens per block.
+    pub block_size: u32,
+    /// What the hashes cover besides tokens.
+    pub scheme: HashScheme,
+}
+
+/// The beginning of a request, as it was rendered for an earlier one. It is an estimate: a template may render an
+/// earlier turn differently once another one follows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KnownBeginning {
+    /// Sequence hashes of its blocks.
+    pub hashes: Vec<u64>,
+    /// Tokens per block.
+    pub block_size: u32,
+    /// Estimate of the whole prompt's tokens.
+    pub total_tokens: u64,
+    /// Whether the beginning tells where the prompt is cached. A system prompt alone does not, if a conversation or a
+    /// longer document follows it.
+    pub is_conclusive: bool,
+    /// Whether rendering the request would add nothing.
+    pub is_complete: bool,
+}
+
+/// A scope, and the hash of a [`PrefixKey`](crate::PrefixKey).
+type ScopedKey = (u64, u64);
+
+#[derive(Debug)]
+struct RenderedPrompt {
+    hashing: BlockHashing,
+    hashes: Box<[u64]>,
+    tokens: usize,
+    text_bytes: usize,
+}
+
+#[derive(Clone)]
+struct ByBytes;
+
+impl Weighter<ScopedKey, Arc<RenderedPrompt>> for ByBytes {
+    fn weight(&self, _: &ScopedKey, prompt: &Arc<RenderedPrompt>) -> u64 {
+        PROMPT_OVERHEAD + size_of_val(&*prompt.hashes) as u64
+    }
+}
+
+/// Rendered prompts in about 200 MiB. Prompts that are not used again are evicted first.
+///
+/// Each call has a *scope*, such as a hash of the client's credential. Prompts of other scopes are never found.
+#[derive(Debug)]
+pub struct PromptMemory {
+    prompts: Cache<ScopedKey, Arc<RenderedPrompt>, ByBytes>,
+    /// For a leading part: the key of the last prompt that had it.
+    beginnings: Cache<ScopedKey, u64>,
+}
+
+impl Default for PromptMemory {
+    fn default() -> Self {
+        Self {
+            prompts: Cache::with_weighter(16_384, MAX_HASH_BYTES, ByBytes),
+            beginnings: Cache::new(MAX_BEGINNINGS),
+        }
+    }
+}
+
+impl BlockHashing {
+    /// Returns the sequence hashes of a prompt's whole blocks. `token_ids` are little-endian words. O(tokens).
+    #[must_use]
+    pub fn hashes(self, token_ids: &[u8], salt: Option<&str>) -> Vec<u64> {
+        let prompt = Prompt::Tokens { tokens: Tokens::LeBytes(token_ids), salt, items: &[] };
+        let query = Query { prompt, ..Query::tokens("", &[]) };
+        query.block_hashes(self.block_size, self.scheme).iter().map(|hash| hash.0).collect()
+    }
+}
+
+impl PromptMemory {
+    /// Stores the hashes of a rendered request, in place of those of its earlier turns. O(tokens).
+    pub fn remember(&self, scope: u64, request: &PromptRequest, token_ids: &[u8], hashing: BlockHashing) {
+        let (outline, salt) = (&request.outline, request.cache_salt.as_deref());
+        // The index could not tell such a prompt from those of other salts.
+        if salt.is_some() && !hashing.scheme.salt {
+            return;
+        }
+        let (end, hashes) = (outline.rendered_end(), hashing.hashes(token_ids, salt).into());
+        let prompt =
+            RenderedPrompt { hashing, hashes, tokens: token_ids.len() / 4, text_bytes: end.bytes.max(1) };
+        self.prompts.insert((scope, end.hash), Arc::new(prompt));
+        let mut next_bytes = MIN_DISTANCE;
+        for key in outline.keys.iter().filter(|key| key.bytes <= end.bytes) {
+            let is_earlier_turn = *key != end && self.prompts.remove(&(scope, key.hash)).is_some();
+            let is_spaced = key.bytes >= next_bytes;
+            if is_spaced {
+                next_bytes = key.bytes + MIN_DISTANCE.max(key.bytes / KEY_SPACING);
+            }
+            if is_spaced || is_earlier_turn || [outline.first_turn, end].contains(key) {
+                self.beginnings.insert((scope, key.hash), end.hash);
+            }
+        }
+    }
+
+    /// Returns the longest known beginning of a request. O(keys + blocks).
+    #[must_use]
+    pub fn recall(&self, scope: u64, outline: &Outline, hashing: BlockHashing) -> Option<KnownBeginning> {
+        let (known_bytes, prompt) = outline.keys.iter().rev().find_map(|key| {
+            let prompt = self.prompts.get(&(scope, self.beginnings.get(&(scope, key.hash))?))?;
+            (prompt.hashing == hashing).then_some((key.bytes, prompt))
+        })?;
+        let blocks = prompt.hashes.len() * known_bytes.min(prompt.text_bytes) / prompt.text_bytes;
+        let known_tokens = (prompt.tokens * known_bytes / prompt.text_bytes) as u64;
+        // A short prompt says little about the tokens for a byte: the template's own tokens outweigh its text.
+        let rest = if prompt.text_bytes < MIN_DISTANCE {
+            outline.end.estimated_tokens()
+        } else {
+            (prompt.tokens * outline.end.bytes.saturating_sub(known_bytes) / prompt.text_bytes) as u64
+        };
+        let rendered_bytes = outline.rendered_end().bytes;
+        let needed_bytes = if outline.has_history { outline.first_turn.bytes } else { rendered_bytes / 2 };
+        (blocks > 0).then(|| KnownBeginning {
+            hashes: prompt.hashes[..blocks].to_vec(),
+            block_size: hashing.block_size,
+            total_tokens: known_tokens + rest,
+            is_conclusive: known_bytes >= needed_bytes.min(rendered_bytes),
+            is_complete: known_bytes >= rendered_bytes && known_bytes == prompt.text_bytes,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::prompt::pack;
+    use crate::{Api, RequestBody};
+    use kvindex_core::EngineKind;
+    use serde_json::json;
+
+    fn hashing() -> BlockHashing {
+        BlockHashing { block_size: 16, scheme: HashScheme::default() }
+    }
+
+    /// Returns a chat that starts with a system prompt, and its token ids: one for each byte.
+    fn chat(texts: &[&str]) -> (PromptRequest, Vec<u8>) {
+        let roles = ["system"].iter().chain(["user", "assistant"].iter().cycle());
+        let messages =
+            Vec::from_iter(roles.zip(texts).map(|(role, text)| json!({"role": role, "content": text})));
+        let body = RequestBody::parse(&json!({"messages": messages}).to_string().into()).unwrap();
+        let ids = Vec::from_iter(texts.concat().bytes().map(u32::from));
+        (PromptRequest::read(Api::Chat, &body, EngineKind::Vllm).unwrap(), pack(&ids).into())
+    }
+
+    fn remember(memory: &PromptMemory, texts: &[&str]) {
+        let (request, ids) = chat(texts);
+        memory.remember(1, &request, &ids, hashing());
+    }
+
+    /// Returns the known tokens and whether they are conclusive, after a comparison with the true prompt.
+    fn recall(memory: &PromptMemory, texts: &[&str]) -> Option<(usize, bool)> {
+        let (request, ids) = chat(texts);
+        let known = memory.recall(1, &request.outline, hashing())?;
+        assert!(hashing().hashes(&ids, None).starts_with(&known.hashes[..known.hashes.len() - 1]));
+        assert!(known.total_tokens.abs_diff(ids.len() as u64 / 4) < ids.len() as u64 / 400 + 16);
+        Some((16 * known.hashes.len(), known.is_conclusive))
+    }
+
+    #[test]
+    fn each_turn_replaces_the_one_before() {
+        let (memory, texts) =
+            (PromptMemory::default(), Vec::from_iter((0..40).map(|n| format!("{n:8}").repeat(200))));
+        let texts = Vec::from_iter(texts.iter().map(String::as_str));
+        for count in (2..40).step_by(2) {
+            remember(&memory, &texts[..count]);
+            assert_eq!(recall(&memory, &texts[..count + 2]), Some((1600 * count, true)));
+            assert_eq!(memory.prompts.len(), 1);
+        }
+        let (request, _) = chat(&texts);
+        assert_eq!(memory.recall(2, &request.outline, hashing()), None, "another scope");
+        assert_eq!(memory.recall(1, &request.outline, BlockHashing { block_size: 32, ..hashing() }), None);
+    }
+
+    #[test]
+    fn document_is_conclusive_and_a_shared_system_prompt_is_not() {
+        let (memory, system, document) = (PromptMemory::default(), "s".repeat(8000), "d".repeat(400_000));
+        remember(&memory, &[&system, &format!("{document} Why?")]);
+        let (tokens, is_conclusive) = recall(&memory, &[&system, &format!("{document} Who?")]).unwrap();
+        assert!(tokens > 395_000 && is_conclusive, "{tokens}");
+        let other = "o".repeat(20_000);
+        for texts in [&[&*system, &other][..], &[&system, "Hi.", "Hello.", "Why?"]] {
+            assert_eq!(recall(&memory, texts).map(|(_, is_conclusive)| is_conclusive), Some(false));
+        }
+    }
+}

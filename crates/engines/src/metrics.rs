@@ -1,0 +1,140 @@
+//! Reads an engine's `/metrics`, a page in Prometheus' text format. The names are those of vLLM, SGLang and
+//! TensorRT-LLM.
+
+use std::collections::BTreeMap;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+const WAITING: [&str; 5] = [
+    "vllm:num_requests_waiting",
+    "sglang:num_queue_reqs",
+    // Requests that wait in SGLang's prefill-decode mode: for their peer, and for memory.
+    "sglang:num_prefill_bootstrap_queue_reqs",
+    "sglang:num_decode_prealloc_queue_reqs",
+    "trtllm_num_requests_waiting",
+];
+const RUNNING: [&str; 3] =
+    ["vllm:num_requests_running", "sglang:num_running_reqs", "trtllm_num_requests_running"];
+/// One of these changes with every step of an engine, also within a long prefill.
+const PROGRESS: [&str; 5] = [
+    "vllm:iteration_tokens_total_count",
+    "vllm:generation_tokens_total",
+    "vllm:kv_cache_usage_perc",
+    "sglang:realtime_tokens_total",
+    "sglang:token_usage",
+];
+const SLEEP_STATE: &str = "vllm:engine_sleep_state";
+/// More requests than any engine holds. Keeps costs from overflowing.
+const MAX_REQUESTS: f64 = 100_000.0;
+
+/// The state of an engine with all its data-parallel ranks. A value is `None` if the engine does not report it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct EngineMetrics {
+    /// Requests that have not started.
+    pub waiting: Option<u64>,
+    /// Requests in prefill or decode.
+    pub running: Option<u64>,
+    /// Whether the engine sleeps. It then accepts requests, and holds them until it wakes up.
+    pub is_asleep: bool,
+    /// A value that differs between two pages if the engine has computed anything in between.
+    pub progress: Option<u64>,
+}
+
+impl EngineMetrics {
+    /// The path of the page.
+    pub const PATH: &str = "/metrics";
+    /// Maximum size of the page.
+    pub const MAX_BYTES: usize = 8 << 20;
+
+    /// Reads a page, and skips lines that it does not understand. O(bytes).
+    #[must_use]
+    pub fn parse(page: &str) -> Self {
+        let samples: Vec<Sample<'_>> = page.lines().filter_map(Sample::parse).collect();
+        let named =
+            |names: &'static [&str]| samples.iter().filter(move |sample| names.contains(&sample.name));
+        let requests = |names| sum_of_ranks(named(names)).map(|sum| sum.clamp(0.0, MAX_REQUESTS) as u64);
+        let sleeps =
+            |sample: &Sample<'_>| sample.label("sleep_state") == Some("awake") && sample.value() == 0.0;
+        // A sum, because the order of the lines may change.
+        let progress = named(&PROGRESS)
+            .map(|sample| xxh3_64_with_seed(sample.name.as_bytes(), sample.value().to_bits()));
+        Self {
+            waiting: requests(&WAITING),
+            running: requests(&RUNNING),
+            is_asleep: named(&[SLEEP_STATE]).any(sleeps),
+            progress: progress.reduce(u64::wrapping_add),
+        }
+    }
+}
+
+/// Adds up the data-parallel ranks. The other series of a rank repeat its value, as tensor-parallel ranks do, or are
+/// parts of it, as priorities are. So the largest one counts.
+fn sum_of_ranks<'a>(samples: impl Iterator<Item = &'a Sample<'a>>) -> Option<f64> {
+    let mut ranks = BTreeMap::new();
+    for sample in samples {
+        let rank = (sample.name, sample.label("engine"), sample.label("dp_rank"));
+        let largest: &mut f64 = ranks.entry(rank).or_default();
+        *largest = largest.max(sample.value());
+    }
+    ranks.into_values().reduce(|sum, value| sum + value)
+}
+
+/// One line of the page. Labels and value are parsed on demand, because most lines are not needed.
+struct Sample<'a> {
+    name: &'a str,
+    rest: &'a str,
+}
+
+impl<'a> Sample<'a> {
+    fn parse(line: &'a str) -> Option<Self> {
+        let (name, rest) = line.split_at(line.find(['{', ' '])?);
+        (name != "#").then_some(Self { name, rest })
+    }
+
+    /// Returns the value; 0 if it is no finite number.
+    fn value(&self) -> f64 {
+        let text = self.rest.rsplit('}').next().and_then(|end| end.split_whitespace().next());
+        text.and_then(|text| text.parse().ok()).filter(|value: &f64| value.is_finite()).unwrap_or(0.0)
+    }
+
+    /// Returns the value of a label, up to its first quote.
+    fn label(&self, name: &str) -> Option<&'a str> {
+        let mut values = self.rest.split(['{', ',']).filter_map(|pair| pair.trim_start().strip_prefix(name));
+        values.find_map(|rest| rest.strip_prefix("=\""))?.split('"').next()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_waiting_request_counts_once() {
+        for page in [
+            "# TYPE vllm:num_requests_waiting gauge\n\
+             vllm:num_requests_waiting{engine=\"0\",model_name=\"a} 9\"} 1.0\n\
+             vllm:num_requests_waiting{engine=\"1\"} 2.0 1700000000\n\
+             vllm:num_requests_waiting_by_reason{reason=\"capacity\"} 5.0",
+            "sglang:num_queue_reqs{priority=\"\"} 3\nsglang:num_queue_reqs{priority=\"5\"} 2",
+            "sglang:num_queue_reqs{dp_rank=\"0\",tp_rank=\"0\"} 2\n\
+             sglang:num_queue_reqs{dp_rank=\"0\",tp_rank=\"1\"} 2\n\
+             sglang:num_queue_reqs{dp_rank=\"1\",engine_type=\"unified\",tp_rank=\"2\"} 1",
+            "sglang:num_queue_reqs 1\nsglang:num_decode_prealloc_queue_reqs 2",
+            "trtllm_num_requests_waiting 3\nvllm:num_requests_waiting NaN",
+        ] {
+            assert_eq!(EngineMetrics::parse(page).waiting, Some(3), "{page}");
+        }
+        assert_eq!(EngineMetrics::parse("<html>"), EngineMetrics::default());
+    }
+
+    #[test]
+    fn sleep_and_progress_are_read() {
+        let states = |awake: u8| {
+            format!(
+                "{SLEEP_STATE}{{sleep_state=\"awake\"}} {awake}\n{SLEEP_STATE}{{sleep_state=\"discard_all\"}} 0"
+            )
+        };
+        assert_eq!([0, 1].map(|awake| EngineMetrics::parse(&states(awake)).is_asleep), [true, false]);
+        let progress = |usage| EngineMetrics::parse(&format!("vllm:kv_cache_usage_perc {usage}")).progress;
+        assert_eq!((progress(0.5) == progress(0.5), progress(0.5) == progress(0.6)), (true, false));
+    }
+}

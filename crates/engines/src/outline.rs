@@ -1,0 +1,319 @@
+//! Hashes the leading parts of a request, without a tokenizer. Two requests with an equal hash probably have prompts
+//! that begin alike.
+//!
+//! The order is that of chat templates: settings, tools, system prompt, messages. Long texts are hashed in pieces. The
+//! hashes have no secret key, so that all replicas of a gateway get the same ones.
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::body::RequestBody;
+use crate::json::{for_each_field, for_each_item};
+
+/// Fields besides the text that select a cache or change the rendered prompt. A field that is missing here makes an
+/// estimate worse, but no rendered prompt wrong.
+const SETTINGS: [&str; 18] = [
+    "model",
+    "cache_salt",
+    "extra_key",
+    "lora_path",
+    "chat_template",
+    "chat_template_kwargs",
+    "add_special_tokens",
+    "truncate_prompt_tokens",
+    "truncation_side",
+    "reasoning",
+    "reasoning_effort",
+    "thinking",
+    "output_config",
+    "response_format",
+    "tool_choice",
+    "tools",
+    "documents",
+    "previous_response_id",
+];
+/// The system prompts of Messages and of Responses.
+const SYSTEM_PROMPTS: [&str; 2] = ["system", "instructions"];
+/// The fields in which a message or a part has its text, or further parts.
+const CONTENT_FIELDS: [&str; 3] = ["content", "output", "text"];
+/// A part is media if its type or the name of a field contains one of these. An engine may download such a part.
+const MEDIA_WORDS: [&str; 6] = ["image", "audio", "video", "file", "document", "embeds"];
+/// Claude Code starts its system prompt with a part that changes in every request. Engines remove it.
+const BILLING_PART: &str = "\"x-anthropic-billing-header";
+
+/// Long texts are hashed in pieces of this size.
+const PIECE_BYTES: usize = 4096;
+/// Least distance between two keys. Bounds the keys of a request with many tiny messages.
+const MIN_KEY_DISTANCE: usize = 64;
+/// An image counts as this much text: about 500 tokens.
+const MEDIA_BYTES: usize = 2048;
+/// Parts that are nested deeper count as media. A tool's result with text parts has depth 2.
+const MAX_DEPTH: usize = 4;
+/// Usual bytes of text for a token.
+const BYTES_PER_TOKEN: usize = 4;
+
+/// Identifies a request from its start to some point.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PrefixKey {
+    /// Hash of everything before the point.
+    pub hash: u64,
+    /// Bytes of text before the point.
+    pub bytes: usize,
+}
+
+impl PrefixKey {
+    /// Returns an estimate of the tokens before the point.
+    #[must_use]
+    pub fn estimated_tokens(self) -> u64 {
+        (self.bytes / BYTES_PER_TOKEN) as u64
+    }
+}
+
+/// The first image or other media in a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MediaPosition {
+    /// Number of messages before the one with the media, and of that message's parts before the media.
+    pub(crate) messages: usize,
+    pub(crate) parts: usize,
+    /// The end of the text before it.
+    pub(crate) text_end: PrefixKey,
+}
+
+/// What a request shows about its prompt without a tokenizer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Outline {
+    /// A key after each message and each piece, shortest first.
+    pub keys: Vec<PrefixKey>,
+    /// The key of the whole request.
+    pub end: PrefixKey,
+    /// The key after the first piece of the first user message. All turns of a conversation share it, and so do
+    /// questions that follow the same document.
+    pub conversation: PrefixKey,
+    /// Whether the request has an answer of the model: it is a later turn.
+    pub has_history: bool,
+    /// The key before the first answer of the model.
+    pub(crate) first_turn: PrefixKey,
+    pub(crate) media: Option<MediaPosition>,
+}
+
+impl Outline {
+    /// Outlines a request. `prompt` is the JSON text of its messages, or of a text or token ids. O(bytes × depth).
+    pub(crate) fn new(body: &RequestBody, prompt: &str, has_messages: bool) -> Self {
+        let mut builder = OutlineBuilder::default();
+        for (name, value) in SETTINGS.iter().filter_map(|name| Some((name, body.raw(name)?))) {
+            builder.mix(name.as_bytes());
+            builder.add_text(value);
+        }
+        for system in SYSTEM_PROMPTS.iter().filter_map(|name| body.text(name)) {
+            // Not depth 1, at which the parts of a message are counted.
+            builder.add_content(system, 2);
+        }
+        builder.push_key();
+        if has_messages && prompt.starts_with('[') {
+            for_each_item(prompt, |message| builder.add_message(message));
+        } else {
+            builder.user_start = Some(builder.outline.end.bytes);
+            builder.add_text(prompt.as_bytes());
+        }
+        builder.finish()
+    }
+
+    /// Returns the key at the end of the part that engines render: all before the first media.
+    pub(crate) fn rendered_end(&self) -> PrefixKey {
+        self.media.map_or(self.end, |media| media.text_end)
+    }
+}
+
+#[derive(Default)]
+struct OutlineBuilder {
+    outline: Outline,
+    /// Number of complete messages, and of complete parts in the current message.
+    messages: usize,
+    parts: usize,
+    /// The end of the last complete message, or of the last complete part of the current one.
+    text_end: PrefixKey,
+    /// Bytes before the first user message.
+    user_start: Option<usize>,
+    /// The end of the first user message.
+    user_end: Option<PrefixKey>,
+}
+
+impl OutlineBuilder {
+    /// Hashes bytes that are no text of the prompt.
+    fn mix(&mut self, bytes: &[u8]) {
+        self.outline.end.hash = xxh3_64_with_seed(bytes, self.outline.end.hash);
+    }
+
+    fn add_text(&mut self, text: &[u8]) {
+        for piece in text.chunks(PIECE_BYTES) {
+            self.mix(piece);
+            self.outline.end.bytes += piece.len();
+            if piece.len() == PIECE_BYTES {
+                self.push_key();
+            }
+        }
+    }
+
+    fn push_key(&mut self) {
+        let Outline { keys, end, .. } = &mut self.outline;
+        if keys.last().is_none_or(|last| end.bytes >= last.bytes + MIN_KEY_DISTANCE) {
+            keys.push(*end);
+        }
+    }
+
+    fn add_message(&mut self, message: &str) {
+        let start = self.outline.end;
+        (self.parts, self.text_end) = (0, start);
+        match self.add_part(message, 0) {
+            Some(r#""user""#) if self.user_start.is_none() => {
+                (self.user_start, self.user_end) = (Some(start.bytes), Some(self.outline.end));
+            }
+            Some(r#""system""# | r#""developer""# | r#""user""#) => {}
+            _ if !self.outline.has_history => {
+                (self.outline.has_history, self.outline.first_turn) = (true, start)
+            }
+            _ => {}
+        }
+        self.messages += 1;
+        self.push_key();
+    }
+
+    /// Adds a message or a part of one, and returns the JSON text of its role.
+    fn add_part<'a>(&mut self, part: &'a str, depth: usize) -> Option<&'a str> {
+        let (mut role, mut contents, mut is_media) = (None, [None; CONTENT_FIELDS.len()], depth > MAX_DEPTH);
+        let names_media = |text: &str| MEDIA_WORDS.iter().any(|word| text.contains(word));
+        let is_object = for_each_field(part, |name, value| match name {
+            // Clients move this marker with every turn.
+            _ if value == "null" || name == "cache_control" => {}
+            // Not hashed, so that a string and a list with one text part are equal. An escape could hide a word.
+            "type" => is_media |= names_media(value) || value.contains('\\'),
+            _ if names_media(name) || name == "source" => is_media = true,
+            _ => match CONTENT_FIELDS.iter().position(|field| *field == name) {
+                Some(position) => contents[position] = Some(value),
+                None => {
+                    role = role.or((name == "role").then_some(value));
+                    self.add_text(value.as_bytes());
+                }
+            },
+        });
+        if is_media || !is_object && part.starts_with(['{', '[']) {
+            self.add_media(part);
+        } else if is_object {
+            contents.into_iter().flatten().for_each(|content| self.add_content(content, depth + 1));
+        } else if !part.starts_with(BILLING_PART) {
+            self.add_text(part.as_bytes());
+        }
+        role
+    }
+
+    /// Adds a text, a part, or a list of parts.
+    fn add_content(&mut self, content: &str, depth: usize) {
+        if !content.starts_with('[') {
+            self.add_part(content, depth);
+        }
+        for_each_item(content, |part| {
+            self.add_part(part, depth);
+            if depth == 1 {
+                (self.parts, self.text_end) = (self.parts + 1, self.outline.end);
+            }
+        });
+    }
+
+    fn add_media(&mut self, part: &str) {
+        let position = MediaPosition { messages: self.messages, parts: self.parts, text_end: self.text_end };
+        self.outline.media.get_or_insert(position);
+        self.mix(part.as_bytes());
+        self.outline.end.bytes += MEDIA_BYTES;
+    }
+
+    fn finish(self) -> Outline {
+        let mut outline = self.outline;
+        if !outline.has_history {
+            outline.first_turn = outline.end;
+        }
+        let user_end = self.user_end.unwrap_or(outline.first_turn);
+        let user_start = self.user_start.unwrap_or(user_end.bytes);
+        let first_piece =
+            outline.keys.iter().find(|key| (user_start + 1..user_end.bytes).contains(&key.bytes));
+        outline.conversation = first_piece.copied().unwrap_or(user_end);
+        outline.keys.extend([outline.conversation, outline.first_turn, outline.rendered_end(), outline.end]);
+        outline.keys.sort_by_key(|key| key.bytes);
+        outline.keys.dedup();
+        outline
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn outline(request: &Value) -> Outline {
+        let body = RequestBody::parse(&request.to_string().into()).unwrap();
+        Outline::new(&body, body.text("messages").unwrap(), true)
+    }
+
+    fn chat(contents: &[Value]) -> Value {
+        let roles = ["user", "assistant"].iter().cycle();
+        let messages =
+            Vec::from_iter(roles.zip(contents).map(|(role, it)| json!({"role": role, "content": it})));
+        json!({"model": "m", "messages": messages})
+    }
+
+    #[test]
+    fn next_turn_has_the_keys_of_the_turn_before() {
+        let turn = |billing: &str, contents: &[Value]| {
+            let mut request = chat(contents);
+            let billing = format!("x-anthropic-billing-header: {billing}");
+            request["system"] = json!([{"type": "text", "text": billing}, {"type": "text", "text": "Help."}]);
+            request["temperature"] = contents.len().into();
+            outline(&request)
+        };
+        let first =
+            turn("1", &[json!([{"type": "text", "text": "Why?", "cache_control": {"type": "ephemeral"}}])]);
+        let second = turn("22", &["Why?".into(), "So.".into(), "And?".into()]);
+        assert!(second.keys.contains(&first.end));
+        assert_eq!((second.conversation, second.first_turn), (first.conversation, first.end));
+        assert_eq!((first.has_history, second.has_history), (false, true));
+        assert_ne!(turn("1", &["How?".into()]).conversation, first.conversation);
+    }
+
+    #[test]
+    fn questions_after_one_document_share_its_pieces_unless_a_setting_differs() {
+        let request = |question: &str| chat(&[("d".repeat(5 * PIECE_BYTES) + question).into()]);
+        let (one, other) = (outline(&request("Why?")), outline(&request("Who wrote it?")));
+        let shared =
+            |other: &Outline| one.keys.iter().rfind(|key| other.keys.contains(key)).map(|key| key.bytes);
+        assert!(shared(&other) >= Some(5 * PIECE_BYTES) && one.conversation == other.conversation);
+        for setting in SETTINGS {
+            let mut changed = request("Why?");
+            changed[setting] = "other".into();
+            assert_eq!(shared(&outline(&changed)), None, "{setting}");
+        }
+    }
+
+    #[test]
+    fn every_form_of_media_is_found() {
+        let text = json!({"type": "text", "text": "an image file"});
+        for media in [
+            json!({"type": "image_url", "image_url": {"url": "http://a"}}),
+            json!({"image_url": "http://a"}),
+            json!({"type": "text", "text": "", "video_url": "http://a"}),
+            json!({"type": "input_audio"}),
+            json!({"type": "tool_result", "content": [text, {"type": "image", "source": {}}]}),
+            json!({"content": {"content": {"content": {"content": {"content": "deep"}}}}}),
+        ] {
+            let found = outline(&chat(&["a".into(), "b".into(), json!([text, media, media])])).media.unwrap();
+            assert_eq!((found.messages, found.parts), (2, 1), "{media}");
+            assert!(outline(&chat(&[media])).media.is_some());
+        }
+        let thought = json!([text, {"type": "thinking", "thinking": "Hm.", "audio": null}]);
+        assert_eq!(outline(&chat(&[thought])).media, None);
+    }
+
+    #[test]
+    fn tiny_messages_have_few_keys() {
+        let many = outline(&json!({"messages": vec![1; 100_000]}));
+        assert!(many.keys.len() < 2000, "{}", many.keys.len());
+    }
+}

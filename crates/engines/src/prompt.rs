@@ -1,0 +1,311 @@
+//! Finds the prompt in a request of any API, and prepares the request for an engine to render.
+
+use bytes::Bytes;
+use kvindex_core::EngineKind;
+use serde::Deserialize;
+
+use crate::api::Api;
+use crate::body::RequestBody;
+use crate::json::{first_items, item_at};
+use crate::outline::{MediaPosition, Outline};
+
+/// Maximum size of a request that is rendered, without its media: two million tokens.
+pub const MAX_RENDERED_BYTES: usize = 8 << 20;
+/// SGLang's fields that separate an engine's cache, besides `model` and `cache_salt`. A query cannot name them.
+pub const HIDDEN_FIELDS: [&str; 2] = ["extra_key", "lora_path"];
+
+/// Why a request has no token ids for a query.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs)] // the error texts are the documentation
+pub enum PromptError {
+    #[error("the request has no prompt, or one of the wrong type")]
+    NoPrompt,
+    #[error("the prompt begins with an image or other media; give token ids with items instead")]
+    Multimodal,
+    #[error("the request's text exceeds the limit of {MAX_RENDERED_BYTES} bytes")]
+    TooLarge,
+    #[error("a query cannot name extra_key, lora_path, or a model or cache_salt that is no short string")]
+    HiddenIdentity,
+    #[error("the engine does not render this API; start vLLM with --enable-scale-out")]
+    NoRenderRoute,
+    #[error("the engine truncates this prompt, and /tokenize does not; start vLLM with --enable-scale-out")]
+    Truncated,
+    #[error("the engine refused to render the request with status {0}")]
+    Rejected(u16),
+    #[error("rendering failed: {0}")]
+    Failed(String),
+}
+
+impl PromptError {
+    /// Returns one word for logs, headers and metrics.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::NoPrompt => "no_prompt",
+            Self::Multimodal => "multimodal",
+            Self::TooLarge => "too_large",
+            Self::HiddenIdentity => "hidden_identity",
+            Self::NoRenderRoute => "no_render_route",
+            Self::Truncated => "truncated",
+            Self::Rejected(_) => "tokenizer_rejected",
+            Self::Failed(_) => "tokenizer_failed",
+        }
+    }
+}
+
+/// The part of a request that its token ids stand for, if they do not stand for all of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PartialPrompt {
+    /// The text before the first image or other media.
+    BeforeMedia,
+    /// The first of several prompts.
+    FirstOfBatch,
+}
+
+impl PartialPrompt {
+    /// Returns one word for logs, headers and metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::BeforeMedia => "before_media",
+            Self::FirstOfBatch => "first_of_batch",
+        }
+    }
+}
+
+/// Where a prompt's token ids come from.
+#[derive(Debug, Clone)]
+pub(crate) enum IdSource {
+    /// The request has them. Packed as little-endian words.
+    Given(Bytes),
+    /// An engine renders this body. It shares no memory with the client's request.
+    Render(Bytes),
+    Missing(PromptError),
+}
+
+/// The prompt of a request, before it is rendered.
+#[derive(Debug, Clone)]
+pub struct PromptRequest {
+    pub(crate) api: Api,
+    pub(crate) source: IdSource,
+    /// The length to which the engine cuts the prompt, in tokens.
+    pub(crate) max_tokens: Option<usize>,
+    /// The hashes of the request's leading parts.
+    pub outline: Outline,
+    /// The request's `cache_salt`.
+    pub cache_salt: Option<String>,
+    /// Set if the token ids stand only for a part of the request.
+    pub partial: Option<PartialPrompt>,
+    /// Estimate of the tokens of a batch's other prompts.
+    pub other_tokens: u64,
+}
+
+impl PromptRequest {
+    /// Reads a request for engines of one kind. O(bytes); see [`large_work`](crate::large_work).
+    ///
+    /// # Errors
+    /// [`PromptError::NoPrompt`]. For other errors the request still has an outline, so
+    /// [`Renderer::token_ids`](crate::Renderer::token_ids) returns them.
+    pub fn read(api: Api, body: &RequestBody, kind: EngineKind) -> Result<Self, PromptError> {
+        let (field, json) = prompt_field(api, body).ok_or(PromptError::NoPrompt)?;
+        let has_messages = matches!(api, Api::Chat | Api::Messages | Api::Responses);
+        let first = if has_messages { json } else { first_of_batch(json) };
+        let outline = Outline::new(body, first, has_messages);
+        let rest = json.len().saturating_sub(first.len() + "[]".len());
+        let is_batch = rest > 0 && item_at(json, 1).is_some();
+        let source = if has_hidden_identity(body) {
+            Err(PromptError::HiddenIdentity)
+        } else if has_messages {
+            messages_source(body, field, json, outline.media, kind)
+        } else {
+            plain_source(body, field, first, kind)
+        };
+        let partial = outline.media.map(|_| PartialPrompt::BeforeMedia);
+        Ok(Self {
+            api,
+            source: source.unwrap_or_else(IdSource::Missing),
+            max_tokens: short_field(body, "truncate_prompt_tokens").filter(|_| kind == EngineKind::Vllm),
+            cache_salt: short_field(body, "cache_salt"),
+            partial: partial.or(is_batch.then_some(PartialPrompt::FirstOfBatch)),
+            other_tokens: rest as u64 / 4,
+            outline,
+        })
+    }
+
+    /// Returns the token ids as little-endian words, if the request has them.
+    #[must_use]
+    pub fn given_ids(&self) -> Option<&Bytes> {
+        if let IdSource::Given(ids) = &self.source { Some(ids) } else { None }
+    }
+
+    /// Returns the size of the body that an engine must render; `None` if no engine is called.
+    #[must_use]
+    pub fn bytes_to_render(&self) -> Option<usize> {
+        if let IdSource::Render(body) = &self.source { Some(body.len()) } else { None }
+    }
+}
+
+/// Returns the name and the JSON text of the field with the prompt.
+fn prompt_field(api: Api, body: &RequestBody) -> Option<(&'static str, &str)> {
+    let names: &[&str] = match api {
+        Api::Chat | Api::Messages => &["messages"],
+        Api::Responses => &["input"],
+        Api::Completions => &["prompt"],
+        Api::VllmGenerate => &["token_ids"],
+        Api::SglangGenerate => &["input_ids", "text"],
+    };
+    names.iter().find_map(|name| Some((*name, body.text(name).filter(|json| json.starts_with(['"', '[']))?)))
+}
+
+/// Returns the first prompt of a list of texts or of lists of token ids. Returns other prompts as they are.
+fn first_of_batch(json: &str) -> &str {
+    let is_list = json.strip_prefix('[').is_some_and(|items| items.trim_start().starts_with(['"', '[']));
+    if is_list { item_at(json, 0).unwrap_or(json) } else { json }
+}
+
+/// Returns a field of at most a few KiB. serde would copy a longer value of another type into its error.
+fn short_field<'a, T: Deserialize<'a>>(body: &'a RequestBody, name: &str) -> Option<T> {
+    body.raw(name).filter(|json| json.len() <= 4096).and_then(|_| body.get(name))
+}
+
+/// Returns true if a query would lack a part of the request's identity, and so match the blocks of other clients.
+fn has_hidden_identity(body: &RequestBody) -> bool {
+    let has = |field| body.raw(field).is_some();
+    HIDDEN_FIELDS.into_iter().any(has)
+        || has("model") && body.model().is_none()
+        || has("cache_salt") && short_field::<String>(body, "cache_salt").is_none()
+}
+
+fn plain_source(
+    body: &RequestBody,
+    field: &str,
+    prompt: &str,
+    kind: EngineKind,
+) -> Result<IdSource, PromptError> {
+    if prompt.len() > MAX_RENDERED_BYTES {
+        return Err(PromptError::TooLarge);
+    }
+    if prompt.starts_with('[') {
+        // serde would copy a string into its error.
+        let ids =
+            Some(prompt).filter(|ids| !ids.contains('"')).and_then(|ids| serde_json::from_str(ids).ok());
+        return ids.map(|ids: Vec<u32>| IdSource::Given(pack(&ids))).ok_or(PromptError::NoPrompt);
+    }
+    let mut body = body.clone();
+    // SGLang's media. The text has placeholders for them, at which a match ends. Messages would be rendered in place
+    // of the text.
+    for unused in [field, "image_data", "audio_data", "video_data", "messages"] {
+        body.remove(unused);
+    }
+    body.set("prompt", prompt.to_owned());
+    render_source(body, kind)
+}
+
+fn messages_source(
+    body: &RequestBody,
+    field: &str,
+    messages: &str,
+    media: Option<MediaPosition>,
+    kind: EngineKind,
+) -> Result<IdSource, PromptError> {
+    let mut body = body.clone();
+    if let Some(media) = media {
+        // An engine would download and decode the media twice.
+        body.set(field, messages_before(messages, media).ok_or(PromptError::Multimodal)?);
+    }
+    // `/tokenize` would render it in place of the messages.
+    body.remove("prompt");
+    render_source(body, kind)
+}
+
+/// Returns the messages up to the first media; `None` if there are none.
+fn messages_before(messages: &str, media: MediaPosition) -> Option<String> {
+    let cut_message = || {
+        let mut message = RequestBody::parse(&item_at(messages, media.messages)?.to_owned().into()).ok()?;
+        let content = first_items(message.text("content")?, media.parts, None);
+        ["output", "text"].into_iter().for_each(|other| message.remove(other));
+        message.set("content", content);
+        String::from_utf8(message.to_bytes().into()).ok()
+    };
+    let last = if media.parts > 0 { cut_message() } else { None };
+    (media.messages > 0 || last.is_some()).then(|| first_items(messages, media.messages, last.as_deref()))
+}
+
+/// Returns the whole request, without the fields that the engine's tokenizer would refuse.
+fn render_source(mut body: RequestBody, kind: EngineKind) -> Result<IdSource, PromptError> {
+    body.remove("stream");
+    body.remove("stream_options");
+    if kind == EngineKind::Sglang {
+        // Its chat route ignores this field, and its `/tokenize` does not.
+        body.remove("add_generation_prompt");
+    }
+    if body.fields().map(|(_, value)| value.len()).sum::<usize>() > MAX_RENDERED_BYTES {
+        return Err(PromptError::TooLarge);
+    }
+    Ok(IdSource::Render(body.to_bytes()))
+}
+
+pub(crate) fn pack(ids: &[u32]) -> Bytes {
+    ids.iter().map(|id| id.to_le_bytes()).collect::<Vec<_>>().into_flattened().into()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    /// Returns the token ids, the body to render, or the name of the error; then the name of the part, if any.
+    fn read(api: Api, body: &str) -> String {
+        let body = RequestBody::parse(&body.to_owned().into()).unwrap();
+        let request = match PromptRequest::read(api, &body, EngineKind::Vllm) {
+            Ok(request) => request,
+            Err(error) => return error.name().into(),
+        };
+        let source = match request.source {
+            IdSource::Given(ids) => format!("{:?}", kvindex_core::Tokens::LeBytes(&ids).to_vec()),
+            IdSource::Render(body) => String::from_utf8(body.into()).unwrap(),
+            IdSource::Missing(error) => return error.name().into(),
+        };
+        request.partial.map_or(source.clone(), |part| format!("{source} {}", part.name()))
+    }
+
+    #[test]
+    fn every_form_of_a_plain_prompt_is_read() {
+        for (api, body, expected) in [
+            (Api::Completions, r#"{"prompt": "a", "stream": true}"#, r#"{"prompt":"a"}"#),
+            (Api::Completions, r#"{"prompt": [ "a" ]}"#, r#"{"prompt":"a"}"#),
+            (Api::Completions, r#"{"prompt": ["a", "b"]}"#, r#"{"prompt":"a"} first_of_batch"#),
+            (Api::Completions, r#"{"prompt": [1, 2]}"#, "[1, 2]"),
+            (Api::Completions, r#"{"prompt": [[1, 2], [3]]}"#, "[1, 2] first_of_batch"),
+            (Api::Completions, r#"{"prompt": [1, "a"]}"#, "no_prompt"),
+            (Api::Completions, r#"{"prompt": 1}"#, "no_prompt"),
+            (Api::Completions, r#"{"prompt": "a", "cache_salt": ["a"]}"#, "hidden_identity"),
+            (Api::VllmGenerate, r#"{"token_ids": [1]}"#, "[1]"),
+            (Api::SglangGenerate, r#"{"input_ids": [[1]]}"#, "[1]"),
+            (Api::SglangGenerate, r#"{"text": "a", "image_data": "http://a"}"#, r#"{"prompt":"a"}"#),
+        ] {
+            assert_eq!(read(api, body), expected, "{body}");
+        }
+    }
+
+    #[test]
+    fn engine_gets_unknown_fields_and_the_order_of_keys() {
+        let body = r#"{"messages":[{"role":"user","content":"a"}],"new_field":1,"tools":[{"b":1,"a":2}]}"#;
+        assert_eq!(read(Api::Chat, body), body);
+    }
+
+    #[test]
+    fn engine_gets_only_the_text_before_the_first_media() {
+        let (text, image) = (r#"{"type":"text","text":"a"}"#, r#"{"image_url":"http://a"}"#);
+        let message = |parts: &str| format!(r#"{{"content":[{parts}],"role":"user"}}"#);
+        let chat = |messages: &[String]| format!(r#"{{"messages":[{}]}}"#, messages.join(","));
+        let mixed = message(&[text, image, text].join(","));
+        let expected = |messages: &[String]| chat(messages) + " before_media";
+        assert_eq!(read(Api::Chat, &chat(&[mixed.clone(), mixed])), expected(&[message(text)]));
+        assert_eq!(read(Api::Chat, &chat(&[message(text), message(image)])), expected(&[message(text)]));
+        assert_eq!(read(Api::Chat, &chat(&[message(image), message(text)])), "multimodal");
+        let in_system =
+            format!(r#"{{"model":"m","system":[{text},{image}],"messages":[{}]}}"#, message(text));
+        assert_eq!(read(Api::Messages, &in_system), "multimodal");
+    }
+}

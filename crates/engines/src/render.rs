@@ -1,0 +1,181 @@
+//! Has an engine render a request: apply the chat template, and tokenize.
+//!
+//! vLLM with `--enable-scale-out`, and `vllm launch render`, render every API at its path followed by `/render`. Other
+//! engines have `/tokenize`, which knows only chats and texts. Sources: vLLM's `entrypoints/serve/tokenize` and
+//! `entrypoints/scale_out`, and SGLang's `serving_tokenize.py`.
+
+use bytes::Bytes;
+use http::{HeaderMap, StatusCode};
+use quick_cache::sync::Cache;
+use serde::Deserialize;
+use std::time::{Duration, Instant};
+
+use crate::api::Api;
+use crate::client::{EngineAddress, EngineCall, EngineClient};
+use crate::large_work;
+use crate::prompt::{IdSource, PromptError, PromptRequest, pack};
+
+/// Maximum size of a response: four million token ids.
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
+/// Time after which a missing route is tried again: the engine may have restarted with other flags.
+const MISSING_ROUTE_TIME: Duration = Duration::from_secs(60);
+/// Number of remembered missing routes.
+const MAX_MISSING_ROUTES: usize = 16_384;
+
+/// Gets the token ids of requests from engines, and learns which routes each engine has.
+#[derive(Debug)]
+pub struct Renderer {
+    client: EngineClient,
+    /// When an engine last answered that it has no render route for an API.
+    missing_routes: Cache<(EngineAddress, Api), Instant>,
+}
+
+impl Renderer {
+    /// Creates a renderer that calls engines with `client`.
+    #[must_use]
+    pub fn new(client: EngineClient) -> Self {
+        Self { client, missing_routes: Cache::new(MAX_MISSING_ROUTES) }
+    }
+
+    /// Returns the prompt's token ids as little-endian words. Calls `engine` with `headers`, unless the request has
+    /// the ids. An engine needs about 3 µs for a token, and this function has no time limit.
+    ///
+    /// # Errors
+    /// If the request cannot be rendered, or the engine fails. Only [`PromptError::Failed`] is worth another engine.
+    /// No error contains text of the response, because the address may belong to another service.
+    pub async fn token_ids(
+        &self,
+        request: &PromptRequest,
+        engine: &EngineAddress,
+        headers: &HeaderMap,
+    ) -> Result<Bytes, PromptError> {
+        let body = match &request.source {
+            IdSource::Missing(error) => return Err(error.clone()),
+            IdSource::Given(ids) => return unless_truncated(ids.clone(), request),
+            IdSource::Render(body) => body,
+        };
+        let call = |path: String| EngineCall::post(path, body.clone()).with_headers(headers.clone());
+        let route = (engine.clone(), request.api);
+        let is_missing = self.missing_routes.get(&route).is_some_and(|at| at.elapsed() < MISSING_ROUTE_TIME);
+        if !is_missing && request.api != Api::SglangGenerate {
+            match self.call(engine, call(format!("{}/render", request.api.path()))).await {
+                Err(PromptError::NoRenderRoute) => self.missing_routes.insert(route, Instant::now()),
+                result => return result,
+            }
+        }
+        if matches!(request.api, Api::Responses | Api::Messages) {
+            return Err(PromptError::NoRenderRoute);
+        }
+        unless_truncated(self.call(engine, call("/tokenize".into())).await?, request)
+    }
+
+    async fn call(&self, engine: &EngineAddress, call: EngineCall) -> Result<Bytes, PromptError> {
+        let response = self.client.fetch(engine, call, MAX_RESPONSE_BYTES).await;
+        let (status, body) = response.map_err(|error| PromptError::Failed(error.to_string()))?;
+        if status.is_success() {
+            let ids = large_work::run(body.len(), || read_ids(&body)).await;
+            ids.ok_or_else(|| PromptError::Failed("the response has no token ids".into()))
+        } else if is_missing_route(status, &body) {
+            Err(PromptError::NoRenderRoute)
+        } else if status.is_server_error() {
+            Err(PromptError::Failed(format!("status {}", status.as_u16())))
+        } else {
+            Err(PromptError::Rejected(status.as_u16()))
+        }
+    }
+}
+
+/// An unknown model has status 404 too, but with an error in the format of the API.
+fn is_missing_route(status: StatusCode, body: &[u8]) -> bool {
+    let is_api_error = || String::from_utf8_lossy(body).contains(r#""error""#);
+    matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED)
+        || status == StatusCode::NOT_FOUND && !is_api_error()
+}
+
+/// Refuses ids that the engine will cut. Which end it keeps depends on its tokenizer.
+fn unless_truncated(ids: Bytes, request: &PromptRequest) -> Result<Bytes, PromptError> {
+    if request.max_tokens.is_some_and(|max| ids.len() / 4 > max) {
+        Err(PromptError::Truncated)
+    } else {
+        Ok(ids)
+    }
+}
+
+fn read_ids(response: &[u8]) -> Option<Bytes> {
+    #[derive(Deserialize)]
+    struct Rendered {
+        #[serde(alias = "tokens")]
+        token_ids: Vec<u32>,
+    }
+    // The response for completions has an item for each prompt.
+    let rendered = if response.trim_ascii_start().starts_with(b"[") {
+        serde_json::from_slice::<Vec<Rendered>>(response).ok()?.into_iter().next()?
+    } else {
+        serde_json::from_slice(response).ok()?
+    };
+    Some(pack(&rendered.token_ids))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::RequestBody;
+    use kvindex_core::EngineKind;
+    use std::sync::{Arc, Mutex};
+
+    /// Starts an engine that knows only the model `m`. Returns its address and the paths that were called.
+    async fn start_engine(has_render_routes: bool) -> (EngineAddress, Arc<Mutex<Vec<String>>>) {
+        let paths = Arc::<Mutex<Vec<String>>>::default();
+        let called = Arc::clone(&paths);
+        let answer = async move |uri: http::Uri, body: String| {
+            called.lock().unwrap().push(uri.path().into());
+            match uri.path() {
+                "/tokenize" => (StatusCode::OK, r#"{"tokens": [1, 2]}"#),
+                _ if !has_render_routes => (StatusCode::NOT_FOUND, r#"{"detail": "Not Found"}"#),
+                _ if body.contains("other") => (StatusCode::NOT_FOUND, r#"{"error": {}}"#),
+                _ => (StatusCode::OK, r#"[{"token_ids": [3]}]"#),
+            }
+        };
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = EngineAddress::parse(&listener.local_addr().unwrap().to_string()).unwrap();
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
+        (address, paths)
+    }
+
+    async fn render(
+        renderer: &Renderer,
+        engine: &EngineAddress,
+        body: &'static str,
+    ) -> Result<Bytes, PromptError> {
+        let body = RequestBody::parse(&body.into()).unwrap();
+        let request = PromptRequest::read(Api::of_body(&body).unwrap(), &body, EngineKind::Vllm).unwrap();
+        renderer.token_ids(&request, engine, &HeaderMap::new()).await
+    }
+
+    #[tokio::test]
+    async fn missing_render_route_is_tried_once() {
+        let ((engine, paths), renderer) = (start_engine(false).await, Renderer::new(EngineClient::default()));
+        for _ in 0..2 {
+            assert_eq!(render(&renderer, &engine, r#"{"prompt": "a"}"#).await, Ok(pack(&[1, 2])));
+            assert_eq!(
+                render(&renderer, &engine, r#"{"input": "a"}"#).await,
+                Err(PromptError::NoRenderRoute)
+            );
+        }
+        assert_eq!(
+            *paths.lock().unwrap(),
+            ["/v1/completions/render", "/tokenize", "/v1/responses/render", "/tokenize"]
+        );
+        let truncated = r#"{"prompt": "a", "truncate_prompt_tokens": 1}"#;
+        assert_eq!(render(&renderer, &engine, truncated).await, Err(PromptError::Truncated));
+    }
+
+    #[tokio::test]
+    async fn unknown_model_does_not_hide_the_render_route() {
+        let ((engine, _), renderer) = (start_engine(true).await, Renderer::new(EngineClient::default()));
+        let other = r#"{"model": "other", "prompt": "a"}"#;
+        assert_eq!(render(&renderer, &engine, other).await, Err(PromptError::Rejected(404)));
+        assert_eq!(render(&renderer, &engine, r#"{"prompt": "a"}"#).await, Ok(pack(&[3])));
+    }
+}
