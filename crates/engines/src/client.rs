@@ -49,6 +49,12 @@ impl EngineAddress {
         }
     }
 
+    /// Returns the host; an IPv6 address has brackets.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        self.authority.rsplit_once(':').map_or(&self.authority, |(host, _)| host)
+    }
+
     fn scheme(&self) -> &'static str {
         if self.is_https { "https" } else { "http" }
     }

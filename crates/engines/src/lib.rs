@@ -1,6 +1,8 @@
 //! The HTTP side of inference engines (vLLM, SGLang): what an engine serves, its load, and the way from a request to
 //! its prompt. The node, the command line, the picker and the router all use this crate.
 //!
+//! [`describe`] asks an engine for its names, version, event endpoints and settings.
+//!
 //! A request becomes a prompt in three steps:
 //!
 //! 1. [`RequestBody::parse`] splits the JSON into fields, and [`select_model`] finds the engines that serve its model.
@@ -21,6 +23,8 @@
 mod api;
 mod body;
 mod client;
+mod describe;
+mod event_sources;
 mod json;
 pub mod large_work;
 mod memory;
@@ -33,6 +37,8 @@ mod render;
 pub use api::Api;
 pub use body::{MAX_MODEL_BYTES, RequestBody, TRANSFER};
 pub use client::{EngineAddress, EngineCall, EngineClient, EngineError};
+pub use describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList, describe, list_models};
+pub use event_sources::{EventSocket, EventSource};
 pub use memory::{BlockHashing, KnownBeginning, PromptMemory};
 pub use metrics::EngineMetrics;
 pub use models::{EngineModel, ModelSelection, ServedModels, UnknownModel, select_model};

@@ -66,6 +66,32 @@ impl EngineMetrics {
     }
 }
 
+/// The settings of vLLM's cache, from the labels of `vllm:cache_config_info`.
+#[derive(Debug, Default)]
+pub(crate) struct CacheConfig {
+    pub(crate) block_size: Option<u32>,
+    /// Capacity of one rank.
+    pub(crate) tokens: Option<u64>,
+    pub(crate) caches_prefixes: Option<bool>,
+}
+
+impl CacheConfig {
+    pub(crate) fn parse(page: &str) -> Self {
+        let samples = page.lines().filter_map(Sample::parse);
+        let mut ranks = samples.filter(|sample| sample.name == "vllm:cache_config_info");
+        let Some(first) = ranks.next() else { return Self::default() };
+        let number = |label| first.label(label)?.parse::<u64>().ok();
+        // Older releases tell only the blocks of all ranks together.
+        let from_blocks =
+            || (number("num_gpu_blocks")? / (1 + ranks.count() as u64)).checked_mul(number("block_size")?);
+        Self {
+            block_size: number("block_size").and_then(|size| size.try_into().ok()),
+            tokens: number("kv_cache_size_tokens").or_else(from_blocks),
+            caches_prefixes: first.label("enable_prefix_caching").map(|word| word != "False"),
+        }
+    }
+}
+
 /// Adds up the data-parallel ranks. The other series of a rank repeat its value, as tensor-parallel ranks do, or are
 /// parts of it, as priorities are. So the largest one counts.
 fn sum_of_ranks<'a>(samples: impl Iterator<Item = &'a Sample<'a>>) -> Option<f64> {

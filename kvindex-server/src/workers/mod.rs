@@ -22,6 +22,9 @@ pub use kv_groups::RawGroup;
 /// because the worker's events contain it.
 pub(crate) const BLOCK_SIZE_LABEL: &str = "kvindex.io/block-size";
 
+/// Prefix of the address of an engine that serves HTTPS.
+const HTTPS: &str = "https://";
+
 /// An invalid field of a definition.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {message}")]
@@ -46,6 +49,9 @@ impl FieldError {
 pub struct RawWorker {
     pub worker_id: String,
     pub model: String,
+    /// See [`WorkerDefinition::base_names`]. Only discovery sets it.
+    #[serde(skip)]
+    pub base_names: Vec<String>,
     pub tenant: String,
     pub engine: String,
     pub engine_version: Option<String>,
@@ -93,6 +99,13 @@ pub struct WorkerDefinition {
     /// Expected hash settings of the engine, compared with the hashes in its events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash_profile: Option<RawHashProfile>,
+    /// Whether the engine serves HTTPS at its address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub https: bool,
+    /// All names of the base model, if the engine's command line is known; otherwise empty. If the engine does not mark
+    /// its adapters in `/v1/models`, its other names count as adapters.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub base_names: Vec<String>,
 }
 
 /// Event source of one data-parallel rank.
@@ -118,6 +131,9 @@ impl RawWorker {
         let id = WorkerId::new(self.worker_id.as_str())
             .map_err(|error| FieldError::new("worker_id", error.to_string()))?;
         let streams = self.sources()?;
+        let address = non_empty(self.address);
+        let secure = address.as_deref().and_then(|address| address.strip_prefix(HTTPS)).map(str::to_owned);
+        let https = secure.is_some();
         let spec = WorkerSpec {
             id,
             model: self.model,
@@ -128,7 +144,7 @@ impl RawWorker {
                 parse_choice("engine", &self.engine, &EngineKind::ALL.map(|kind| (kind.name(), kind)))?
             },
             engine_version: non_empty(self.engine_version),
-            address: non_empty(self.address),
+            address: secure.or(address),
             pod: self.pod,
             service: non_empty(self.service),
             role: non_empty(self.role),
@@ -155,7 +171,7 @@ impl RawWorker {
         if let Some(profile) = &hash_profile {
             profile.resolve(&spec)?;
         }
-        Ok(WorkerDefinition { spec, streams, gap_policy, hash_profile })
+        Ok(WorkerDefinition { spec, streams, gap_policy, hash_profile, https, base_names: self.base_names })
     }
 
     fn sources(&self) -> Result<Vec<StreamSource>, FieldError> {
@@ -184,7 +200,7 @@ impl RawWorker {
 /// Parses a worker's address. Routers send prompts and credentials to it, so it must be nothing but a host and a port.
 fn parse_address(text: &str) -> Result<HostPort, FieldError> {
     let reason = match HostPort::parse(text) {
-        _ if text.contains('/') => "contains a scheme or a path".to_owned(),
+        _ if text.contains('/') => "contains another scheme or a path".to_owned(),
         Ok(HostPort { port: 0, .. }) => "has port 0".to_owned(),
         Ok(HostPort { host: Host::Zoned(..), .. }) => {
             "names an interface, which other machines cannot use".to_owned()
@@ -192,7 +208,10 @@ fn parse_address(text: &str) -> Result<HostPort, FieldError> {
         Ok(address) => return Ok(address),
         Err(error) => error.to_string(),
     };
-    Err(FieldError::new("address", format!("must be host:port, such as 10.0.0.7:8000; {text:?} {reason}")))
+    Err(FieldError::new(
+        "address",
+        format!("must be host:port or https://host:port, such as 10.0.0.7:8000; {text:?} {reason}"),
+    ))
 }
 
 impl WorkerDefinition {

@@ -41,7 +41,14 @@ pub(crate) fn all(engines: &[EnginePlan]) -> Vec<WorkerDefinition> {
 }
 
 fn without_streams(spec: WorkerSpec) -> WorkerDefinition {
-    WorkerDefinition { spec, streams: Vec::new(), gap_policy: GapPolicy::Purge, hash_profile: None }
+    WorkerDefinition {
+        spec,
+        streams: Vec::new(),
+        gap_policy: GapPolicy::Purge,
+        hash_profile: None,
+        https: false,
+        base_names: Vec::new(),
+    }
 }
 
 /// Returns the id of the worker that serves as a shard's register.

@@ -325,7 +325,7 @@ fn group(group: &kvindex_core::GroupSpec) -> v1::KvCacheGroup {
 
 /// Converts a registered worker.
 pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
-    let WorkerDefinition { spec, gap_policy, hash_profile, .. } = listed.definition;
+    let WorkerDefinition { spec, gap_policy, hash_profile, https, .. } = listed.definition;
     let stream = |stream: crate::node::ListedStream| v1::WorkerStream {
         dp_rank: stream.dp_rank.0,
         endpoint: stream.source.as_ref().map(|source| source.endpoint.clone()),
@@ -378,7 +378,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         pd_group: spec.pd_group,
         labels: spec.labels,
         streams: listed.streams.into_iter().map(stream).collect(),
-        https: false,
+        https,
         drained: false,
         served: None,
     }

@@ -1,0 +1,332 @@
+//! Asks an engine what it serves, with GET requests only.
+//!
+//! The address may belong to another service, or to an engine that lies. So every response and every value has a limit,
+//! and no error contains text of a response.
+
+use bytes::Bytes;
+use http::{HeaderMap, StatusCode};
+use kvindex_core::EngineKind;
+use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_NAME_BYTES};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::client::{EngineAddress, EngineCall, EngineClient, EngineError};
+use crate::event_sources::{self, EventSource, PublisherConfig};
+use crate::metrics::{CacheConfig, EngineMetrics};
+use crate::models::ServedModels;
+
+/// Time limit for [`describe`] and for [`list_models`]. It fits into the deadline of a Register call.
+pub const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum size of a JSON response: about 8,000 model cards of vLLM.
+const MAX_JSON_BYTES: usize = 4 << 20;
+/// Maximum memory of one engine's names, each with its `String`. Every list of workers contains them.
+const MAX_NAMES_BYTES: usize = 256 << 10;
+const MODELS_PATH: &str = "/v1/models";
+
+/// An engine's own account of itself. A value is `None` if the engine does not tell it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EngineDescription {
+    /// The engine's software.
+    pub kind: Option<EngineKind>,
+    /// The engine's release, such as `0.35.0`.
+    pub version: Option<String>,
+    /// The model's names and adapters.
+    pub models: ModelList,
+    /// The publisher of each data-parallel rank behind this address, by rank. Empty if KV events are off.
+    pub events: Option<Vec<EventSource>>,
+    /// Number of machines that the engine runs on. Only SGLang tells it.
+    pub machines: Option<u32>,
+    /// Tokens per block.
+    pub block_size: Option<u32>,
+    /// Capacity of one rank's device cache in tokens.
+    pub cache_tokens: Option<u64>,
+    /// `prefill` or `decode`. Only SGLang tells it.
+    pub role: Option<&'static str>,
+    /// Whether prefix caching is on.
+    pub caches_prefixes: Option<bool>,
+    /// Whether `/metrics` has the number of waiting or running requests.
+    pub has_metrics: Option<bool>,
+    /// Whether responses contain `cached_tokens`. Only SGLang tells it.
+    pub reports_cached_tokens: Option<bool>,
+    /// Whether the engine renders Messages and Responses requests. Only vLLM can.
+    pub renders_messages: Option<bool>,
+}
+
+/// An engine's response to `GET /v1/models`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ModelList {
+    /// The names in the engine's order. There is at least one name of the base model.
+    served: ServedModels,
+    /// Whether the cards have the field `parent`, which is null for the base model.
+    marks_adapters: bool,
+    owner: Option<EngineKind>,
+}
+
+impl ModelList {
+    /// Returns the first name of the base model.
+    #[must_use]
+    pub fn first_name(&self) -> Option<&str> {
+        self.served.names.first().map(String::as_str)
+    }
+
+    /// Returns names and adapters. `base_names` are all names of the base model if they are known from elsewhere, such
+    /// as the command line; otherwise empty. They are needed only for an engine that does not mark its adapters.
+    #[must_use]
+    pub fn served(&self, base_names: &[String]) -> ServedModels {
+        let is_base = |name: &String| base_names.contains(name);
+        if self.marks_adapters || !self.served.names.iter().any(is_base) {
+            return self.served.clone();
+        }
+        let (names, adapters) = self.served.names.iter().cloned().partition(is_base);
+        ServedModels { names, adapters }
+    }
+
+    fn parse(body: &[u8]) -> Result<Self, DescribeError> {
+        #[derive(Deserialize)]
+        struct Cards {
+            data: Vec<ModelCard>,
+        }
+        let cards = serde_json::from_slice::<Cards>(body).map_err(|_| DescribeError::NoModels)?.data;
+        if cards.iter().map(|card| card.id.len() + size_of::<String>()).sum::<usize>() > MAX_NAMES_BYTES {
+            return Err(DescribeError::TooManyNames);
+        }
+        let owner = cards.first().and_then(|card| card.owned_by.as_deref());
+        let mut list = Self {
+            served: ServedModels::default(),
+            marks_adapters: cards.iter().any(|card| card.has_parent.is_some()),
+            owner: EngineKind::ALL.into_iter().find(|kind| owner == Some(kind.name())),
+        };
+        for card in cards.into_iter().filter(|card| is_name(&card.id)) {
+            let ServedModels { names, adapters } = &mut list.served;
+            if card.has_parent == Some(true) { adapters } else { names }.push(card.id);
+        }
+        if list.served.names.is_empty() { Err(DescribeError::NoModels) } else { Ok(list) }
+    }
+}
+
+#[derive(Deserialize)]
+struct ModelCard {
+    id: String,
+    owned_by: Option<String>,
+    /// `None` if the field is missing.
+    #[serde(default, rename = "parent", deserialize_with = "is_not_null")]
+    has_parent: Option<bool>,
+}
+
+fn is_not_null<'de, D: Deserializer<'de>>(value: D) -> Result<Option<bool>, D::Error> {
+    Ok(Some(Option::<String>::deserialize(value)?.is_some()))
+}
+
+/// Returns true if a worker's definition and a query may contain this text.
+pub(crate) fn is_name(text: &str) -> bool {
+    (1..=MAX_NAME_BYTES).contains(&text.len()) && !text.contains(char::is_control)
+}
+
+/// Why an engine has not described itself.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DescribeError {
+    /// A request has no complete response.
+    #[error(transparent)]
+    Call(#[from] EngineError),
+    /// The time limit has passed.
+    #[error("the engine did not respond within {} s", DESCRIBE_TIMEOUT.as_secs())]
+    Timeout,
+    /// The API key is missing or wrong.
+    #[error("the engine answered GET {MODELS_PATH} with status {0}")]
+    Unauthorized(StatusCode),
+    /// A request has failed.
+    #[error("the engine answered GET {0} with status {1}")]
+    Status(&'static str, StatusCode),
+    /// The address probably belongs to another service.
+    #[error("the response to GET {MODELS_PATH} lists no model")]
+    NoModels,
+    /// The names exceed their limit.
+    #[error("the names in the response to GET {MODELS_PATH} exceed {} KiB", MAX_NAMES_BYTES >> 10)]
+    TooManyNames,
+}
+
+/// Asks an engine for its model's names and its adapters, with one request. `headers` may contain an API key.
+///
+/// # Errors
+/// If the engine does not list a model within [`DESCRIBE_TIMEOUT`].
+pub async fn list_models(
+    client: &EngineClient,
+    engine: &EngineAddress,
+    headers: &HeaderMap,
+) -> Result<ModelList, DescribeError> {
+    let questions = Questions { client, engine, headers };
+    tokio::time::timeout(DESCRIBE_TIMEOUT, questions.models()).await.unwrap_or(Err(DescribeError::Timeout))
+}
+
+/// Asks an engine for all that it tells, with about five requests. `headers` may contain an API key.
+///
+/// # Errors
+/// If the engine does not list a model, fails to answer a route that it has, or takes more than [`DESCRIBE_TIMEOUT`]. So
+/// a passing failure never looks like an engine with other settings. Only the facts from `/metrics` may then be missing.
+pub async fn describe(
+    client: &EngineClient,
+    engine: &EngineAddress,
+    headers: &HeaderMap,
+) -> Result<EngineDescription, DescribeError> {
+    let questions = Questions { client, engine, headers };
+    tokio::time::timeout(DESCRIBE_TIMEOUT, questions.all()).await.unwrap_or(Err(DescribeError::Timeout))
+}
+
+struct Questions<'a> {
+    client: &'a EngineClient,
+    engine: &'a EngineAddress,
+    headers: &'a HeaderMap,
+}
+
+impl Questions<'_> {
+    async fn get(&self, path: &str, max_bytes: usize) -> Result<(StatusCode, Bytes), EngineError> {
+        let call = EngineCall::get(path).with_headers(self.headers.clone());
+        self.client.fetch(self.engine, call, max_bytes).await
+    }
+
+    /// Returns `None` if the engine lacks the route, or answers in another format.
+    async fn json<T: DeserializeOwned>(&self, path: &'static str) -> Result<Option<T>, DescribeError> {
+        match self.get(path, MAX_JSON_BYTES).await? {
+            (StatusCode::OK, body) => Ok(serde_json::from_slice(&body).ok()),
+            (status, _) if is_passing_failure(status) => Err(DescribeError::Status(path, status)),
+            _ => Ok(None),
+        }
+    }
+
+    async fn models(&self) -> Result<ModelList, DescribeError> {
+        match self.get(MODELS_PATH, MAX_JSON_BYTES).await? {
+            (StatusCode::OK, body) => ModelList::parse(&body),
+            (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => {
+                Err(DescribeError::Unauthorized(status))
+            }
+            (status, _) => Err(DescribeError::Status(MODELS_PATH, status)),
+        }
+    }
+
+    async fn all(&self) -> Result<EngineDescription, DescribeError> {
+        let models = self.models().await?;
+        let mut description = EngineDescription { kind: models.owner, models, ..Default::default() };
+        if description.kind != Some(EngineKind::Vllm) {
+            self.ask_sglang(&mut description).await?;
+        }
+        if description.kind != Some(EngineKind::Sglang) {
+            self.ask_vllm(&mut description).await?;
+        }
+        if let Some(sources) = &mut description.events {
+            event_sources::use_engine_host(sources, self.engine).await?;
+        }
+        description.version.take_if(|version| !is_name(version));
+        description.block_size.take_if(|size| !(1..=MAX_BLOCK_SIZE).contains(size));
+        Ok(description)
+    }
+
+    async fn ask_vllm(&self, description: &mut EngineDescription) -> Result<(), DescribeError> {
+        #[derive(Deserialize)]
+        struct Version {
+            version: String,
+        }
+        description.version = self.json::<Version>("/version").await?.map(|told| told.version);
+        let publishers = self.json::<BTreeMap<u32, PublisherConfig>>("/kv_event_sources").await?;
+        description.events = publishers.and_then(event_sources::of_vllm);
+        if description.version.is_some() || description.events.is_some() {
+            description.kind = Some(EngineKind::Vllm);
+        }
+        if description.kind.is_some() {
+            // The route takes only POST.
+            description.renders_messages = match self.get("/v1/messages/render", MAX_JSON_BYTES).await?.0 {
+                StatusCode::METHOD_NOT_ALLOWED => Some(true),
+                StatusCode::NOT_FOUND => Some(false),
+                _ => None,
+            };
+        }
+        match self.get(EngineMetrics::PATH, EngineMetrics::MAX_BYTES).await {
+            Ok((StatusCode::OK, page)) => description.read_metrics(&String::from_utf8_lossy(&page)),
+            Ok((StatusCode::NOT_FOUND, _)) => description.has_metrics = Some(false),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn ask_sglang(&self, description: &mut EngineDescription) -> Result<(), DescribeError> {
+        // Older releases have only the second route.
+        for path in ["/server_info", "/get_server_info"] {
+            if let Some(info) = self.json::<ServerInfo>(path).await?.filter(ServerInfo::is_sglang) {
+                description.read_server_info(info);
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_passing_failure(status: StatusCode) -> bool {
+    status == StatusCode::TOO_MANY_REQUESTS
+        || status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
+}
+
+/// SGLang's `/server_info`: its resolved command line, and more.
+#[derive(Deserialize)]
+struct ServerInfo {
+    version: Option<String>,
+    /// The JSON text of the flag.
+    kv_events_config: Option<String>,
+    /// Missing in older releases.
+    kv_events: Option<EventSummary>,
+    dp_size: Option<u32>,
+    nnodes: Option<u32>,
+    page_size: Option<u32>,
+    max_total_num_tokens: Option<u64>,
+    disaggregation_mode: Option<String>,
+    disable_radix_cache: Option<bool>,
+    enable_metrics: Option<bool>,
+    enable_cache_report: Option<bool>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct EventSummary {
+    pub(crate) endpoint_host: Option<String>,
+    pub(crate) endpoint_port_base: Option<u16>,
+    pub(crate) replay_endpoint_port_base: Option<u16>,
+    pub(crate) topic: Option<String>,
+    block_size: Option<u32>,
+    dp_size: Option<u32>,
+}
+
+impl ServerInfo {
+    /// vLLM has a route of this name in its development mode, with none of these fields.
+    fn is_sglang(&self) -> bool {
+        self.page_size.is_some() || self.dp_size.is_some() || self.kv_events.is_some()
+    }
+}
+
+impl EngineDescription {
+    fn read_server_info(&mut self, info: ServerInfo) {
+        let summary = info.kv_events.as_ref();
+        let ranks = summary.and_then(|summary| summary.dp_size).or(info.dp_size).unwrap_or(1);
+        self.kind = Some(EngineKind::Sglang);
+        self.events = event_sources::of_sglang(info.kv_events_config.as_deref(), summary, ranks);
+        self.block_size = summary.and_then(|summary| summary.block_size).or(info.page_size);
+        self.version = info.version;
+        self.machines = info.nnodes;
+        self.cache_tokens = info.max_total_num_tokens;
+        self.role =
+            ["prefill", "decode"].into_iter().find(|role| info.disaggregation_mode.as_deref() == Some(role));
+        self.caches_prefixes = info.disable_radix_cache.map(|is_off| !is_off);
+        self.has_metrics = info.enable_metrics;
+        self.reports_cached_tokens = info.enable_cache_report;
+    }
+
+    fn read_metrics(&mut self, page: &str) {
+        let (load, cache) = (EngineMetrics::parse(page), CacheConfig::parse(page));
+        self.has_metrics = Some(load.waiting.is_some() || load.running.is_some());
+        self.block_size = cache.block_size;
+        self.cache_tokens = cache.tokens;
+        self.caches_prefixes = cache.caches_prefixes;
+    }
+}
+
+#[cfg(test)]
+#[path = "describe_test.rs"]
+mod tests;

@@ -1,0 +1,148 @@
+//! Reads where an engine says that it publishes KV events.
+//!
+//! An engine names a host other than its own if it connects to a subscriber there, or if a rank runs there. It may also
+//! lie. [`EventSocket::endpoint`] therefore returns only endpoints on the host that the operator has named.
+
+use kvindex_core::limits::MAX_DP_RANKS;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crate::client::{EngineAddress, EngineError};
+use crate::describe::{EventSummary, is_name};
+
+/// Both engines use it if `--kv-events-config` has no `endpoint`.
+const DEFAULT_ENDPOINT: &str = "tcp://*:5557";
+
+/// The publisher of one data-parallel rank.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EventSource {
+    /// The rank's number in its events.
+    pub rank: u32,
+    /// Value of `X-data-parallel-rank` that reaches the rank at this address. A front end of vLLM that has only some of
+    /// the ranks counts them from 0.
+    pub rank_header: u32,
+    /// The publishing socket; `None` if it does not use TCP.
+    pub publisher: Option<EventSocket>,
+    /// The replay socket; `None` if there is none, or it does not use TCP.
+    pub replay: Option<EventSocket>,
+    /// The topic of the events; may be empty.
+    pub topic: String,
+}
+
+/// A TCP endpoint from an engine's configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EventSocket {
+    /// `None` if the rank binds all addresses of its machine. An IPv6 address has brackets.
+    pub host: Option<String>,
+    /// The port of this rank.
+    pub port: u16,
+}
+
+impl EventSocket {
+    /// Returns `tcp://host:port` with the engine's host; `None` if the socket names another host. A rank that binds all
+    /// addresses of another machine cannot be told from one on the engine's host.
+    #[must_use]
+    pub fn endpoint(&self, engine: &EngineAddress) -> Option<String> {
+        let host = engine.host();
+        self.host.as_ref().is_none_or(|named| named == host).then(|| format!("tcp://{host}:{}", self.port))
+    }
+
+    fn parse(endpoint: &str, port_offset: u32) -> Option<Self> {
+        let (host, port) = endpoint.strip_prefix("tcp://")?.rsplit_once(':')?;
+        let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
+        let port = port.checked_add(port_offset.try_into().ok()?)?;
+        if host == "*" || ip_address(host).is_some_and(|ip| ip.is_unspecified()) {
+            return Some(Self { host: None, port });
+        }
+        let is_host =
+            is_name(host) && host.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:[]".contains(c));
+        is_host.then(|| Self { host: Some(host.into()), port })
+    }
+}
+
+fn ip_address(host: &str) -> Option<IpAddr> {
+    host.trim_matches(['[', ']']).parse().ok()
+}
+
+/// The fields of `--kv-events-config`.
+#[derive(Default, Deserialize)]
+pub(crate) struct PublisherConfig {
+    enable_kv_cache_events: Option<bool>,
+    publisher: Option<String>,
+    endpoint: Option<String>,
+    replay_endpoint: Option<String>,
+    topic: Option<String>,
+}
+
+impl PublisherConfig {
+    fn source(&self, rank: u32, rank_header: u32, port_offset: u32) -> EventSource {
+        let socket = |endpoint| EventSocket::parse(endpoint, port_offset);
+        EventSource {
+            rank,
+            rank_header,
+            publisher: socket(self.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT)),
+            replay: self.replay_endpoint.as_deref().and_then(socket),
+            // The empty topic receives all events.
+            topic: self.topic.clone().filter(|topic| is_name(topic)).unwrap_or_default(),
+        }
+    }
+}
+
+/// Reads vLLM's `/kv_event_sources`, whose ports are those of each rank. Returns `None` if a rank exceeds the limit.
+pub(crate) fn of_vllm(mut publishers: BTreeMap<u32, PublisherConfig>) -> Option<Vec<EventSource>> {
+    publishers.retain(|_, config| {
+        config.enable_kv_cache_events != Some(false) && config.publisher.as_deref() != Some("null")
+    });
+    let sources = (0..).zip(&publishers).map(|(position, (rank, config))| config.source(*rank, position, 0));
+    publishers.keys().all(|rank| *rank < MAX_DP_RANKS).then(|| sources.collect())
+}
+
+/// Reads SGLang's `--kv-events-config`, or else its summary. Rank n adds n to both ports. Returns `None` if the flag's
+/// text or the number of ranks is invalid.
+pub(crate) fn of_sglang(
+    flag: Option<&str>,
+    summary: Option<&EventSummary>,
+    ranks: u32,
+) -> Option<Vec<EventSource>> {
+    let config = match (flag, summary) {
+        (Some(flag), _) => serde_json::from_str(flag).ok()?,
+        (None, Some(summary)) => {
+            let endpoint = |port| format!("tcp://{}:{port}", summary.endpoint_host.as_deref().unwrap_or("*"));
+            PublisherConfig {
+                enable_kv_cache_events: None,
+                publisher: Some("zmq".into()),
+                endpoint: summary.endpoint_port_base.map(endpoint),
+                replay_endpoint: summary.replay_endpoint_port_base.map(endpoint),
+                topic: summary.topic.clone(),
+            }
+        }
+        (None, None) => PublisherConfig::default(),
+    };
+    if config.publisher.as_deref() != Some("zmq") {
+        return Some(Vec::new());
+    }
+    let sources = (0..ranks).map(|rank| config.source(rank, rank, rank));
+    (1..=MAX_DP_RANKS).contains(&ranks).then(|| sources.collect())
+}
+
+/// Replaces the IP addresses of the engine's host by that host's name. With `tcp://*:0`, vLLM names its IP address.
+pub(crate) async fn use_engine_host(
+    sources: &mut [EventSource],
+    engine: &EngineAddress,
+) -> Result<(), EngineError> {
+    let sockets = sources.iter_mut().flat_map(|source| [&mut source.publisher, &mut source.replay]).flatten();
+    let hosts: Vec<&mut String> = sockets.filter_map(|socket| socket.host.as_mut()).collect();
+    if hosts.is_empty() {
+        return Ok(());
+    }
+    let found = tokio::net::lookup_host(&engine.authority).await;
+    let found = found.map_err(|error| EngineError::Unreachable(error.to_string()))?;
+    let addresses: Vec<IpAddr> = found.map(|address| address.ip()).collect();
+    for host in hosts {
+        if ip_address(host).is_some_and(|ip| addresses.contains(&ip)) {
+            engine.host().clone_into(host);
+        }
+    }
+    Ok(())
+}
