@@ -1,4 +1,5 @@
-# Envoy in front of `kvindex picker serve --plaintext`, without Kubernetes. `kvindex picker try` and the tests use it.
+# Envoy in front of `kvindex picker serve --plaintext --fallbacks 2`, without Kubernetes. List your engines in the
+# cluster `engines`. Tested with Envoy 1.40. `kvindex picker try` and the tests use this file.
 static_resources:
   listeners:
     - name: gateway
@@ -9,22 +10,22 @@ static_resources:
               typed_config:
                 "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
                 stat_prefix: gateway
+                stream_idle_timeout: 3600s   # a response that is not streamed can take longer than the default 5 minutes
                 route_config:
                   virtual_hosts:
                     - name: all
                       domains: ["*"]
                       routes:
                         - match: {prefix: /}
+                          # Envoy retries only a request that it has kept. This is the picker's own limit, 64 MiB.
+                          request_body_buffer_limit: 67108864
                           route:
                             cluster: engines
                             timeout: 0s   # responses are streamed for minutes
-                            retry_policy: {retry_on: "connect-failure,refused-stream", num_retries: 2}
+                            # `5xx` includes failed connections and resets. There is no timeout for a try, because
+                            # Envoy cannot tell a long prefill from an engine that hangs. The picker ejects those.
+                            retry_policy: {retry_on: 5xx}
                 http_filters:
-                  # Envoy connects to any address in this header, so it must never come from a client.
-                  - name: remove_destination
-                    typed_config:
-                      "@type": type.googleapis.com/envoy.extensions.filters.http.header_mutation.v3.HeaderMutation
-                      mutations: {request_mutations: [{remove: x-gateway-destination-endpoint}]}
                   - name: envoy.filters.http.ext_proc
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ext_proc.v3.ExternalProcessor
@@ -37,14 +38,48 @@ static_resources:
                       metadata_options:
                         forwarding_namespaces: {untyped: [envoy.lb, envoy.lb.subset_hint]}
                         receiving_namespaces: {untyped: [envoy.lb]}
+                  # One retry for each fallback. A further one would go to any engine, even a drained or sleeping one.
+                  - name: limit_retries
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua
+                      default_source_code:
+                        inline_string: |
+                          function envoy_on_request(request)
+                            local pick = request:streamInfo():dynamicMetadata():get("envoy.lb") or {}
+                            local _, commas = (pick["x-gateway-destination-endpoint"] or ""):gsub(",", "")
+                            request:headers():replace("x-envoy-max-retries", commas)
+                          end
                   - name: router
                     typed_config: {"@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router}
   clusters:
     - name: engines
-      circuit_breakers: {thresholds: [{max_connections: 40000, max_pending_requests: 40000, max_requests: 40000}]}
-      type: ORIGINAL_DST
-      lb_policy: CLUSTER_PROVIDED
-      original_dst_lb_config: {use_http_header: true, http_header_name: x-gateway-destination-endpoint}
+      type: STRICT_DNS
+      dns_lookup_family: V4_PREFERRED
+      load_assignment:
+        cluster_name: engines
+        endpoints:
+          # Every engine that the picker knows, by IP address or name. One name may stand for many engines.
+          - lb_endpoints:
+              - endpoint: {address: {socket_address: {address: 127.0.0.1, port_value: 8000}}}
+              - endpoint: {address: {socket_address: {address: 127.0.0.1, port_value: 8001}}}
+      connect_timeout: 2s
+      circuit_breakers: {thresholds: [{max_connections: 40000, max_pending_requests: 40000, max_requests: 40000, max_retries: 40000}]}
+      load_balancing_policy:
+        policies:
+          - typed_extension_config:
+              name: override_host
+              typed_config:
+                "@type": type.googleapis.com/envoy.extensions.load_balancing_policies.override_host.v3.OverrideHost
+                # The pick, and then its fallbacks. Unlike a header, metadata cannot come from a client.
+                override_host_sources: [{metadata: {key: envoy.lb, path: [{key: x-gateway-destination-endpoint}]}}]
+                # Tells the picker which engine has served, so that it notices when its pick has failed.
+                selected_host_key: {key: envoy.lb, path: [{key: x-gateway-destination-endpoint-served}]}
+                # For a pick that is not listed above. The picker logs and counts such requests.
+                fallback_policy:
+                  policies:
+                    - typed_extension_config:
+                        name: round_robin
+                        typed_config: {"@type": type.googleapis.com/envoy.extensions.load_balancing_policies.round_robin.v3.RoundRobin}
     - name: picker
       circuit_breakers: {thresholds: [{max_connections: 40000, max_pending_requests: 40000, max_requests: 40000}]}
       typed_extension_protocol_options:

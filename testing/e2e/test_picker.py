@@ -17,7 +17,7 @@ from rig.node import Node
 from rig.processes import until
 
 pytestmark = pytest.mark.needs(tools.ENVOY)
-# Envoy finds the picked engine in metadata, as Istio configures it, or in a header.
+# Envoy finds the picked engine in metadata, as in the shipped configuration and in Istio, or in a header.
 both_ways = pytest.mark.parametrize("by", ["metadata", "header"])
 
 STORY = "Once upon a time" * 32
@@ -216,6 +216,29 @@ def test_the_second_address_serves_if_the_first_is_dead():
     assert gateway.picker.metric('served_total{by="fallback"}') == 1
 
 
+@pytest.mark.parametrize("fault", ["500", "reset"])
+@pytest.mark.parametrize("padding", [0, 12 << 20], ids=["small", "12_MiB"])
+def test_envoy_sends_a_failed_request_to_the_fallbacks(fault, padding):
+    gateway = Gateway([EchoEngine() for _ in range(3)], flags=[*PATIENT, "--fallbacks", 2])
+    body = json.dumps({"prompt": list(STORY.encode()), "user": "x" * padding}).encode()
+    healthy, *failing = gateway.engines
+    for engine in failing:
+        engine.fault = fault
+    echo = gateway.json(body, path="/v1/completions")
+    assert (echo["engine"], echo["body"]) == (healthy.address, hashlib.sha1(body).hexdigest())
+    assert gateway.picker.metric('served_total{by="fallback"}') == 1
+
+
+def test_envoy_retries_only_at_the_engines_of_the_pick():
+    gateway = Gateway([EchoEngine() for _ in range(3)], flags=[*PATIENT, "--fallbacks", 2], subsets=True)
+    for engine in gateway.engines[1:]:
+        engine.fault = "500"
+    for subset in gateway.engines[1:], gateway.engines[2:]:
+        headers = {"x-subset": ",".join(engine.address for engine in subset), "x-envoy-max-retries": 9}
+        response = gateway.send(headers=headers)
+        assert (response.status, response.read()) == (500, b"the engine has failed")
+
+
 def test_a_dead_engine_is_avoided():
     gateway = Gateway([EchoEngine(), Endpoint()])
     alive = gateway.engines[0].address
@@ -280,12 +303,13 @@ def test_a_second_picker_takes_over_after_sigterm_without_a_failed_request():
 def test_without_a_picker_only_fail_open_serves():
     gateway = Gateway()
     fail_open = Envoy(gateway.pickers, gateway.engines, fail_open=True)
-    # This Envoy has no other address than the one in the client's header, which it must not use.
-    by_header = Envoy(gateway.pickers, fail_open=True)
     processes.kill(gateway.picker.process)
-    for envoy, status in [(gateway.envoy, 500), (fail_open, 200), (by_header, 503)]:
+    for envoy in gateway.envoy, fail_open:
         envoy.wait_for_pickers(0)
-        assert envoy.send(CHAT, headers={DESTINATION: gateway.engines[0].address}).status == status
+    assert gateway.send().status == 500
+    # Round robin, whatever the client's own header says.
+    echoes = [json.load(fail_open.send(CHAT, headers={DESTINATION: gateway.engines[0].address})) for _ in range(2)]
+    assert {echo["engine"] for echo in echoes} == {engine.address for engine in gateway.engines}
 
 
 def test_picks_go_on_blind_while_the_index_is_frozen_or_gone():

@@ -38,7 +38,8 @@ class SimulatedEngine(Endpoint):
 class EchoEngine(Endpoint):
     """Answers at once with a description of the request. Its tokenizer returns the bytes of the prompt.
 
-    With the header `x-hold`, it waits for the event `release`, `before` or `during` its response.
+    With the header `x-hold`, it waits for the event `release`, `before` or `during` its response. While `fault` is
+    `500` or `reset`, it fails each request after reading it.
     """
 
     def __init__(self, *arguments, **options):
@@ -46,6 +47,7 @@ class EchoEngine(Endpoint):
         self.waiting = 0
         self.other_metrics = ""
         self.tokenizer_hangs = False
+        self.fault = None
         self.release = threading.Event()
         self.server = EchoServer((self.host, self.port), EchoHandler)
         self.server.engine = self
@@ -84,6 +86,10 @@ class EchoHandler(http.server.BaseHTTPRequestHandler):
             if engine.tokenizer_hangs:
                 engine.release.wait()
             self.reply(engine.tokenize(json.loads(body)))
+        elif engine.fault == "500":
+            self.reply("the engine has failed", status=500)
+        elif engine.fault == "reset":
+            self.close_connection = True
         else:
             self.echo(engine, body)
 
@@ -110,5 +116,5 @@ class EchoHandler(http.server.BaseHTTPRequestHandler):
         for piece in [b"2\r\ndo\r\n", b"2\r\nne\r\n", b"0\r\n\r\n"]:
             self.wfile.write(piece)
 
-    def reply(self, text):
-        self.wfile.write(f"HTTP/1.1 200 OK\r\ncontent-length: {len(text)}\r\n\r\n{text}".encode())
+    def reply(self, text, status=200):
+        self.wfile.write(f"HTTP/1.1 {status} -\r\ncontent-length: {len(text)}\r\n\r\n{text}".encode())

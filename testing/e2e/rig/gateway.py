@@ -1,4 +1,4 @@
-"""Endpoint pickers, and a real Envoy in front of them."""
+"""The router, endpoint pickers, and a real Envoy in front of them."""
 
 import json
 
@@ -10,7 +10,10 @@ from rig.processes import ports, until
 
 ENVOY = tools.ENVOY / "envoy/_bin/envoy"
 DESTINATION = "x-gateway-destination-endpoint"
-# Flags of a picker whose picks do not depend on how busy the machine is.
+# The rig's Envoy adds this response header: microseconds from a request's first byte until the engine has its last.
+FORWARD_TIME = "x-forward-microseconds"
+EXPLAIN = {"x-kvindex-explain": "1"}
+# Flags of a picker or router whose picks do not depend on how busy the machine is.
 PATIENT = ("--tokenize-timeout", 30_000, "--match-timeout", 30_000)
 
 
@@ -36,8 +39,20 @@ def pod(ip, labels, ready="True"):
     }
 
 
-class Picker:
+class Front:
+    """A picker or a router."""
+
+    def metric(self, series):
+        return web.metric(self.admin, f"kvindex_{self.kind}_{series}")
+
+    def wait(self, series, value):
+        until(f"{series} is {value}", lambda: self.metric(series) == value, process=self.process)
+
+
+class Picker(Front):
     """`kvindex picker serve` for the engines of a pool, or without a pool for all workers of the node."""
+
+    kind = "picker"
 
     def __init__(self, node, *flags, pool=None):
         self.port, self.admin = next(ports), f"127.0.0.1:{next(ports)}"
@@ -51,11 +66,38 @@ class Picker:
         if pool:
             self.wait("endpoints", len(pool.engines))
 
+
+class Router(Front):
+    """`kvindex router serve` for all workers of the node."""
+
+    kind = "router"
+
+    def __init__(self, node, *flags):
+        port = next(ports)
+        self.address, self.admin = f"127.0.0.1:{port}", f"127.0.0.1:{next(ports)}"
+        flags = [*flags, "--index", node.address, "--listen", self.address, "--admin-listen", self.admin]
+        self.process = processes.start(f"router-{port}", KVINDEX, "router", "serve", "--explain-headers", *flags)
+
+
+class Fronts:
+    """Both ways to the node's engines: a router, and a picker behind the shipped Envoy."""
+
+    def __init__(self, node, engines, *flags):
+        self.picker, self.router = Picker(node, "--plaintext", "--fallbacks", 2, *flags), Router(node, *flags)
+        self.envoy = Envoy([self.picker], engines)
+        self.addresses = {"picker": self.envoy.address, "router": self.router.address}
+        self.wait("indexed_endpoints", len(engines))
+
+    def send(self, front, path, body, **options):
+        """Returns the response of `picker` or `router`, with the explanation in its headers and its body unread."""
+        return web.send(self.addresses[front], path, body, EXPLAIN, **options)
+
     def metric(self, series):
-        return web.metric(self.admin, f"kvindex_picker_{series}")
+        return {front.kind: front.metric(series) for front in (self.picker, self.router)}
 
     def wait(self, series, value):
-        until(f"{series} is {value}", lambda: self.metric(series) == value, process=self.process)
+        for front in self.picker, self.router:
+            front.wait(series, value)
 
 
 # Sets the subset hint from a header: as a string, or as a list if the value has semicolons.
@@ -73,11 +115,18 @@ function envoy_on_request(request)
 end
 """
 
+CLUSTER_SELECTED_BY_HEADER = {
+    "name": "engines",
+    "type": "ORIGINAL_DST",
+    "lb_policy": "CLUSTER_PROVIDED",
+    "original_dst_lb_config": {"use_http_header": True, "http_header_name": DESTINATION},
+}
+
 
 class Envoy:
-    """Envoy with the shipped configuration, which connects to the address in a header.
+    """Envoy with the shipped configuration, for these engines.
 
-    With `engines`, it selects one of these by metadata instead, as Istio does.
+    Without `engines`, it connects to the address in the picker's header instead, as llm-d's own Envoy does.
     """
 
     def __init__(self, pickers, engines=None, **filter_options):
@@ -90,8 +139,12 @@ class Envoy:
         listener["address"] = socket_address("127.0.0.1", port)
         manager = listener["filter_chains"][0]["filters"][0]["typed_config"]
         manager["http_filters"] = http_filters(*manager["http_filters"], bool(pickers), **filter_options)
-        if engines is not None:
-            clusters[0] = cluster_selected_by_metadata(engines)
+        forward_time = {"key": FORWARD_TIME, "value": "%COMMON_DURATION(DS_RX_BEG:US_TX_END:us)%"}
+        manager["route_config"]["response_headers_to_add"] = [{"header": forward_time}]
+        if engines is None:
+            clusters[0] = CLUSTER_SELECTED_BY_HEADER
+        else:
+            clusters[0]["load_assignment"] = assignment("engines", [(engine.host, engine.port) for engine in engines])
         self._point_at(pickers, clusters[1])
         flags = ["--concurrency", 1, "--disable-hot-restart", "--log-level", "error"]
         self.process = processes.start(f"envoy-{port}", ENVOY, "--config-yaml", json.dumps(config), *flags)
@@ -111,41 +164,20 @@ class Envoy:
 
     def send(self, body, path="/v1/chat/completions", headers=None):
         """Returns the response, with the picker's explanation in its headers and its body unread."""
-        return web.send(self.address, path, body, {"x-kvindex-explain": "1", **(headers or {})})
+        return web.send(self.address, path, body, EXPLAIN | (headers or {}))
 
 
-def http_filters(remove_destination, ext_proc, router, has_pickers, fail_open=False, response_body=True, subsets=False):
-    """Adapts the shipped filters. The first is left out unless it is needed, so that forged headers reach a picker."""
+def http_filters(ext_proc, limit_retries, router, has_pickers, fail_open=False, response_body=True, subsets=False):
+    """Adapts the shipped filters."""
     filters = []
     if subsets:
         filters.append(extension("filters.http.lua.v3.Lua", default_source_code={"inline_string": SUBSET_FILTER}))
-    if fail_open:
-        filters.append(remove_destination)
     if has_pickers:
-        filters.append(ext_proc)
+        filters += [ext_proc, limit_retries]
     ext_proc["typed_config"]["failure_mode_allow"] = fail_open
     if not response_body:
         ext_proc["typed_config"]["processing_mode"] |= {"response_body_mode": "NONE", "response_trailer_mode": "SKIP"}
     return [*filters, router]
-
-
-def cluster_selected_by_metadata(engines):
-    def policy(name, **fields):
-        return {"policies": [{"typed_extension_config": extension(f"load_balancing_policies.{name}", **fields)}]}
-
-    def metadata(name):
-        return {"key": "envoy.lb", "path": [{"key": name}]}
-
-    return {
-        "name": "engines",
-        "load_assignment": assignment("engines", [(engine.host, engine.port) for engine in engines]),
-        "load_balancing_policy": policy(
-            "override_host.v3.OverrideHost",
-            override_host_sources=[{"metadata": metadata(DESTINATION)}],
-            selected_host_key=metadata(f"{DESTINATION}-served"),
-            fallback_policy=policy("round_robin.v3.RoundRobin"),
-        ),
-    }
 
 
 def extension(name, **fields):
