@@ -57,12 +57,15 @@ def pytest_runtest_makereport():
 
 
 def pytest_terminal_summary(terminalreporter):
-    """Prints the rows that tests have recorded for the truth table."""
-    reports = (report for outcome in ("passed", "failed") for report in terminalreporter.getreports(outcome))
+    """Prints what tests have recorded: the rows of the truth table, and measurements."""
+    reports = [report for outcome in ("passed", "failed") for report in terminalreporter.getreports(outcome)]
     if rows := [row for report in reports for name, row in report.user_properties if name == "truth"]:
         terminalreporter.section("the index's match against the engine's cached_tokens")
         for row in [("engine", "requests", "hits", "equal", "too low", "too high"), *rows]:
             terminalreporter.line("{:32}{:>10}{:>10}{:>10}{:>10}{:>10}".format(*row))
+    if lines := [line for report in reports for name, line in report.user_properties if name == "measured"]:
+        terminalreporter.section("measurements")
+        terminalreporter.line("\n".join(lines))
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -84,6 +87,12 @@ def folder(request):
 def write(request):
     """True if the test is to write its files into the repository."""
     return request.config.getoption("--write")
+
+
+@pytest.fixture
+def record(request, record_property):
+    """Returns a function that adds a line to the measurements at the end of the run."""
+    return lambda line: record_property("measured", f"{request.node.name}: {line}")
 
 
 @pytest.fixture

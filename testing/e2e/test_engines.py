@@ -3,47 +3,79 @@
 One file, because its tests share engines that take half a minute to start.
 """
 
+import functools
+import itertools
 import json
 import random
 from collections import defaultdict
-from types import SimpleNamespace
 
 import pytest
 
-from rig import KVINDEX, processes, requests, tools, web
-from rig.engines import Sglang, Vllm
-from rig.gateway import PATIENT, Envoy, Picker
+from rig import processes, requests, tools, web
+from rig.engines import BLOCK_SIZE, Sglang, VisionVllm, Vllm
+from rig.gateway import PATIENT, Fronts
 from rig.node import Node
-from rig.processes import ports, until
-from rig.requests import chat, completion, message, text
-from rig.truth import LossyRelay, Observer, cached_tokens
+from rig.processes import until
+from rig.requests import chat, completion, image, message, text
+from rig.truth import LossyRelay, Observer, cached_tokens, hits_compared, prompt_tokens, usable
 
+ENGINES = {
+    "vllm": Vllm,
+    "sglang": Sglang,
+    # vLLM's default: `/tokenize` is its only way to token ids.
+    "vllm_without_render": lambda: Vllm("--no-enable-scale-out"),
+    "vllm_with_images": lambda: VisionVllm("--mm-processor-kwargs", '{"do_image_splitting": false}'),
+}
 NEEDS = {
     "vllm": pytest.mark.needs(tools.VLLM, tools.MODEL_FILES),
     "sglang": pytest.mark.needs(tools.SGLANG, tools.MODEL_FILES),
+    "vllm_without_render": pytest.mark.needs(tools.VLLM, tools.MODEL_FILES),
+    "vllm_with_images": pytest.mark.needs(tools.VLLM, tools.VISION_MODEL_FILES),
 }
-# SGLang does not tell the token ids of Responses and Messages, and does not truncate. An adapter would need weights.
-NOT_FOR_SGLANG = ("responses", "messages", "truncated", "lora", "lora_and_salt")
+# Kinds of requests that an engine does not have. SGLang does not truncate, and its adapter would need weights.
+NOT_SERVED = {
+    "vllm": ["sglang_generate", "sglang_generate_ids"],
+    "sglang": ["vllm_generate", "truncated", "lora", "lora_and_salt"],
+    "vllm_without_render": ["sglang_generate", "sglang_generate_ids", "vllm_generate"],
+}
+# Kinds whose token ids an engine does not tell, with the reason that kvindex must give.
+# `/tokenize` reads neither Responses nor Messages, and does not truncate.
+ONLY_BY_RENDER = dict.fromkeys(["responses", "responses_tools", "messages", "messages_tools"], "no_render_route")
+NO_TOKEN_IDS = {
+    "vllm": {},
+    "sglang": ONLY_BY_RENDER,
+    "vllm_without_render": ONLY_BY_RENDER | {"truncated": "truncated"},
+}
+# Kinds for which every prediction must be exact.
 KINDS = {
-    "vllm": list(requests.all_kinds()),
-    "sglang": [kind for kind in requests.all_kinds() if kind not in NOT_FOR_SGLANG],
+    name: [kind for kind in requests.all_kinds() if kind not in [*NOT_SERVED[name], *NO_TOKEN_IDS[name]]]
+    for name in NOT_SERVED
 }
-both_engines = pytest.mark.parametrize("engine", [pytest.param(k, marks=NEEDS[k]) for k in NEEDS], indirect=True)
+
+
+def on_engines(*names):
+    return pytest.mark.parametrize("engine", [pytest.param(name, marks=NEEDS[name]) for name in names], indirect=True)
+
+
+both_engines = on_engines("vllm", "sglang")
 
 
 @pytest.fixture(scope="module")
-def engines():
-    """The running engines by kind. `engine` starts each on first use."""
-    return {}
+def engines(module_scope):
+    """Returns a function that returns a shared engine by its name in ENGINES, and starts it on first use."""
+
+    @functools.cache
+    def start(name):
+        with processes.within(module_scope):
+            return ENGINES[name]()
+
+    return lambda name: start(name).wait_until_ready()
 
 
 @pytest.fixture
-def engine(request, engines, module_scope):
+def engine(request, engines):
     """A shared engine, which may have cached the prompts of other tests."""
-    if request.param not in engines:
-        with processes.within(module_scope):
-            engines[request.param] = {"vllm": Vllm, "sglang": Sglang}[request.param]()
-    return engines[request.param].wait_until_ready()
+    return engines(request.param)
 
 
 def observe(engine, node):
@@ -225,180 +257,170 @@ def test_a_node_that_starts_after_the_replay_buffer_has_overflowed_learns_from_t
     observer.catch_up()
     row = observer.match(tokens)
     assert (row["matched_tokens"], row["trust"]["state"]) == (0, "rebuilding")
-    envoy = start_gateway(node)
-    path, body = prompt()
-    until("the node has the prompt", lambda: envoy.send(body, path).read() and observer.match(tokens)["matched_tokens"])
+    fronts = Fronts(node, [engine], *PATIENT)
+
+    def has_learned():
+        return fronts.send("picker", *prompt()).read() and observer.match(tokens)["matched_tokens"]
+
+    until("the node has the prompt", has_learned)
     assert_hit(observer.check(*prompt()))
 
 
 # The way from a request to a match
 
-
-def start_gateway(node, flags=PATIENT):
-    picker = Picker(node, *flags)
-    picker.wait("indexed_endpoints", 1)
-    return Envoy([picker])
+needs_envoy = pytest.mark.needs(tools.ENVOY)
+both_fronts = pytest.mark.parametrize("front", ["picker", "router"])
 
 
-# Faults of today's request path: front, engines, kinds of requests, cause. The fix of a fault must delete its row.
-KNOWN_FAULTS = [
-    ("picker", "vllm sglang", "second_name", "a second model name counts as an adapter"),
-    ("picker", "vllm sglang", "thinking_part", "a thinking part counts as an image"),
-    ("picker", "vllm sglang", "list_of_one_text list_of_one_id_list", "a list of prompts is not tokenized"),
-    ("picker", "vllm", "messages", "Messages are not matched"),
-    ("picker", "vllm", "truncated", "truncation is ignored"),
-    ("picker", "sglang", "tool_choice_none", "tool_choice does not reach the tokenizer"),
-    ("picker", "sglang", "documents", "documents are tokenized, but the engine ignores them"),
-    ("picker", "sglang", "continued", "the tokenizer refuses add_generation_prompt: false"),
-    ("command", "vllm sglang", "tools tool_choice_none tool_result", "the keys of tools are sorted"),
-    ("command", "vllm sglang", "template_kwargs reasoning_effort salt", "fields of the request are dropped"),
-    ("command", "sglang", "continued", "fields of the request are dropped"),
-    ("command", "vllm", "documents truncated lora lora_and_salt messages", "fields of the request are dropped"),
-    ("command", "vllm sglang", "thinking_part list_of_one_text list_of_one_id_list responses", "it is refused"),
-    ("router", "vllm sglang", "second_name lora lora_and_salt", "503: no engine serves the model"),
-    ("router", "vllm", "responses messages", "404"),
-]
+def each_kind(kinds):
+    """Runs a test for each engine with each of its kinds of requests."""
+    cases = [pytest.param(name, kind, marks=NEEDS[name]) for name in kinds for kind in kinds[name]]
+    return pytest.mark.parametrize(("engine", "kind"), cases, indirect=["engine"])
 
 
-class WrongAnswer(AssertionError):
-    """A front has missed the match or refused the request. A crash or a timeout is never an expected failure."""
+class Deployment:
+    """A node that follows one engine, with a router and a picker."""
 
+    def __init__(self, engine, *flags):
+        self.node = Node()
+        self.observer = observe(engine, self.node)
+        self.observer.catch_up()
+        self.fronts = Fronts(self.node, [engine], *PATIENT, *flags)
 
-def expect(found, expected):
-    if found != expected:
-        raise WrongAnswer(f"found {found!r}, expected {expected!r}")
+    def cache(self, path, body):
+        """Sends a request straight to the engine, so that only the index knows it. Returns the request."""
+        self.observer.send(path, body)
+        self.observer.catch_up()
+        return path, body
 
+    def ask(self, front, path, body):
+        """Returns the outcome with its reason, the matched tokens, and the text of the response."""
+        with self.fronts.send(front, path, body) as response:
+            answer = response.read().decode()
+        assert response.status == 200, answer
+        outcome = response.headers["x-kvindex-outcome"]
+        if outcome != "matched":
+            outcome += f": {response.headers['x-kvindex-reason']}"
+        return outcome, int(response.headers.get("x-kvindex-matched-tokens", 0)), answer
 
-def known_fault(cause):
-    return pytest.mark.xfail(reason=cause, raises=WrongAnswer)
-
-
-def each_kind(front):
-    """Runs a test for each engine and kind of request. Known faults are strict expected failures."""
-    cases = []
-    for engine, kinds in KINDS.items():
-        for kind in kinds:
-            marks = [NEEDS[engine]]
-            for faulty_front, engines, faulty_kinds, cause in KNOWN_FAULTS:
-                if faulty_front == front and engine in engines.split() and kind in faulty_kinds.split():
-                    marks.append(known_fault(cause))
-            cases.append(pytest.param(engine, kind, marks=marks, id=f"{engine}-{kind}"))
-    return pytest.mark.parametrize(("engine", "cached_request"), cases, indirect=True)
+    def match_request(self, body, **options):
+        flags = ["--request", "-", "--output", "json", "--timeout", 60_000]
+        return self.node.command("match", *flags, input=json.dumps(body), **options)
 
 
 @pytest.fixture(scope="module")
-def all_fronts():
-    return {}
-
-
-@pytest.fixture
-def fronts(engine, all_fronts, module_scope):
-    """A node that follows the shared engine, with a picker behind Envoy and a router."""
-    if engine.kind not in all_fronts:
+def deployments(module_scope):
+    @functools.cache
+    def start(engine):
         with processes.within(module_scope):
-            node, router = Node(), f"127.0.0.1:{next(ports)}"
-            observer = observe(engine, node)
-            observer.catch_up()
-            processes.start(
-                f"router-{engine.kind}", KVINDEX, "router", "serve", "--index", node.address, "--listen", router
-            )
-            until("the router serves", lambda: web.call(router, *completion("Hello")))
-            all_fronts[engine.kind] = SimpleNamespace(observer=observer, envoy=start_gateway(node), router=router)
-    return all_fronts[engine.kind]
+            return Deployment(engine)
+
+    return start
 
 
 @pytest.fixture
-def cached_request(request, fronts):
-    """A request of one kind that the engine has just served, and the index's match by its true token ids."""
-    path, body = requests.all_kinds(text(request.node.name, 200), "Why?")[request.param]
-    fronts.observer.send(path, body)
-    fronts.observer.catch_up()
-    matched = fronts.observer.predict(path, body)
-    if not matched:
-        raise LookupError("the index does not have the request")
-    return SimpleNamespace(path=path, body=body, matched=matched)
-
-
-@pytest.mark.needs(tools.ENVOY)
-@each_kind("picker")
-def test_the_picker_finds_the_match(engine, fronts, cached_request):
-    with fronts.envoy.send(cached_request.body, cached_request.path) as response:
-        assert response.status == 200 and response.read()
-    expect(response.headers["x-kvindex-unknown"], None)
-    expect(int(response.headers["x-kvindex-matched-tokens"]), cached_request.matched)
-
-
-@pytest.mark.needs(tools.ENVOY)
-@each_kind("command")
-def test_match_request_finds_the_match(engine, fronts, cached_request):
-    flags = ["--request", "-", "--output", "json", "--timeout", 60_000]
-    done = fronts.observer.node.command("match", *flags, input=json.dumps(cached_request.body), check=False)
-    assert done.returncode in (0, 1, 2), done.stderr
-    expect(done.returncode, 0)
-    expect([row["matched_tokens"] for row in json.loads(done.stdout)["workers"]], [cached_request.matched])
-
-
-@pytest.mark.needs(tools.ENVOY)
-@each_kind("router")
-def test_the_router_serves(engine, fronts, cached_request):
-    """The router's deadlines are fixed, so its match would depend on the machine's speed."""
-    with web.send(fronts.router, cached_request.path, cached_request.body) as response:
-        answer = response.read()
-    assert response.status in (200, 404, 503), answer
-    expect(response.status, 200)
-
-
-@pytest.fixture(scope="module")
-def long_context_engine():
-    """vLLM with a long context, and without the `/render` routes, which are off by default."""
-    flags = ["--max-model-len", 262_144, "--num-gpu-blocks-override", 40_000, "--no-enable-scale-out"]
-    return Vllm(*flags, env={"VLLM_ALLOW_LONG_MAX_MODEL_LEN": 1}).wait_until_ready()
+def deployment(engine, deployments):
+    """The shared deployment of the test's engine."""
+    return deployments(engine)
 
 
 @pytest.fixture
-def long_prompt_sent_twice(long_context_engine, node, request):
-    """Returns the second response to a prompt that takes several times the picker's deadline to tokenize."""
-    observer = observe(long_context_engine, node)
-    envoy = start_gateway(node, flags=["--match-timeout", 30_000])
-    path, body = chat(message("user", text(request.node.name, 150_000)))
-    for _ in range(2):
-        observer.catch_up()
-        response = envoy.send(body, path)
-        answer = response.read().decode()
-    if cached_tokens(answer) < 150_000:
-        raise LookupError(f"the engine does not have the prompt: {answer}")
-    return response
+def new_request(request):
+    """Returns a function that makes a request of some kind, with a prompt that no other test sends."""
+    return lambda kind, name="": requests.all_kinds(text((request.node.name, name), 200), "Why?")[kind]
 
 
-@NEEDS["vllm"]
-@pytest.mark.needs(tools.ENVOY)
-@known_fault("the tokenizer misses its deadline, and its late result is discarded")
-def test_the_picker_finds_the_match_of_a_long_prompt(long_prompt_sent_twice):
-    expect(long_prompt_sent_twice.headers["x-kvindex-unknown"], None)
+def assert_equals_cached_tokens(matched, answer):
+    length = prompt_tokens(answer)
+    assert matched <= length
+    assert usable(matched, length) == usable(cached_tokens(answer), length) >= 128
 
 
-@NEEDS["vllm"]
-@pytest.mark.needs(tools.ENVOY)
-@known_fault("Responses are tokenized only with --enable-scale-out")
-def test_the_picker_finds_the_match_of_responses_with_vllms_default_flags(long_context_engine, node):
-    observer = observe(long_context_engine, node)
-    path, body = requests.all_kinds(text("responses", 200), "Why?")["responses"]
-    observer.send(path, body)
-    observer.catch_up()
-    expect(start_gateway(node).send(body, path).headers["x-kvindex-unknown"], None)
+@needs_envoy
+@both_fronts
+@each_kind(KINDS)
+def test_the_match_of_a_front_equals_cached_tokens(deployment, new_request, kind, front):
+    outcome, matched, answer = deployment.ask(front, *deployment.cache(*new_request(kind)))
+    assert outcome == "matched"
+    assert_equals_cached_tokens(matched, answer)
 
 
-@NEEDS["vllm"]
-@pytest.mark.needs(tools.ENVOY)
-@known_fault("a blind request sends no query, so it is in no bin")
-def test_hits_counts_blind_requests(long_context_engine, node):
-    observe(long_context_engine, node).catch_up()
-    envoy = start_gateway(node)
-    long_and_blind = requests.all_kinds(text("blind", 1000), "Why?")["list_of_one_text"]
-    for path, body in [long_and_blind, completion(text("matched", 50))]:
-        envoy.send(body, path).read()
+@needs_envoy
+@each_kind(KINDS)
+def test_match_request_equals_cached_tokens(deployment, new_request, kind):
+    path, body = deployment.cache(*new_request(kind))
+    (row,) = json.loads(deployment.match_request(body).stdout)["workers"]
+    assert_equals_cached_tokens(row["matched_tokens"], deployment.observer.send(path, body))
 
-    def counted_tokens():
-        return sum(it["tokens"] for model in node.call("/v1/hits")["models"] for it in model["bins"])
 
-    expect(until("a request is counted", counted_tokens) > 1000, True)
+@needs_envoy
+@both_engines
+@both_fronts
+def test_a_front_finds_no_match_under_another_salt(deployment, new_request, front):
+    path, body = deployment.cache(*new_request("salt"))
+    outcome, matched, answer = deployment.ask(front, path, body | {"cache_salt": text(front, 8)})
+    assert (outcome, matched, cached_tokens(answer)) == ("matched", 0, 0)
+
+
+@needs_envoy
+@each_kind(NO_TOKEN_IDS)
+def test_a_request_without_token_ids_is_an_estimate(deployment, new_request, kind, request):
+    reason = NO_TOKEN_IDS[request.node.callspec.params["engine"]][kind]
+    path, body = deployment.cache(*new_request(kind))
+    for front in "picker", "router":
+        assert deployment.ask(front, path, body)[0] == f"estimated: {reason}", front
+    done = deployment.match_request(body, check=False)
+    assert done.returncode != 0 and "--enable-scale-out" in done.stderr, done
+
+
+@needs_envoy
+@on_engines("vllm_without_render")
+def test_a_render_service_gives_the_token_ids_that_the_engine_does_not(engine, engines, new_request):
+    deployment = Deployment(engine, "--render-service", engines("vllm").address)
+    for kind, front in itertools.product(NO_TOKEN_IDS["vllm_without_render"], ["picker", "router"]):
+        outcome, matched, answer = deployment.ask(front, *deployment.cache(*new_request(kind, (kind, front))))
+        assert outcome == "matched", (kind, front)
+        assert_equals_cached_tokens(matched, answer)
+
+
+@needs_envoy
+@both_engines
+@both_fronts
+@pytest.mark.parametrize("kind", ["completion", "token_ids"])
+def test_a_batch_is_estimated_by_its_first_prompt(deployment, new_request, kind, front):
+    path, body = deployment.cache(*new_request(kind))
+    alone = deployment.observer.send(path, body)
+    batch = [body["prompt"], new_request(kind, "second")[1]["prompt"]]
+    outcome, matched, _ = deployment.ask(front, path, body | {"prompt": batch})
+    assert outcome == "estimated: first_of_batch"
+    assert_equals_cached_tokens(matched, alone)
+
+
+@needs_envoy
+@on_engines("vllm_with_images")
+@pytest.mark.parametrize("front", ["picker", "router", "command"])
+def test_the_text_before_an_image_matches(deployment, front):
+    def question(shade):
+        return chat(message("user", [{"type": "text", "text": text(front, 200)}, image(shade)]))
+
+    deployment.cache(*question(0))
+    path, body = question(255)
+    if front == "command":
+        (row,) = json.loads(deployment.match_request(body).stdout)["workers"]
+        matched, answer = row["matched_tokens"], deployment.observer.send(path, body)
+    else:
+        outcome, matched, answer = deployment.ask(front, path, body)
+        assert outcome == "estimated: before_media"
+    assert_equals_cached_tokens(matched, answer)
+    assert matched < prompt_tokens(answer) - 3 * BLOCK_SIZE, "the engine has read the image"
+
+
+@needs_envoy
+@on_engines(*KINDS)
+def test_hits_equals_the_engines_counters_with_all_kinds_of_requests(engine, new_request, record, request):
+    deployment, name = Deployment(engine), request.node.callspec.params["engine"]
+    with hits_compared(deployment.node, [engine], record):
+        # Requests without token ids hit more often, so leaving them out would change the rate.
+        for kind in [*KINDS[name], *list(NO_TOKEN_IDS[name]) * 4]:
+            for front in "picker", "router":
+                deployment.ask(front, *new_request(kind, kind))

@@ -1,6 +1,7 @@
 """Real vLLM and SGLang servers on a CPU."""
 
 import json
+import os
 from pathlib import Path
 
 from rig import processes, tools, web
@@ -11,6 +12,7 @@ MODEL, SECOND_NAME, ADAPTER = "smol", "smol-latest", "adapter"
 BLOCK_SIZE = 16
 CHAT, COMPLETIONS = "/v1/chat/completions", "/v1/completions"
 RESPONSES, MESSAGES = "/v1/responses", "/v1/messages"
+VLLM_GENERATE, SGLANG_GENERATE = "/inference/v1/generate", "/generate"
 MAX_RANKS = 2
 NOT_STREAMED = {"stream": False, "stream_options": None}
 
@@ -18,16 +20,18 @@ NOT_STREAMED = {"stream": False, "stream_options": None}
 class Engine:
     """Starts an engine with further flags, fields of `--kv-events-config` and variables. Does not wait for it."""
 
+    model_files, template_flags = tools.MODEL_FILES, ("--chat-template", HERE / "chat_template.jinja")
+
     def __init__(self, *flags, ranks=1, events=None, env=None):
-        self.port = next(ports)
-        self.address, self.ranks = f"127.0.0.1:{self.port}", ranks
+        self.host, self.port = "127.0.0.1", next(ports)
+        self.address, self.ranks = f"{self.host}:{self.port}", ranks
         self.worker_id = f"{self.kind}-{self.port}"
         # Rank n adds n to both ports.
         self.event_port, self.replay_port = ([next(ports) for _ in range(MAX_RANKS)][0] for _ in range(2))
         sockets = {"endpoint": f"tcp://*:{self.event_port}", "replay_endpoint": f"tcp://*:{self.replay_port}"}
         events = {"enable_kv_cache_events": True, "publisher": "zmq", **sockets, **(events or {})}
         self.flags = [
-            *("--host", "127.0.0.1", "--port", self.port, "--chat-template", HERE / "chat_template.jinja"),
+            *("--host", self.host, "--port", self.port, *self.template_flags),
             *("--kv-events-config", json.dumps(events), *flags),
         ]
         self.owner = processes.scopes[-1]
@@ -49,6 +53,10 @@ class Engine:
     def call(self, path, body=None):
         return json.loads(web.call(self.address, path, body))
 
+    def counted_tokens(self):
+        """Returns the prompt tokens that were cached, and all prompt tokens, by the engine's own counters."""
+        return [web.metric(self.address, series) for series in self.token_counters]
+
     def register(self, node, event_port=None, replay=True):
         """Registers the engine as the README describes it. `event_port` is that of a relay."""
         endpoint = f"tcp://127.0.0.1:{event_port or self.event_port}"
@@ -63,6 +71,7 @@ class Vllm(Engine):
     """vLLM with the plugin in vllm_plugin/ in place of the model. It has a second model name and a LoRA adapter."""
 
     kind, tool = "vllm", tools.VLLM
+    token_counters = "vllm:prefix_cache_hits_total", "vllm:prefix_cache_queries_total"
 
     def start(self):
         adapter = self.owner.folder / "adapter"
@@ -70,10 +79,10 @@ class Vllm(Engine):
         (adapter / "adapter_config.json").write_text('{"r": 8, "lora_alpha": 8, "target_modules": ["q_proj"]}')
         ranks = ["--data-parallel-size", self.ranks, "--api-server-count", 1, "--distributed-executor-backend", "uni"]
         self.launch(
-            *(self.tool / "bin/vllm", "serve", tools.MODEL_FILES / "files", "--served-model-name", MODEL, SECOND_NAME),
+            *(self.tool / "bin/vllm", "serve", self.model_files / "files", "--served-model-name", MODEL, SECOND_NAME),
             *("--enforce-eager", "--max-model-len", 2048, "--block-size", BLOCK_SIZE),
             *("--num-gpu-blocks-override", 512, "--enable-lora", "--lora-modules", f"{ADAPTER}={adapter}"),
-            *("--enable-auto-tool-choice", "--tool-call-parser", "hermes"),
+            *("--enable-auto-tool-choice", "--tool-call-parser", "hermes", "--middleware", "no_model.faults.Faults"),
             # The first flag adds `cached_tokens` to responses, the second the `/render` routes.
             *("--enable-prompt-tokens-details", "--enable-scale-out"),
             *(ranks if self.ranks > 1 else []),
@@ -82,7 +91,7 @@ class Vllm(Engine):
                 "PYTHONPATH": HERE / "vllm_plugin",
                 "VLLM_HOST_IP": "127.0.0.1",
                 "VLLM_NO_USAGE_STATS": 1,
-                "VLLM_SERVER_DEV_MODE": 1,  # for /reset_prefix_cache
+                "VLLM_SERVER_DEV_MODE": 1,  # for /reset_prefix_cache, /sleep and /collective_rpc
                 "VLLM_WORKER_MULTIPROC_METHOD": "fork",  # saves importing everything again
             },
         )
@@ -92,6 +101,8 @@ class Vllm(Engine):
 
     def token_ids(self, path, body):
         """Returns the token ids that the engine computes for a request."""
+        if path == VLLM_GENERATE:
+            return body["token_ids"]
         rendered = self.call(f"{path}/render", body | NOT_STREAMED)
         return (rendered[0] if isinstance(rendered, list) else rendered)["token_ids"]
 
@@ -101,11 +112,32 @@ class Vllm(Engine):
     def running_requests(self):
         return web.metric(self.address, "vllm:num_requests_running")
 
+    def fail_paths(self, statuses):
+        """Answers the paths that end with a key with its status. Replaces the earlier faults."""
+        self.call("/faults", statuses)
+
+    def set_token_seconds(self, seconds):
+        """Sets the time to compute one token of a prompt or a response."""
+        self.call("/collective_rpc", {"method": "set_token_seconds", "args": [str(seconds)]})
+
+    def signal_core(self, signal):
+        """Sends a signal to the processes behind the HTTP server."""
+        for children in Path(f"/proc/{self.process.pid}/task").glob("*/children"):
+            for child in children.read_text().split():
+                os.kill(int(child), signal)
+
+
+class VisionVllm(Vllm):
+    """vLLM for a model that reads images, with that model's own template."""
+
+    model_files, template_flags = tools.VISION_MODEL_FILES, ()
+
 
 class Sglang(Engine):
     """SGLang with one layer of random weights."""
 
     kind, tool = "sglang", tools.SGLANG
+    token_counters = "sglang:cached_tokens_total", "sglang:prompt_tokens_total"
 
     def start(self):
         # On a plain CPU, SGLang imports this name and never calls it.
@@ -113,7 +145,7 @@ class Sglang(Engine):
         shim.parent.mkdir(parents=True, exist_ok=True)
         shim.write_text("rotary_embedding = None\n")
         self.launch(
-            *("-m", "sglang.launch_server", "--model-path", tools.MODEL_FILES / "files", "--served-model-name", MODEL),
+            *("-m", "sglang.launch_server", "--model-path", self.model_files / "files", "--served-model-name", MODEL),
             *("--load-format", "dummy", "--json-model-override-args", '{"num_hidden_layers": 1}'),
             *("--device", "cpu", "--attention-backend", "torch_native", "--dtype", "float32"),
             *("--disable-overlap-schedule", "--sleep-on-idle", "--skip-server-warmup"),
@@ -127,8 +159,8 @@ class Sglang(Engine):
         return self.call("/server_info")["version"]
 
     def token_ids(self, path, body):
-        """Returns the token ids that the engine computes for a chat or a completion."""
-        prompt = body.get("prompt")
+        """Returns the token ids that the engine computes for a chat, a completion or a generate call."""
+        prompt = body.get("prompt") or body.get("text") or body.get("input_ids")
         if isinstance(prompt, list) and len(prompt) == 1:
             (prompt,) = prompt
         if isinstance(prompt, list):

@@ -1,15 +1,29 @@
 """One request of each kind that clients send to engines."""
 
+import base64
 import random
 import zlib
 
-from rig.engines import ADAPTER, CHAT, COMPLETIONS, MESSAGES, MODEL, RESPONSES, SECOND_NAME
+from rig.engines import (
+    ADAPTER,
+    CHAT,
+    COMPLETIONS,
+    MESSAGES,
+    MODEL,
+    RESPONSES,
+    SECOND_NAME,
+    SGLANG_GENERATE,
+    VLLM_GENERATE,
+)
 
 WORDS = "cache block prefix engine router token river stone garden yellow quickly seven naïve 缓存 42".split()
 # The keys are not sorted, as in most clients' requests.
 PARAMETERS = {"type": "object", "properties": {"unit": {"type": "string"}, "city": {"type": "string"}}}
 TOOLS = [{"type": "function", "function": {"name": "weather", "description": "The weather.", "parameters": PARAMETERS}}]
 TOOL_CALL = {"id": "c1", "type": "function", "function": {"name": "weather", "arguments": '{"city": "Oslo"}'}}
+MESSAGES_TOOLS = [{"name": "weather", "description": "The weather.", "input_schema": PARAMETERS}]
+RESPONSES_TOOLS = [{"type": "function", **TOOLS[0]["function"]}]
+STREAMED = {"stream": True, "stream_options": {"include_usage": True}}
 
 
 def text(seed, words):
@@ -19,6 +33,12 @@ def text(seed, words):
 
 def message(role, content, **fields):
     return {"role": role, "content": content, **fields}
+
+
+def image(shade):
+    """Returns a content part with a grey square."""
+    data = base64.b64encode(b"P5 32 32 255\n" + bytes([shade]) * 32 * 32).decode()
+    return {"type": "image_url", "image_url": {"url": f"data:image/x-portable-graymap;base64,{data}"}}
 
 
 def chat(*messages, **fields):
@@ -43,9 +63,14 @@ def all_kinds(prefix="", question=""):
     thought = message("assistant", [{"type": "thinking", "thinking": "Hm."}, {"type": "text", "text": "Yes."}])
     continued = {"continue_final_message": True, "add_generation_prompt": False}
     responses = {"model": MODEL, "instructions": prefix, "input": question, "max_output_tokens": 16}
+    messages = chat(start[1], system=prefix)[1]
+    tool_use = {"type": "tool_use", "id": "c1", "name": "weather", "input": {"city": "Oslo"}}
+    tool_result = {"type": "tool_result", "tool_use_id": "c1", "content": "rain"}
+    agent_turns = start[1], message("assistant", [tool_use]), message("user", [tool_result])
+    agent_system = [parts[0] | {"cache_control": {"type": "ephemeral"}}]
     return {
         "chat": chat(*start),
-        "streamed": chat(*start, stream=True, stream_options={"include_usage": True}),
+        "streamed": chat(*start, **STREAMED),
         "text_parts": chat(message("user", parts)),
         "thinking_part": chat(*start, thought, message("user", "Why?")),
         "tools": chat(*start, tools=TOOLS),
@@ -65,5 +90,10 @@ def all_kinds(prefix="", question=""):
         "list_of_one_text": completion([prompt]),
         "list_of_one_id_list": completion([ids]),
         "responses": (RESPONSES, responses),
-        "messages": (MESSAGES, chat(start[1], system=prefix)[1]),
+        "responses_tools": (RESPONSES, responses | {"input": [start[1]], "tools": RESPONSES_TOOLS}),
+        "messages": (MESSAGES, messages),
+        "messages_tools": (MESSAGES, chat(*agent_turns, system=agent_system, tools=MESSAGES_TOOLS, stream=True)[1]),
+        "vllm_generate": (VLLM_GENERATE, {"model": MODEL, "token_ids": ids, "sampling_params": {"max_tokens": 3}}),
+        "sglang_generate": (SGLANG_GENERATE, {"text": prompt, "sampling_params": {"max_new_tokens": 3}}),
+        "sglang_generate_ids": (SGLANG_GENERATE, {"input_ids": ids, "sampling_params": {"max_new_tokens": 3}}),
     }

@@ -119,7 +119,6 @@ SYSTEMD = Tool("systemd", debian=("systemd", "libsystemd-shared"))
 # What pip needs to build and install the Python client without a network.
 WHEELHOUSE = Tool("wheelhouse", download=("-m", "pip", "download", "grpcio", "protobuf", "setuptools"))
 
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 # The engines' wheels are made for GPUs. They run on the CPU build of PyTorch without these dependencies.
 NOT_FOR_CPU = """
     av cuda-python cuda-toolkit datasets decord2 deepseek-recipe fastsafetensors flash-attn-4 flashinfer-python
@@ -131,12 +130,13 @@ NOT_FOR_CPU = """
 PYTORCH = ("python=3.12", "pytorch=2.13.0=cpu*", "torchvision=*=cpu*")
 VLLM = Tool("vllm", conda=PYTORCH, wheels=("vllm==0.35.0",), without=(*NOT_FOR_CPU, "triton"))
 SGLANG = Tool("sglang", conda=PYTORCH, wheels=("sglang==1.0.1", "dill", "triton"), without=tuple(NOT_FOR_CPU))
-# The model's configuration and tokenizer. No test needs its weights.
-MODEL_FILES = Tool(
-    "model",
-    wheels=("huggingface_hub",),
-    download=(
-        "-c",
-        f"import huggingface_hub as hub; hub.snapshot_download({MODEL!r}, allow_patterns='*.json', local_dir='files')",
-    ),
-)
+
+
+def model_files(name, model):
+    """Returns a tool with a model's configuration and tokenizer. No test needs weights."""
+    call = f"hub.snapshot_download({model!r}, allow_patterns='*.json', local_dir='files')"
+    return Tool(name, wheels=("huggingface_hub",), download=("-c", f"import huggingface_hub as hub; {call}"))
+
+
+MODEL_FILES = model_files("model", "HuggingFaceTB/SmolLM2-135M-Instruct")
+VISION_MODEL_FILES = model_files("vision-model", "HuggingFaceTB/SmolVLM-256M-Instruct")

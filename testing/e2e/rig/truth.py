@@ -1,5 +1,6 @@
-"""Compares the index's predictions with the `cached_tokens` that a real engine reports."""
+"""Compares kvindex's predictions and hit rates with what real engines report."""
 
+import contextlib
 import random
 import re
 import threading
@@ -57,7 +58,10 @@ class Observer:
 
     def predict(self, path, body, rank=0):
         """Returns the match of a request, by the token ids that the engine computes for it."""
-        identity = {"cache_salt": body.get("cache_salt"), "lora_name": ADAPTER if body["model"] == ADAPTER else None}
+        identity = {
+            "cache_salt": body.get("cache_salt"),
+            "lora_name": ADAPTER if body.get("model") == ADAPTER else None,
+        }
         return self.match(self.engine.token_ids(path, body), rank, **identity)["matched_tokens"]
 
     def check(self, path, body, rank=0):
@@ -73,10 +77,50 @@ def usable(matched_tokens, prompt_tokens):
     return min(matched_tokens, (prompt_tokens - 1) // BLOCK_SIZE * BLOCK_SIZE)
 
 
+def usage(response, field):
+    """Returns a count in the text of a whole or streamed response; 0 if it is missing."""
+    return max(map(int, re.findall(rf'"{field}": ?(\d+)', response)), default=0)
+
+
 def cached_tokens(response):
-    """Returns the hit in the text of a whole or streamed response of any API."""
-    numbers = re.findall(r'"(?:cached_tokens|cache_read_input_tokens)": ?(\d+)', response)
-    return max(map(int, numbers), default=0)
+    """Returns the hit in a response of any API."""
+    return usage(response, "(?:cached_tokens|cache_read_input_tokens)")
+
+
+def prompt_tokens(response):
+    """Returns the length of the prompt in a response of any API. Messages count it in three parts."""
+    last_usage = response[max(response.rfind('"input_tokens"'), 0) :]
+    parts = "input_tokens", "cache_read_input_tokens", "cache_creation_input_tokens"
+    return usage(response, "prompt_tokens") or sum(usage(last_usage, part) for part in parts)
+
+
+@contextlib.contextmanager
+def hits_compared(node, engines, record):
+    """Checks that the node's hit rate of the requests inside the block is within 3 points of the engines' counters."""
+
+    def counts():
+        bins = [it for model in node.call("/v1/hits?minutes=60")["models"] for it in model["bins"]]
+        hit = sum(it["tokens"] for it in bins if it["name"] in ("reused", "at_chosen"))
+        counters = [engine.counted_tokens() for engine in engines]
+        return [hit, sum(it["tokens"] for it in bins), *map(sum, zip(*counters, strict=True))]
+
+    before = counts()
+    yield
+    seen = None
+
+    def agree():
+        nonlocal seen
+        hit, total, engine_hit, engine_total = (now - then for now, then in zip(counts(), before, strict=True))
+        rates = 100 * hit / max(total, 1), 100 * engine_hit / engine_total
+        seen = "hit rate {:.1f} %, by the engines {:.1f} %".format(*rates) + f"; {total} of {engine_total:.0f} tokens"
+        # Reports follow their responses.
+        return total >= 0.9 * engine_total and abs(rates[0] - rates[1]) <= 3
+
+    try:
+        until("the hit rates agree", agree)
+    except TimeoutError:
+        raise AssertionError(seen) from None
+    record(seen)
 
 
 class LossyRelay:

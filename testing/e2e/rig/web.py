@@ -4,9 +4,9 @@ import http.client
 import json
 
 
-def send(address, path, body=None, headers=None, method=None):
+def send(address, path, body=None, headers=None, method=None, timeout=120):
     """Sends a request on a new connection to `host:port`. Returns the response, with its body unread."""
-    connection = http.client.HTTPConnection(address, timeout=120)
+    connection = http.client.HTTPConnection(address, timeout=timeout)
     body = json.dumps(body).encode() if isinstance(body, dict) else body
     method = method or ("GET" if body is None else "POST")
     connection.request(method, path, body, {"content-type": "application/json", **(headers or {})})

@@ -20,6 +20,11 @@ class NoModelWorker(WorkerBase):
     def init_device(self):
         self.prompt_lengths = {}
         self.output = None
+        self.token_seconds = 0.0
+
+    def set_token_seconds(self, seconds):
+        """Sets the time to compute a token. Tests call it through vLLM's `/collective_rpc`."""
+        self.token_seconds = float(seconds)
 
     def get_kv_cache_layer_configs(self):
         spec = AttentionSpec(block_size=self.cache_config.block_size, num_kv_heads=1, head_size=8, dtype=torch.float16)
@@ -35,7 +40,7 @@ class NoModelWorker(WorkerBase):
             self.output.kv_connector_output = finish_transfers(step.kv_connector_metadata)
         if not step.num_scheduled_tokens:
             return self.output
-        time.sleep(STEP_SECONDS)
+        time.sleep(STEP_SECONDS + self.token_seconds * step.total_num_scheduled_tokens)
         return None
 
     def sample(self, step):

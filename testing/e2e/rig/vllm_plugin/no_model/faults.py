@@ -1,0 +1,20 @@
+"""Middleware for vLLM's `--middleware`. `POST /faults` with `{"END_OF_PATH": STATUS}` makes such paths fail."""
+
+from starlette.requests import Request
+from starlette.responses import JSONResponse
+
+
+class Faults:
+    def __init__(self, app):
+        self.app, self.statuses = app, {}
+
+    async def __call__(self, scope, receive, send):
+        path, respond = scope.get("path", ""), self.app
+        if path == "/faults":
+            self.statuses = await Request(scope, receive).json()
+            respond = JSONResponse({})
+        for end, status in self.statuses.items():
+            if path.endswith(end):
+                await Request(scope, receive).body()
+                respond = JSONResponse({"detail": "injected fault"}, status)
+        await respond(scope, receive, send)
