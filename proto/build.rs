@@ -20,7 +20,7 @@ const PACKAGES: [(&str, &str); 4] = [
 const ENCODED: &str = ".kvindex.v1.MatchResponse";
 
 /// Messages sent by clients. Unknown JSON fields are rejected, so that a mistyped name is not silently ignored.
-const REQUESTS: [&str; 23] = [
+const REQUESTS: [&str; 24] = [
     "ClusterStatusRequest",
     "RemoveNodeRequest",
     "SetVoterRequest",
@@ -39,6 +39,7 @@ const REQUESTS: [&str; 23] = [
     "RegisterRequest",
     "UnregisterRequest",
     "ClearRequest",
+    "DrainRequest",
     "TokenizeRequest",
     "PublishRequest",
     "PublishEvent",

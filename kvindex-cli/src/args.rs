@@ -55,7 +55,10 @@ pub(crate) enum Command {
     Top(Box<top::TopArgs>),
     /// List registered workers and their event streams
     Workers(workers::WorkersArgs),
-    /// Register a worker
+    /// Register an engine as a worker
+    ///
+    /// The node asks the engine at HOST:PORT for its model, version and event endpoints, and asks again when the engine
+    /// restarts. Flags override these. A worker with both an ID and --model is registered as written.
     Register(Box<workers::RegisterArgs>),
     /// Unregister a worker and remove its blocks from the index
     Unregister(workers::OneWorkerArgs),
@@ -64,6 +67,12 @@ pub(crate) enum Command {
     /// The worker stays registered, and its later events are applied. It is `rebuilding` until its engine announces a
     /// cleared cache or restarts. The engine itself is not changed.
     Clear(workers::OneWorkerArgs),
+    /// Tell routers to send no new requests to a worker
+    ///
+    /// Running requests finish, and the worker's blocks stay in the index. The engine itself is not changed.
+    Drain(workers::OneWorkerArgs),
+    /// Let routers use a drained worker again
+    Undrain(workers::OneWorkerArgs),
     /// Show or change the nodes of a cluster
     Cluster(cluster::ClusterArgs),
     /// Show or check the configuration of a node, or list all keys

@@ -8,7 +8,7 @@ use crate::args::Cli;
 const SECTIONS: [(&str, &[&str]); 5] = [
     ("Run", &["demo", "serve", "picker", "router"]),
     ("Query", &["match", "explain", "hits", "top", "watch"]),
-    ("Workers", &["workers", "register", "unregister", "clear", "discover"]),
+    ("Workers", &["workers", "register", "unregister", "drain", "undrain", "clear", "discover"]),
     ("Operate", &["doctor", "cluster", "config", "pool", "token"]),
     ("Tools", &["replay", "dump", "completions", "man"]),
 ];
@@ -19,7 +19,7 @@ const ADVANCED_FLAGS: &str = "ca client-cert client-key server-name timeout toke
     gap-policy topic";
 
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 38] = [
+const EXAMPLES: [(&[&str], &str); 40] = [
     (&["serve"], "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml"),
     (&["demo"], "kvindex demo --stay --listen 127.0.0.1:9590"),
     (
@@ -44,13 +44,11 @@ const EXAMPLES: [(&[&str], &str); 38] = [
     (&["router", "serve"], "kvindex router serve --index http://127.0.0.1:9590 --listen 127.0.0.1:8080"),
     (&["router", "engine"], "kvindex router engine --id engine-0"),
     (&["workers"], "kvindex workers --model llama"),
-    (
-        &["register"],
-        "kvindex register vllm-0 --model llama --address 10.0.0.7:8000 --endpoint tcp://10.0.0.7:5557 \
-         --replay-endpoint tcp://10.0.0.7:5558",
-    ),
-    (&["unregister"], "kvindex unregister vllm-0"),
-    (&["clear"], "kvindex clear vllm-0"),
+    (&["register"], "kvindex register 10.0.0.7:8000"),
+    (&["unregister"], "kvindex unregister 10.0.0.7:8000"),
+    (&["drain"], "kvindex drain 10.0.0.7:8000"),
+    (&["undrain"], "kvindex undrain 10.0.0.7:8000"),
+    (&["clear"], "kvindex clear 10.0.0.7:8000"),
     (&["cluster"], "kvindex cluster status"),
     (&["cluster", "status"], "kvindex cluster status --digests"),
     (&["cluster", "remove"], "kvindex cluster remove 3 --dry-run"),

@@ -69,6 +69,8 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Register(args) => workers::register(*args, output),
         Command::Unregister(args) => workers::unregister(&args, output),
         Command::Clear(args) => workers::clear(&args, output),
+        Command::Drain(args) => workers::drain(&args, true, output),
+        Command::Undrain(args) => workers::drain(&args, false, output),
         Command::Config(args) => config::run(&args, output),
         Command::Cluster(args) => cluster::run(args, output),
         Command::Pool(args) => pool::run(*args, output),

@@ -46,7 +46,11 @@ pub(crate) fn matches(response: &v1::MatchResponse) -> String {
         table(&["worker", ">rank", "address", ">tokens", ">share", ">uncached", ">blocks", "tiers", "trust"]);
     for worker in &response.workers {
         rows.add_row(vec![
-            cell(printable::shortened(&worker.worker_id, NAME_WIDTH)),
+            cell(format!(
+                "{}{}",
+                printable::shortened(&worker.worker_id, NAME_WIDTH),
+                drained_note(worker.drained)
+            )),
             cell(worker.dp_rank),
             cell(worker.address.as_deref().unwrap_or("-")),
             cell(worker.matched_tokens),
@@ -142,8 +146,8 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
         let row = |stream: Option<&v1::WorkerStream>| {
             let stamp = stream.and_then(|stream| stream.trust.clone());
             vec![
-                cell(&worker.worker_id),
-                cell(&worker.model),
+                cell(worker.worker_id.clone() + drained_note(worker.drained)),
+                cell(model_names(worker)),
                 cell(&worker.tenant),
                 cell(&worker.engine),
                 cell(stream.map_or_else(|| "-".into(), |stream| stream.dp_rank.to_string())),
@@ -161,7 +165,24 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
         }
         rows.add_rows(worker.streams.iter().map(|stream| row(Some(stream))));
     }
-    lines(&rows)
+    let has_problems = response.workers.iter().any(|worker| !worker.problems.is_empty());
+    lines(&rows) + if has_problems { "\nsome engines have problems; `kvindex doctor` lists them" } else { "" }
+}
+
+fn drained_note(is_drained: bool) -> &'static str {
+    if is_drained { " (drained)" } else { "" }
+}
+
+/// Returns a worker's model, with the numbers of its engine's other names and adapters.
+fn model_names(worker: &v1::Worker) -> String {
+    let Some(served) = &worker.served else { return worker.model.clone() };
+    let other_names = served.names.iter().filter(|name| **name != worker.model).count();
+    let more = |count: usize, what: &str| match count {
+        0 => String::new(),
+        1 => format!(" + 1 {what}"),
+        _ => format!(" + {count} {what}s"),
+    };
+    format!("{}{}{}", worker.model, more(other_names, "name"), more(served.adapters.len(), "adapter"))
 }
 
 /// Formats the time that the node took, to append to a summary.

@@ -1,7 +1,8 @@
-//! `kvindex workers`, `register`, `unregister` and `clear`.
+//! `kvindex workers`, `register`, `unregister`, `drain`, `undrain` and `clear`.
 
 use clap::Args;
 use kvindex_client::v1;
+use kvindex_engines::EngineAddress;
 use std::process::ExitCode;
 
 use crate::args::{Output, ServerArgs};
@@ -9,7 +10,7 @@ use crate::connect::with_client;
 use crate::engine_args::EngineArgs;
 use crate::hash_args::HashArgs;
 use crate::prompt::parse_label;
-use crate::{cluster, failure, output, tables};
+use crate::{cluster, failure, output, printable, tables};
 
 /// List registered workers and their event streams.
 #[derive(Debug, Args)]
@@ -27,22 +28,23 @@ pub(crate) struct WorkersArgs {
 /// Register a worker.
 #[derive(Debug, Args)]
 pub(crate) struct RegisterArgs {
-    /// Unique ID of the engine instance; must not be reused for another instance
-    worker_id: String,
-    /// Model name, as used in queries
+    /// Address of the engine's API, also as `https://HOST:PORT`; or a unique ID of the worker, with --address or --model
+    #[arg(value_name = "HOST:PORT")]
+    worker: String,
+    /// Model name, as used in queries [default: the engine's first name]
     #[arg(long)]
-    model: String,
+    model: Option<String>,
     /// Tenant of the worker [default: default]
     #[arg(long)]
     tenant: Option<String>,
-    /// Engine type: vllm or sglang [default: vllm]
+    /// Engine type: vllm or sglang [default: what the engine tells, or vllm]
     #[arg(long)]
     engine: Option<String>,
-    /// Engine version, such as 0.33.0
+    /// Engine version, such as 0.33.0 [default: what the engine tells]
     #[arg(long, value_name = "VERSION")]
     engine_version: Option<String>,
-    /// Address of the engine's API, as ip:port
-    #[arg(long)]
+    /// Address of the engine's API, for a worker with an ID of its own
+    #[arg(long, value_name = "HOST:PORT")]
     address: Option<String>,
     /// Kubernetes Service of the engine, or a similar name
     #[arg(long)]
@@ -63,8 +65,8 @@ pub(crate) struct RegisterArgs {
     /// node's setting]
     #[arg(long, value_name = "POLICY")]
     gap_policy: Option<String>,
-    /// ZeroMQ PUB endpoint of rank 0, as tcp://host:port, or as tcp://*:port if the engine connects to kvindex; omit it
-    /// if events are sent with the Publish call
+    /// ZeroMQ PUB endpoint of rank 0, as tcp://host:port, or as tcp://*:port if the engine connects to kvindex
+    /// [default: what the engine tells; for a worker with an ID and --model, events are sent with the Publish call]
     #[arg(long)]
     endpoint: Option<String>,
     /// ZeroMQ ROUTER endpoint of rank 0, used to request lost batches
@@ -117,13 +119,14 @@ pub(crate) fn list(args: WorkersArgs, format: Output) -> anyhow::Result<ExitCode
 }
 
 pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<ExitCode> {
+    let (worker_id, address) = id_and_address(args.worker, args.address, args.model.is_some())?;
     let mut request = v1::RegisterRequest {
-        worker_id: args.worker_id.clone(),
-        model: args.model,
+        worker_id,
+        model: args.model.unwrap_or_default(),
         tenant: args.tenant.unwrap_or_default(),
         engine: args.engine.unwrap_or_default(),
         engine_version: args.engine_version,
-        address: args.address,
+        address,
         service: args.service,
         role: args.role,
         pd_group: args.group,
@@ -144,7 +147,45 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
     })?;
     match format {
         Output::Json => output::json_line(&response)?,
-        Output::Table => output::line(&format!("{}: {}", args.worker_id, response.outcome))?,
+        Output::Table => {
+            output::line(&format!("{}: {}", printable::name(&response.worker_id), response.outcome))?
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Reads the argument of `register` as an address if it is one, and otherwise as an id. The node chooses an empty id.
+fn id_and_address(
+    worker: String,
+    address: Option<String>,
+    has_model: bool,
+) -> anyhow::Result<(String, Option<String>)> {
+    match EngineAddress::parse(&worker) {
+        _ if address.is_some() => Ok((worker, address)),
+        Ok(engine) if engine.is_https => Ok((String::new(), Some(engine.to_string()))),
+        Ok(engine) => Ok((String::new(), Some(engine.authority))),
+        Err(_) if has_model => Ok((worker, None)),
+        Err(reason) => {
+            anyhow::bail!("{worker:?} {reason}; if it is the worker's ID, add --address or --model")
+        }
+    }
+}
+
+pub(crate) fn drain(args: &OneWorkerArgs, drained: bool, format: Output) -> anyhow::Result<ExitCode> {
+    let worker = args.worker_id.as_str();
+    let changed = with_client(&args.server, async |client| {
+        let result = if drained { client.drain(worker).await } else { client.undrain(worker).await };
+        result.map_err(|error| failure::from_call(&args.server.server, error))
+    })?;
+    let outcome = match (drained, changed) {
+        (true, true) => "drained",
+        (true, false) => "was drained already",
+        (false, true) => "undrained",
+        (false, false) => "was not drained",
+    };
+    match format {
+        Output::Json => output::json_line(&v1::DrainResponse { changed })?,
+        Output::Table => output::line(&format!("{worker}: {outcome}"))?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -38,8 +38,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// Returns the worker with the most matched tokens; among equals, one whose event stream is live. `workers` is sorted
 /// by matched tokens. A real router would also consider load.
 fn best(workers: &[WorkerMatch]) -> Option<&WorkerMatch> {
-    let most = workers.first().map(|worker| worker.matched_tokens).filter(|tokens| *tokens > 0)?;
-    let mut equals = workers.iter().take_while(|worker| worker.matched_tokens == most);
+    let usable = workers.iter().filter(|worker| !worker.drained);
+    let most = usable.clone().next().map(|worker| worker.matched_tokens).filter(|tokens| *tokens > 0)?;
+    let mut equals = usable.take_while(|worker| worker.matched_tokens == most);
     let is_live =
         |worker: &&WorkerMatch| worker.trust.as_ref().is_some_and(|trust| trust.state() == TrustState::Live);
     equals.clone().find(is_live).or_else(|| equals.next())

@@ -103,12 +103,8 @@ impl Client {
     /// use kvindex_client::{CallError, Client, v1::RegisterRequest};
     ///
     /// # async fn register(client: Client) -> Result<(), CallError> {
-    /// let worker = RegisterRequest {
-    ///     worker_id: "w0".into(),
-    ///     model: "llama".into(),
-    ///     endpoint: "tcp://10.0.0.7:5557".into(),
-    ///     ..RegisterRequest::default()
-    /// };
+    /// // The node asks the engine for everything else.
+    /// let worker = RegisterRequest { address: Some("10.0.0.7:8000".into()), ..RegisterRequest::default() };
     /// client.register(worker).await?;
     /// # Ok(())
     /// # }
@@ -151,6 +147,32 @@ impl Client {
         };
         // A retry would also remove blocks that were stored in the meantime.
         Ok(self.admin(Retry::IfUnsent, call).await?.blocks)
+    }
+
+    /// Tells routers to send no new requests to a worker. Its blocks stay in the index. Returns false if it was drained
+    /// already.
+    ///
+    /// # Errors
+    /// If no node is reachable, the node does not answer in time, or the worker is not registered.
+    pub async fn drain(&self, worker_id: impl Into<String>) -> Result<bool, CallError> {
+        self.set_drained(v1::DrainRequest { worker_id: worker_id.into(), undrain: false }).await
+    }
+
+    /// Lets routers use a drained worker again. Returns false if it was not drained.
+    ///
+    /// # Errors
+    /// As for [`Self::drain`].
+    pub async fn undrain(&self, worker_id: impl Into<String>) -> Result<bool, CallError> {
+        self.set_drained(v1::DrainRequest { worker_id: worker_id.into(), undrain: true }).await
+    }
+
+    async fn set_drained(&self, request: v1::DrainRequest) -> Result<bool, CallError> {
+        let call = |channel| {
+            let request = request.clone();
+            async move { IngestServiceClient::new(channel).drain(request).await }
+        };
+        // A retry of a call that took effect would return false.
+        Ok(self.admin(Retry::IfUnsent, call).await?.changed)
     }
 
     /// Publishes one event batch of an engine that has no ZeroMQ publisher. A batch is applied exactly once, so the

@@ -8,6 +8,7 @@ pub mod cluster;
 mod compat;
 pub mod config;
 pub mod discovery;
+mod engines;
 mod file_watcher;
 #[doc(hidden)]
 pub mod fuzz;
@@ -27,9 +28,10 @@ pub use app::{
     unprotected,
 };
 pub use compat::tokenizer;
+pub use engines::{EngineKeyError, Engines};
 pub use file_watcher::FileWatcher;
 pub use tasks::TaskFailure;
 pub use ui::PAGE_STYLE;
 pub use workers::{
-    FieldError, RawGroup, RawHashProfile, RawStream, RawWorker, StreamSource, WorkerDefinition,
+    EngineField, FieldError, RawGroup, RawHashProfile, RawStream, RawWorker, StreamSource, WorkerDefinition,
 };

@@ -122,6 +122,8 @@ class WithANode(unittest.TestCase):
         self.assertIn("routing without it", no_answer)
 
     def test_clear_removes_the_blocks_of_one_worker(self) -> None:
+        changes = [self.client.drain("b"), self.client.drain("b"), self.client.undrain("b")]
+        self.assertEqual(changes, [True, False, True])
         self.assertEqual(self.client.clear("b"), 3)
         workers = self.client.match_tokens("llama", range(64)).workers
         self.assertEqual([(w.matched_blocks, w.trust.state) for w in workers], [(1, "live"), (0, "rebuilding")])

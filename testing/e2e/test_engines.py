@@ -83,6 +83,19 @@ def observe(engine, node):
     return Observer(engine, node)
 
 
+@both_engines
+def test_the_node_learns_the_worker_from_its_address(engine, node):
+    engine.register(node)
+    until("the node has asked the engine", lambda: (node.workers()[0]["served"] or {}).get("block_size"))
+    (worker,) = node.workers()
+    assert (worker["model"], worker["engine"], worker["engine_version"]) == ("smol", engine.kind, engine.version())
+    sockets = [(stream["endpoint"], stream["replay_endpoint"]) for stream in worker["streams"]]
+    assert sockets == [(f"tcp://127.0.0.1:{engine.event_port}", f"tcp://127.0.0.1:{engine.replay_port}")]
+    names, adapters = (["smol", "smol-latest"], ["adapter"]) if engine.kind == "vllm" else (["smol"], [])
+    assert worker["served"] == {"names": names, "adapters": adapters, "block_size": 16, "cache_tokens": 512 * 16}
+    assert worker["problems"] == []
+
+
 # The index, by the engine's own token ids
 
 

@@ -8,4 +8,4 @@ networkPolicy:
   enginePorts:
     - {from: 5557, to: 5572}      # 16 data-parallel ranks
     - {from: 6557, to: 6572}
-    - {from: 8000, to: 8000}      # /tokenize
+    - {from: 8000, to: 8000}      # the engines' API

@@ -126,7 +126,7 @@ networkPolicy:
   enginePorts:
     - {from: 5557, to: 5620}
     - {from: 6557, to: 6620}
-    - {from: 8000, to: 8000}      # /tokenize, for prompts as text in the command line and the status page
+    - {from: 8000, to: 8000}      # vLLM's API: the node asks what the engine serves, and has prompts rendered
     - {from: 30000, to: 30000}    # the same for SGLang
     - {from: 9003, to: 9003}      # a pool's master
   # Addresses of engines outside of the watched namespace: pods on the host's network, external machines.

@@ -1,6 +1,7 @@
-//! Checks that the engines of static workers accept connections at the configured endpoints, and speak ZeroMQ.
+//! Checks that the engines of static workers tell what the configuration omits, and speak ZeroMQ at their endpoints.
 
-use kvindex_server::WorkerDefinition;
+use kvindex_server::config::Config;
+use kvindex_server::{Engines, WorkerDefinition};
 use std::io;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
@@ -20,21 +21,41 @@ const UNREACHABLE_HINT: &str =
 /// First and last of the ten bytes that a ZeroMQ peer sends first (ZMTP 3.1, greeting).
 const SIGNATURE: (u8, u8) = (0xff, 0x7f);
 
-pub(super) async fn check(workers: &[WorkerDefinition], findings: &mut Findings) {
-    for worker in workers {
-        let id = &worker.spec.id;
-        for stream in &worker.streams {
-            let replay = stream.replay_endpoint.iter().map(|endpoint| ("replay_endpoint", endpoint));
-            let sockets = [("endpoint", &stream.endpoint)].into_iter().chain(replay);
-            for (field, endpoint) in sockets {
-                let subject = format!("worker {id}, rank {}: {field} {endpoint}", stream.dp_rank);
-                findings.push(check_endpoint(field, endpoint, &subject).await);
+pub(super) async fn check(config: &Config, findings: &mut Findings) {
+    let engines = match Engines::open(config.engine_key_file.as_deref()) {
+        Ok(engines) => engines,
+        Err(error) => {
+            return findings.push(Finding::failed(
+                "engines",
+                error.to_string(),
+                "correct the file or its path",
+            ));
+        }
+    };
+    for worker in &config.workers {
+        match engines.complete(worker).await {
+            Ok(worker) => check_streams(&worker, findings).await,
+            Err(error) => {
+                let what = format!("worker {}: {error}", worker.spec.id);
+                findings.push(Finding::failed("engines", what, "a running node keeps retrying"));
             }
-            if stream.replay_endpoint.is_none() {
-                let what = format!("worker {id}, rank {}: has no replay_endpoint", stream.dp_rank);
-                let next = "set replay_endpoint if the engine has one: without it a lost batch purges the stream's blocks";
-                findings.push(Finding::warning("engines", what, next));
-            }
+        }
+    }
+}
+
+async fn check_streams(worker: &WorkerDefinition, findings: &mut Findings) {
+    let id = &worker.spec.id;
+    for stream in &worker.streams {
+        let replay = stream.replay_endpoint.iter().map(|endpoint| ("replay_endpoint", endpoint));
+        let sockets = [("endpoint", &stream.endpoint)].into_iter().chain(replay);
+        for (field, endpoint) in sockets {
+            let subject = format!("worker {id}, rank {}: {field} {endpoint}", stream.dp_rank);
+            findings.push(check_endpoint(field, endpoint, &subject).await);
+        }
+        if stream.replay_endpoint.is_none() {
+            let what = format!("worker {id}, rank {}: has no replay_endpoint", stream.dp_rank);
+            let next = "set replay_endpoint if the engine has one: without it a lost batch purges the stream's blocks";
+            findings.push(Finding::warning("engines", what, next));
         }
     }
 }

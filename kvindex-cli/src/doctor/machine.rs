@@ -9,8 +9,9 @@ use super::finding::{Finding, Findings};
 
 /// Open files of a node besides those for engines and callers: logs, peers and event descriptors.
 const BASE_FILES: u64 = 128;
-/// Open files for each stream: libzmq opens sockets and event descriptors for the stream and for its replay.
-const FILES_PER_STREAM: u64 = 8;
+/// Open files for each stream: libzmq opens sockets and event descriptors for the stream and for its replay,
+/// and the node keeps a connection to the engine's HTTP port.
+const FILES_PER_STREAM: u64 = 9;
 /// Minimum free disk space in bytes. With less, the log fills the disk within minutes at full ingest.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 /// Percentage of free disk space below which there is a warning.
@@ -52,7 +53,8 @@ fn files(config: &Config, findings: &mut Findings) {
     let Some(limit) = limit else {
         return findings.push(Finding::ok("open files", "no limit"));
     };
-    let streams: usize = config.workers.iter().map(|worker| worker.streams.len()).sum();
+    let streams: usize =
+        config.workers.iter().map(|worker| worker.streams.len().max(worker.needs_engine().into())).sum();
     let needed = BASE_FILES + FILES_PER_STREAM * streams as u64 + config.limits.streams as u64;
     let what =
         format!("the limit is {limit}; {streams} engine streams and the allowed calls need about {needed}");

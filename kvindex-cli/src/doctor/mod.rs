@@ -58,7 +58,7 @@ async fn run_checks(args: &DoctorArgs) -> Findings {
         machine::check(&config, &mut findings).await;
         network::check(&config, &mut findings).await;
         kubernetes::check(&config.discovery, &mut findings).await;
-        engines::check(&config.workers, &mut findings).await;
+        engines::check(&config, &mut findings).await;
         for pool in &config.pools {
             findings.push(match kvindex_server::pool::check_master(pool).await {
                 Ok(()) => Finding::ok("pools", format!("pool {}: the master responds", pool.id)),

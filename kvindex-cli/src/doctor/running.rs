@@ -1,7 +1,9 @@
-//! Checks a running node: its cluster, the trust state and hashes of its streams, their hit rate, and its clock.
+//! Checks a running node: its cluster, its engines, the trust state and hashes of its streams, their hit rate, and its
+//! clock.
 
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{CallError, Client};
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use tonic::Code;
 use ureq::http::Response;
@@ -30,6 +32,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Findings) {
     match client.list_workers(v1::ListWorkersRequest::default()).await {
         Ok(listed) => {
             findings.push(Finding::ok("node", format!("{} responds", server.server)));
+            engines(&listed.workers, findings);
             listed.workers.iter().for_each(|worker| streams(worker, findings));
             for v1::Pool { pool_id, state, reason, tenant, model } in &listed.pools {
                 if !listed.workers.iter().any(|worker| (&worker.tenant, &worker.model) == (tenant, model)) {
@@ -129,6 +132,28 @@ async fn hits(client: &Client, findings: &mut Findings) {
     }
 }
 
+/// Reports what the node has found by asking the engines. Workers with the same problem share a finding.
+fn engines(workers: &[v1::Worker], findings: &mut Findings) {
+    let mut affected: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    for worker in workers {
+        let problems = worker.problems.iter().map(|found| (found.alarm, &*found.message, &*found.remedy));
+        let drained = worker.drained.then_some((
+            false,
+            "drained",
+            "`kvindex undrain WORKER` lets routers use it again",
+        ));
+        for problem in problems.chain(drained) {
+            affected.entry(problem).or_default().push(&worker.worker_id);
+        }
+    }
+    for ((alarm, message, remedy), workers) in affected {
+        let others =
+            if workers.len() > 1 { format!(" and {} more", workers.len() - 1) } else { String::new() };
+        let finding = if alarm { Finding::failed } else { Finding::warning };
+        findings.push(finding("engines", format!("worker {}{others}: {message}", workers[0]), remedy));
+    }
+}
+
 fn streams(worker: &v1::Worker, findings: &mut Findings) {
     for stream in &worker.streams {
         let subject = format!("worker {}, rank {}", worker.worker_id, stream.dp_rank);
@@ -144,6 +169,10 @@ fn streams(worker: &v1::Worker, findings: &mut Findings) {
                 Finding::ok("streams", format!("{subject} is live"))
             }
             TrustState::Live => Finding::warning("streams", what, "see docs/engine-settings.md"),
+            // The connection shows that events are on.
+            TrustState::Pending if trust.reason.contains("announced nothing yet") => {
+                Finding::warning("streams", what, "send a request to the engine; an idle engine publishes no events")
+            }
             TrustState::Pending => Finding::warning(
                 "streams",
                 what,

@@ -90,8 +90,9 @@ fn malformed_server_address_is_a_usage_error() {
 #[test]
 fn request_error_exits_with_1_and_names_the_field() {
     let node = Node::start(&[]);
-    let cases: [(&[&str], &str); 5] = [
+    let cases: [(&[&str], &str); 6] = [
         (&["register", "w", "--model", "m", "--engine", "trt"], "engine"),
+        (&["register", "https://127.0.0.1:1"], "address: https://127.0.0.1:1: cannot connect"),
         (&["register", "w", "--model", "m", "--hash-algorithm", "md5"], "hash_profile.algorithm"),
         (&["register", "w", "--model", "m", "--endpoint", "10.0.0.1"], "endpoint"),
         (&["match", "--model", "", "--tokens", "1"], "model"),

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use crate::node::{Folder, kvindex, run};
 
-const COMMANDS: [&str; 21] = [
+const COMMANDS: [&str; 23] = [
     "serve",
     "demo",
     "match",
@@ -14,6 +14,8 @@ const COMMANDS: [&str; 21] = [
     "workers",
     "register",
     "unregister",
+    "drain",
+    "undrain",
     "clear",
     "cluster",
     "config",

@@ -108,6 +108,15 @@ pub(crate) fn check_clear(node: &Node) {
 }
 
 #[test]
+fn drained_worker_is_marked_until_it_is_undrained() {
+    let node = filled(&[]);
+    assert_eq!(node.ok(&["drain", "a"]), "a: drained\n");
+    assert!(node.ok(&["workers"]).contains("a (drained)"));
+    assert_eq!(node.ok(&["undrain", "a"]), "a: undrained\n");
+    assert!(!node.ok(&["workers"]).contains("drained"));
+}
+
+#[test]
 fn clear_removes_the_blocks_of_one_worker() {
     check_clear(&Node::start(&[]));
 }

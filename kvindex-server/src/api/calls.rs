@@ -19,7 +19,7 @@ use crate::node::{
     ChangeAnswer, FindOptions, Node, PublishError, Registered, WorkerChange, WorkerOrigin, unix_ms,
 };
 use crate::pool::PoolLookup;
-use crate::workers::WorkerDefinition;
+use crate::workers::{RawWorker, WorkerDefinition};
 
 /// Number of queries of a batch above which it is a long call, even before their cost is known.
 const LONG_BATCH: usize = 32;
@@ -152,7 +152,8 @@ impl Api {
         caller: &'a Caller,
         request: &'a v1::MatchRequest,
     ) -> Result<ChargedQuery<'a>, ApiError> {
-        let validated = ValidatedQuery::from_match(request, &self.limits, caller)?;
+        let validated =
+            ValidatedQuery::from_match(request, &self.limits, caller)?.with_first_name(&self.node);
         let in_index = self.node.cost(&validated.query(), PreparedQuery::new)?;
         let cost = Cost::of(request.prompt.as_ref(), &request.candidates, request.pool, in_index);
         self.charge_cost(caller, validated.tenant, cost)?;
@@ -189,7 +190,8 @@ impl Api {
         self.wait_fresh(&request.consistency).await?;
         // Explaining searches the journal and all namespaces.
         caller.budget().continue_long().await;
-        let validated = ValidatedQuery::from_explain(request, &self.limits, caller)?;
+        let validated =
+            ValidatedQuery::from_explain(request, &self.limits, caller)?.with_first_name(&self.node);
         let in_index = self.node.cost(&validated.query(), PreparedQuery::for_explain)?;
         let cost = Cost::of(request.prompt.as_ref(), &request.candidates, true, in_index);
         self.charge_cost(caller, validated.tenant, cost)?;
@@ -265,8 +267,18 @@ impl Api {
     ) -> Result<v1::RegisterResponse, ApiError> {
         let replace = request.replace;
         request.tenant = caller.tenant(Right::Admin, &request.tenant)?.to_owned();
-        caller.check_worker_id(&request.worker_id, &request.tenant)?;
-        let definition = convert::raw_worker(request).check(self.gap_policy)?;
+        let written = RawWorker { by_tenant: !caller.has_all_tenants(), ..convert::raw_worker(request) };
+        let mut definition = written.check(self.gap_policy)?;
+        let worker_id = definition.spec.id.to_string();
+        caller.check_worker_id(&worker_id, &definition.spec.tenant)?;
+        if !definition.from_engine.is_empty() {
+            // First, so that the node calls no host that the caller may not register.
+            self.check_registration(caller, &definition)?;
+            // Not `Unavailable`, which would make clients avoid this node.
+            definition = Box::pin(self.engines.complete(&definition)).await.map_err(|error| {
+                ApiError::for_field(ApiErrorKind::Precondition, error.field, error.message)
+            })?;
+        }
         let guard = caller.lock_registration(&definition.spec.tenant).await;
         self.check_registration(caller, &definition)?;
         let (api, caller) = (Arc::clone(self), caller.clone());
@@ -287,7 +299,7 @@ impl Api {
             Registered::Unchanged => "unchanged",
             Registered::Replaced => "replaced",
         };
-        Ok(v1::RegisterResponse { outcome: outcome.into() })
+        Ok(v1::RegisterResponse { outcome: outcome.into(), worker_id })
     }
 
     /// Checks that the caller may register this worker and that its tenant has fewer than `max_workers`.
@@ -361,6 +373,31 @@ impl Api {
         };
         tracing::info!(%worker, blocks, "worker cleared on request");
         Ok(v1::ClearResponse { blocks })
+    }
+
+    pub(super) async fn drain(
+        self: &Arc<Self>,
+        caller: &Caller,
+        request: v1::DrainRequest,
+    ) -> Result<v1::DrainResponse, ApiError> {
+        caller.require(Right::Admin)?;
+        let worker = WorkerId::new(request.worker_id)
+            .map_err(|error| ApiError::invalid("worker_id", error.to_string()))?;
+        if !self.is_visible_worker(caller, &worker).await? {
+            return Err(PublishError::UnknownWorker(worker).into());
+        }
+        let (id, drained) = (worker.clone(), !request.undrain);
+        let answer = match &self.cluster {
+            Some(cluster) => cluster.change(WorkerChange::Drain { worker: id, drained }).await?,
+            None => self.change_node(caller, move |node| node.drain(id, drained)).await?,
+        };
+        let ChangeAnswer::Drained(changed) = answer else {
+            return Err(PublishError::UnknownWorker(worker).into());
+        };
+        if changed {
+            tracing::info!(%worker, "worker {} on request", if drained { "drained" } else { "undrained" });
+        }
+        Ok(v1::DrainResponse { changed })
     }
 
     /// Changes a single node on one of the account's threads. The change runs to its end even if the caller leaves, and

@@ -195,6 +195,11 @@ impl IngestService for Grpc {
         Ok(Reply::new(self.api.clear(&caller, request.into_inner()).await?))
     }
 
+    async fn drain(&self, request: Request<v1::DrainRequest>) -> Result<Reply<v1::DrainResponse>, Status> {
+        let (caller, _) = caller_and_arrival(&request)?;
+        Ok(Reply::new(self.api.drain(&caller, request.into_inner()).await?))
+    }
+
     async fn publish(
         &self,
         request: Request<v1::PublishRequest>,

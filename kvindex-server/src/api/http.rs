@@ -33,6 +33,7 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
         .route("/v1/workers/{*worker_id}", delete(unregister))
         .route("/v1/tokenize", post(tokenize))
         .route("/v1/clear", post(clear))
+        .route("/v1/drain", post(drain))
         .route("/v1/hot", get(hot_prefixes))
         .route("/v1/hits", get(hits))
         .route("/v1/report_route", post(report_route))
@@ -257,6 +258,20 @@ pub(super) async fn clear(
     JsonBody(request): JsonBody<v1::ClearRequest>,
 ) -> JsonResult<v1::ClearResponse> {
     api.clear(&caller, request).await.map(Json)
+}
+
+/// Tells routers to send no new requests to a worker, or to use it again.
+#[utoipa::path(post, path = "/v1/drain", request_body = v1::DrainRequest, responses(
+    (status = 401, description = "The token is missing, unknown or expired", body = ErrorBody),
+    (status = 403, description = "The token lacks a right or a tenant", body = ErrorBody),
+    (status = 200, description = "The worker has the requested state", body = v1::DrainResponse),
+    (status = 404, description = "Unknown worker", body = ErrorBody)))]
+pub(super) async fn drain(
+    State(api): State<Arc<Api>>,
+    Extension(caller): Extension<Caller>,
+    JsonBody(request): JsonBody<v1::DrainRequest>,
+) -> JsonResult<v1::DrainResponse> {
+    api.drain(&caller, request).await.map(Json)
 }
 
 /// Publishes one event batch of an engine that has no ZeroMQ publisher.

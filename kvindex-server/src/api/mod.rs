@@ -33,6 +33,7 @@ use tokio::sync::watch;
 use crate::access::{Access, AdmissionQueue, Caller};
 use crate::cluster::Cluster;
 use crate::config::{ApiLimits, Config, DialectsConfig};
+use crate::engines::Engines;
 use crate::node::{Node, metrics};
 use crate::pool::Pools;
 use crate::tasks::Tasks;
@@ -57,6 +58,7 @@ pub(crate) struct Api {
     /// See `ListWorkersResponse.process_id`.
     process_id: String,
     pools: Pools,
+    engines: Arc<Engines>,
     access: Arc<Access>,
     /// Limits the number of queries running at the same time.
     admission: AdmissionQueue,
@@ -85,6 +87,7 @@ impl Api {
         node: Arc<Node>,
         cluster: Option<Arc<Cluster>>,
         access: Arc<Access>,
+        engines: Arc<Engines>,
         dialect_calls: Vec<DialectCall>,
         tasks: &mut Tasks,
     ) -> Self {
@@ -94,6 +97,7 @@ impl Api {
             pools: Pools::start(&config.pools, tasks),
             process_id: format!("{:016x}", fastrand::u64(..)),
             access,
+            engines,
             admission: AdmissionQueue::new(config.access.slots()),
             scrape: tokio::sync::Mutex::default(),
             descriptions: convert::DescriptionCache::default(),

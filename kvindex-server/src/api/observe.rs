@@ -165,8 +165,8 @@ impl Method {
             | "hot_prefixes" | "hits" | "report_route" | "watch" => Some(Right::Read),
             "publish" => Some(Right::Publish),
             "metrics" => Some(Right::Metrics),
-            "register" | "unregister" | "clear" | "cluster_status" | "remove_node" | "set_voter"
-            | "hand_over" => Some(Right::Admin),
+            "register" | "unregister" | "clear" | "drain" | "cluster_status" | "remove_node"
+            | "set_voter" | "hand_over" => Some(Right::Admin),
             _ => None,
         }
     }
@@ -234,6 +234,7 @@ fn name(method: &str, path: &str) -> &'static str {
             "IngestService/Register" => "register",
             "IngestService/Unregister" => "unregister",
             "IngestService/Clear" => "clear",
+            "IngestService/Drain" => "drain",
             "IngestService/Publish" => "publish",
             "ClusterService/ClusterStatus" => "cluster_status",
             "ClusterService/RemoveNode" => "remove_node",
@@ -254,6 +255,7 @@ fn name(method: &str, path: &str) -> &'static str {
         ("POST", "/v1/workers") => "register",
         ("POST", "/v1/tokenize") => "tokenize",
         ("POST", "/v1/clear") => "clear",
+        ("POST", "/v1/drain") => "drain",
         ("POST", "/v1/publish") => "publish",
         ("GET", "/v1/cluster") => "cluster_status",
         ("POST", "/v1/cluster/remove_node") => "remove_node",

@@ -22,6 +22,7 @@ use super::http;
         http::register,
         http::unregister,
         http::clear,
+        http::drain,
         http::tokenize,
         http::publish,
         http::watch,

@@ -16,6 +16,7 @@ use crate::cluster::{Cluster, JoinError};
 use crate::compat::{self, Tokenizers, tokenizer::TokenizerError};
 use crate::config::{Config, LiveConfig};
 use crate::discovery::{self, StaticWorkers};
+use crate::engines::{EngineKeyError, Engines, Poller};
 use crate::ingest::IngestError;
 use crate::net::TlsError;
 use crate::node::{LoadError, Metrics, Node, StoreError, snapshot_file};
@@ -54,6 +55,9 @@ pub enum StartError {
     /// The access file is invalid.
     #[error(transparent)]
     Access(#[from] AccessError),
+    /// The engines' API key cannot be read.
+    #[error(transparent)]
+    EngineKey(#[from] EngineKeyError),
     /// A configured tokenizer cannot be loaded.
     #[error("compat.llmd_tokenizers: {0}")]
     Tokenizer(#[from] TokenizerError),
@@ -112,6 +116,7 @@ impl App {
         let counters = AccessMetrics::default();
         node.metrics().register_module(|registry| counters.register(registry));
         let access = Arc::new(Access::open(&config, counters)?);
+        let engines = Arc::new(Engines::open(config.engine_key_file.as_deref())?);
         let tokenizers = Tokenizers::open(&config.dialects, config.access.slots())?;
         if let (None, Some(wanted)) = (&listeners.metrics, config.net.metrics_listen) {
             listeners.metrics = Some(listeners::bind("server.metrics_listen", wanted)?);
@@ -127,15 +132,34 @@ impl App {
         };
         let cluster = clustered.as_ref().map(|clustered| Arc::clone(&clustered.cluster));
         let live = LiveConfig::new(config.clone());
-        let mut listed = StaticWorkers::new(&node, cluster.clone(), live.subscribe(), tasks.stopping());
+        let mut listed = StaticWorkers::new(
+            &node,
+            cluster.clone(),
+            Arc::clone(&engines),
+            live.subscribe(),
+            tasks.stopping(),
+        );
         if cluster.is_none() {
             listed.apply_once().await;
             node.start_ingest(config.ingest)?;
         }
         unprotected::warn(&config, local_addr, metrics_addr);
         access.watch_file(&mut tasks);
+        engines.watch_key_file(&mut tasks);
+        tasks.spawn(
+            "engine poller",
+            Poller::new(Arc::clone(&engines), Arc::clone(&node), cluster.clone()).run(),
+        );
         let calls = compat::calls(&config.dialects);
-        let api = Arc::new(Api::new(&config, Arc::clone(&node), cluster.clone(), access, calls, &mut tasks));
+        let api = Arc::new(Api::new(
+            &config,
+            Arc::clone(&node),
+            cluster.clone(),
+            access,
+            engines,
+            calls,
+            &mut tasks,
+        ));
         let dialects = compat::router(&api, tokenizers);
         listeners::serve(&live, listeners, tls.as_ref(), &api, dialects, node.metrics(), &mut tasks);
         let snapshots =

@@ -195,10 +195,12 @@ impl Cluster {
         let entry = encode(&[ShardCommand::Host(command.to_bytes())])
             .map_err(|error| ClusterError::Refused(error.to_string()))?;
         let _paused = match command {
-            HostCommand::Worker(WorkerChange::Register { .. } | WorkerChange::Unregister { .. }) => {
-                Some(self.pause_for(command).await)
-            }
-            HostCommand::Worker(WorkerChange::Publish { .. } | WorkerChange::Clear { .. })
+            HostCommand::Worker(
+                WorkerChange::Register { .. } | WorkerChange::Update { .. } | WorkerChange::Unregister { .. },
+            ) => Some(self.pause_for(command).await),
+            HostCommand::Worker(
+                WorkerChange::Publish { .. } | WorkerChange::Clear { .. } | WorkerChange::Drain { .. },
+            )
             | HostCommand::Directory(_) => None,
         };
         let remaining = deadline.saturating_duration_since(Instant::now());

@@ -32,7 +32,7 @@ use crate::workers::{RawWorker, WorkerDefinition};
 pub use cluster::{ClusterConfig, DEFAULT_SHARDS};
 pub use dialects::{DialectsConfig, L3Source, MooncakeJson, TokenizerFile};
 pub use discovery::{DiscoveryConfig, DiscoveryTimers, LabelKeys, PortSettings};
-use forms::{Listen, Time};
+use forms::{FilePath, Listen, Optional, Time};
 pub use ingest::IngestConfig;
 pub use keys::{Flags, Key};
 use keys::{Section, Shown, section};
@@ -57,6 +57,9 @@ section! {
         pub snapshot: Option<SnapshotConfig>;
         /// Maximum time that open calls may take to finish at shutdown.
         pub drain: Duration = "server.drain", "10s", Time(0..=3_600_000), live;
+        /// File with the API key of the engines (their --api-key), for the node's own calls to them. Changes of the file
+        /// apply within seconds.
+        pub engine_key_file: Option<PathBuf> = "server.engine_key_file", "", Optional("", FilePath);
         /// Receiving events from engines.
         pub ingest: IngestConfig;
         /// Limits on requests.
@@ -117,14 +120,19 @@ impl Section for Vec<WorkerDefinition> {
         let gap_policy = IngestConfig::read(from)?.gap_policy;
         let mut seen = BTreeSet::new();
         let define = |(i, worker): (usize, &RawWorker)| {
-            let id = &worker.worker_id;
-            if !seen.insert(id.clone()) {
-                return Err(from.invalid(&format!("workers[{i}].worker_id"), id, "is defined twice"));
-            }
-            worker.clone().check(gap_policy).map_err(|error| {
+            let definition = worker.clone().check(gap_policy).map_err(|error| {
                 let key = format!("workers[{i}].{}", error.field);
-                from.invalid(&key, &format!("worker {id:?}"), &error.message)
-            })
+                from.invalid(&key, &format!("worker {:?}", worker.worker_id), &error.message)
+            })?;
+            let id = &definition.spec.id;
+            if !seen.insert(id.clone()) {
+                return Err(from.invalid(
+                    &format!("workers[{i}].worker_id"),
+                    id.as_str(),
+                    "is defined twice",
+                ));
+            }
+            Ok(definition)
         };
         from.workers.iter().enumerate().map(define).collect()
     }
@@ -218,7 +226,11 @@ impl LoadedConfig {
         let _ = writeln!(text, "\n# {} static workers", self.config.workers.len());
         for worker in &self.config.workers {
             let (spec, streams) = (&worker.spec, worker.streams.len());
-            let _ = writeln!(text, "#   {} ({}, {streams} streams)", spec.id, spec.model);
+            let _ = if worker.needs_engine() {
+                writeln!(text, "#   {} (completed by its engine)", spec.id)
+            } else {
+                writeln!(text, "#   {} ({}, {streams} streams)", spec.id, spec.model)
+            };
         }
         for pool in &self.config.pools {
             let _ = writeln!(text, "# pool {} ({})", pool.id, pool.model);

@@ -18,6 +18,7 @@ fn known(found: &Evaluation, origin: WorkerOrigin) -> Vec<RegisteredWorker> {
         origin,
         since: 0,
         registration: Registration(1),
+        drained: false,
     };
     found.engines.values().map(|engine| known(&engine.definition)).collect()
 }

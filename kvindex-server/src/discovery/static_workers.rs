@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use kvindex_core::WorkerId;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
@@ -15,11 +16,14 @@ use tokio::sync::watch;
 use super::reconciler::{Changeset, FailedChange, Reconciler, Removal};
 use crate::cluster::Cluster;
 use crate::config::Config;
+use crate::engines::Engines;
 use crate::node::{Node, WorkerOrigin};
 use crate::workers::WorkerDefinition;
 
 /// First and longest delay before failed changes are retried.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+/// Number of engines that are asked for their settings at the same time.
+const MAX_CONCURRENT_QUESTIONS: usize = 32;
 /// Maximum number of workers named in one log line.
 const MAX_LOGGED: usize = 3;
 
@@ -32,6 +36,7 @@ struct WaitLabels {
 #[derive(Debug)]
 pub(crate) struct StaticWorkers {
     reconciler: Reconciler,
+    engines: Arc<Engines>,
     config: watch::Receiver<Config>,
     /// The last list that was read; `None` before the first.
     listed: Option<Vec<WorkerDefinition>>,
@@ -51,6 +56,7 @@ impl StaticWorkers {
     pub(crate) fn new(
         node: &Arc<Node>,
         cluster: Option<Arc<Cluster>>,
+        engines: Arc<Engines>,
         config: watch::Receiver<Config>,
         stopping: watch::Receiver<bool>,
     ) -> Self {
@@ -62,6 +68,7 @@ impl StaticWorkers {
         });
         Self {
             reconciler: Reconciler::new(Arc::clone(node), cluster, stopping),
+            engines,
             config,
             listed: None,
             to_register: Vec::new(),
@@ -74,10 +81,10 @@ impl StaticWorkers {
     }
 
     /// Reads the current list and tries to apply it once. A single node does so before it subscribes to engines, so
-    /// that it does not follow workers that were removed from the file while it was down.
+    /// that it does not follow workers that were removed from the file while it was down. No engine is asked yet.
     pub(crate) async fn apply_once(&mut self) {
         self.reload_list();
-        self.apply_pending().await;
+        self.apply_written().await;
     }
 
     /// Applies the list until the node stops.
@@ -126,28 +133,55 @@ impl StaticWorkers {
         self.backoff = BACKOFF.0;
     }
 
-    /// Tries all pending changes.
-    async fn apply_pending(&mut self) {
+    /// Tries the pending changes that need no engine, and returns those that have failed.
+    async fn apply_written(&mut self) -> Vec<FailedChange> {
         // Workers that were registered by another source since then no longer belong to the file.
         let others =
             self.reconciler.known_workers().into_iter().filter(|known| known.origin != WorkerOrigin::Static);
         for known in others {
             self.to_unregister.remove(&known.definition.spec.id);
         }
-        let (unregister, register) =
-            (self.to_unregister.values().cloned().collect(), self.to_register.clone());
+        let unregister = self.to_unregister.values().cloned().collect();
+        let register =
+            self.to_register.iter().filter(|worker| worker.from_engine.is_empty()).cloned().collect();
         let result =
             self.reconciler.apply(Changeset { unregister, register, origin: WorkerOrigin::Static }).await;
         let failed: BTreeSet<&WorkerId> = result.failed.iter().map(|change| &change.worker).collect();
         self.to_unregister.retain(|worker, _| failed.contains(worker));
-        self.to_register.retain(|definition| failed.contains(&definition.spec.id));
+        self.to_register.retain(|worker| !worker.from_engine.is_empty() || failed.contains(&worker.spec.id));
+        result.failed
+    }
+
+    /// Asks the engines of the pending workers that leave fields to them, and registers these workers. Returns the
+    /// changes that have failed.
+    async fn apply_asked(&self) -> Vec<FailedChange> {
+        let ask = |worker: WorkerDefinition| async move {
+            let completed = self.engines.complete(&worker).await;
+            completed.map_err(|error| FailedChange { worker: worker.spec.id, reason: error.to_string() })
+        };
+        let mut pending = self.to_register.clone();
+        pending.retain(|worker| !worker.from_engine.is_empty());
+        let asked: Vec<_> = stream::iter(pending).map(ask).buffered(MAX_CONCURRENT_QUESTIONS).collect().await;
+        let register = asked.iter().flatten().cloned().collect();
+        let changes = Changeset { unregister: Vec::new(), register, origin: WorkerOrigin::Static };
+        let mut failed = self.reconciler.apply(changes).await.failed;
+        failed.extend(asked.into_iter().filter_map(Result::err));
+        failed
+    }
+
+    /// Tries all pending changes. Those that wait for an engine come last.
+    async fn apply_pending(&mut self) {
+        let mut failed = self.apply_written().await;
+        failed.extend(self.apply_asked().await);
+        let failed_workers: BTreeSet<&WorkerId> = failed.iter().map(|change| &change.worker).collect();
+        self.to_register.retain(|worker| failed_workers.contains(&worker.spec.id));
         self.unfollowed = self.follow_missing().await;
-        self.backoff = if result.failed.is_empty() && self.unfollowed.is_empty() {
+        self.backoff = if failed.is_empty() && self.unfollowed.is_empty() {
             BACKOFF.1
         } else {
             (self.backoff * 2).min(BACKOFF.1)
         };
-        self.log_failures(&result.failed);
+        self.log_failures(&failed);
     }
 
     /// Retries engines that could not be followed. In a cluster, the stream assignment does this.

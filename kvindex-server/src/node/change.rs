@@ -41,6 +41,20 @@ pub enum WorkerChange {
         /// Milliseconds since the Unix epoch.
         at_ms: u64,
     },
+    /// Replaces a definition by one with its engine's new settings, unless the worker was changed or removed meanwhile.
+    Update {
+        /// The registered definition.
+        before: Box<WorkerDefinition>,
+        /// The new definition, with the same id.
+        after: Box<WorkerDefinition>,
+    },
+    /// Sets whether routers may send new requests to a worker.
+    Drain {
+        /// The worker.
+        worker: WorkerId,
+        /// False if they may.
+        drained: bool,
+    },
 }
 
 /// Result of a [`WorkerChange`], returned to its caller.
@@ -75,6 +89,8 @@ pub enum ChangeAnswer {
     OtherRegistration,
     /// Result of [`WorkerChange::Clear`]: the number of removed blocks.
     Cleared(u64),
+    /// Result of [`WorkerChange::Drain`]: whether the state has changed.
+    Drained(bool),
 }
 
 impl WorkerChange {
@@ -82,8 +98,8 @@ impl WorkerChange {
     #[must_use]
     pub fn worker(&self) -> &WorkerId {
         match self {
-            Self::Register { definition, .. } => &definition.spec.id,
-            Self::Unregister { worker } | Self::Clear { worker, .. } => worker,
+            Self::Register { definition, .. } | Self::Update { after: definition, .. } => &definition.spec.id,
+            Self::Unregister { worker } | Self::Clear { worker, .. } | Self::Drain { worker, .. } => worker,
             Self::Publish { events } => &events.stream.worker,
         }
     }
@@ -131,7 +147,19 @@ impl Node {
             WorkerChange::Unregister { worker } => ChangeAnswer::Unregistered(self.remove_worker(&worker)),
             WorkerChange::Publish { events } => self.apply_published(*events),
             WorkerChange::Clear { worker, at_ms } => self.apply_clear(&worker, at_ms),
+            WorkerChange::Update { before, after } => match self.origin_if_defined_as(&before) {
+                Some(origin) => self.apply_register(*after, origin, true, at),
+                None => ChangeAnswer::OtherRegistration,
+            },
+            WorkerChange::Drain { worker, drained } => self.apply_drain(&worker, drained),
         }
+    }
+
+    fn apply_drain(&self, worker: &WorkerId, drained: bool) -> ChangeAnswer {
+        let Some(known) = self.registered_worker(worker) else { return ChangeAnswer::UnknownWorker };
+        let has_changed = known.drained != drained;
+        self.registry.write().insert(RegisteredWorker { drained, ..known });
+        ChangeAnswer::Drained(has_changed)
     }
 
     fn apply_clear(&self, worker: &WorkerId, at_ms: u64) -> ChangeAnswer {
@@ -167,7 +195,8 @@ impl Node {
             }
         }
         let registration = self.register_in_index(&definition, Registration(at));
-        self.store_worker(RegisteredWorker { definition, origin, since, registration });
+        let drained = known.as_ref().is_some_and(|known| known.drained);
+        self.store_worker(RegisteredWorker { definition, origin, since, registration, drained });
         ChangeAnswer::Registered(if known.is_some() { Registered::Replaced } else { Registered::Created })
     }
 
@@ -258,6 +287,22 @@ mod tests {
         assert_eq!(register(&node, definition("n", "decode"), 13), Registration(13));
         node.apply_change(WorkerChange::Unregister { worker: worker() }, 14);
         assert_eq!(register(&node, definition("n", "decode"), 15), Registration(15));
+    }
+
+    #[test]
+    fn update_neither_restores_a_removed_worker_nor_overwrites_a_newer_definition() {
+        let node = Node::new(&Config::defaults(), Metrics::new());
+        let model_after_update = |at| {
+            let (before, after) =
+                (Box::new(definition("m", "prefill")), Box::new(definition("n", "prefill")));
+            node.apply_change(WorkerChange::Update { before, after }, at);
+            node.registered_worker(&worker()).map(|known| known.definition.spec.model)
+        };
+        assert_eq!(model_after_update(1), None);
+        register(&node, definition("m", "decode"), 2);
+        assert_eq!(model_after_update(3).as_deref(), Some("m"));
+        register(&node, definition("m", "prefill"), 4);
+        assert_eq!(model_after_update(5).as_deref(), Some("n"));
     }
 
     #[test]

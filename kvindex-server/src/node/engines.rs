@@ -75,6 +75,7 @@ impl IngestBridge {
                 hash_check: status.hash_check,
                 halted: status.halted,
                 cut_off: false,
+                drained: false,
             })
         }
     }
@@ -186,6 +187,13 @@ impl Node {
             let resume = self.resume_point(stream)?;
             Some(Resume { payload_digest: resume.payload_digest.filter(|_| !reread), ..resume })
         })
+    }
+
+    /// Returns false if a stream of the worker should be connected to this node, and is not.
+    pub(crate) fn is_connected(&self, worker: &WorkerDefinition) -> bool {
+        let health = self.health_lookup();
+        let mut ranks = worker.streams.iter().map(|source| source.dp_rank);
+        ranks.all(|dp_rank| health(StreamRef { worker: &worker.spec.id, dp_rank }).connected)
     }
 
     /// Returns the subscriptions of a worker.

@@ -58,6 +58,7 @@ impl Node {
             let mut registry = self.registry.write();
             workers.into_iter().filter_map(|worker| registry.insert(worker)).collect()
         };
+        self.registry_changed.notify_one();
         replaced.iter().for_each(|known| self.drop_unused_stats(known));
         Ok(())
     }

@@ -16,10 +16,10 @@ pub struct GroupBest {
 }
 
 /// Returns the first worker of each role in each group; `workers` is sorted best first. A worker without a role, or
-/// with the role `aggregate`, serves both. Workers without a group are ignored.
+/// with the role `aggregate`, serves both. Drained workers and workers without a group are ignored.
 pub(super) fn best_of_groups(workers: &[TrustedMatch]) -> Vec<GroupBest> {
     let mut groups: BTreeMap<&str, GroupBest> = BTreeMap::new();
-    for worker in workers {
+    for worker in workers.iter().filter(|worker| !worker.trust.drained) {
         let spec = &worker.matched.worker;
         let Some(name) = spec.pd_group.as_deref() else {
             continue;

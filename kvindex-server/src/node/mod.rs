@@ -15,6 +15,7 @@ mod publish;
 mod query;
 mod recovery;
 mod registry;
+mod served;
 mod snapshot;
 pub(crate) mod snapshot_file;
 mod trust;
@@ -23,6 +24,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use std::sync::OnceLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::Notify;
 
 use kvindex_core::{
     ChangeEvent, Command, Index, IndexStats, Outcome, Progress, StreamId, StreamRef, StreamStamp, Usage,
@@ -40,6 +42,7 @@ pub use metrics::Metrics;
 pub use publish::{PublishError, Published, PushedBatch, PushedContent};
 pub use query::{ExplainResult, FindOptions, FindResult, ListedStream, ListedWorker, TrustedMatch};
 pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
+pub use served::{EngineProblem, EngineReport};
 pub use snapshot::{LoadError, StoreError};
 pub use trust::{Trust, TrustState};
 
@@ -48,6 +51,7 @@ use engines::IngestBridge;
 use feed::Feed;
 use hot::HotPrefixTracker;
 use registry::Registry;
+use served::EngineReports;
 use trust::StreamHealth;
 
 /// A node. Shared by reference between the API, ingest and timers.
@@ -61,6 +65,9 @@ pub struct Node {
     /// Held while a worker is registered or removed. Separate from `registry`, so that queries never wait for
     /// subscriptions.
     registration_lock: Mutex<()>,
+    /// Notified after a change of the registry.
+    registry_changed: Notify,
+    reports: RwLock<EngineReports>,
     feed: Feed,
     metrics: Metrics,
     ingest: IngestBridge,
@@ -90,6 +97,8 @@ impl Node {
             changes: Mutex::default(),
             registry: RwLock::default(),
             registration_lock: Mutex::default(),
+            registry_changed: Notify::new(),
+            reports: RwLock::default(),
             feed: Feed::new(config.limits.watch_buffer),
             metrics,
             ingest: IngestBridge::default(),
@@ -257,7 +266,7 @@ impl Node {
                 None => StreamHealth::PUSHED,
             };
             let cut_off = cut_off_from.is_some_and(|cluster| cluster.is_cut_off(Some(stream.worker)));
-            StreamHealth { cut_off, ..health }
+            StreamHealth { cut_off, drained: registry.is_drained(stream.worker), ..health }
         }
     }
 

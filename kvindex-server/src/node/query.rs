@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Instant;
 
 use prometheus_client::registry::Registry;
@@ -15,6 +16,8 @@ use super::Node;
 use super::groups::{GroupBest, best_of_groups};
 use super::hot::HotTenant;
 use super::metrics::{StreamGauges, escape_label};
+use super::registry::RegisteredWorker;
+use super::served::EngineReport;
 use super::trust::{StreamHealth, Trust, TrustState};
 use crate::ingest::HashCheck;
 use crate::workers::{StreamSource, WorkerDefinition};
@@ -87,6 +90,10 @@ pub struct ListedWorker {
     pub definition: WorkerDefinition,
     /// Streams of the worker, subscribed and pushed.
     pub streams: Vec<ListedStream>,
+    /// Whether routers must send no new requests to the worker.
+    pub drained: bool,
+    /// What its engine has told this node.
+    pub report: Option<Arc<EngineReport>>,
 }
 
 /// A stream of a registered worker.
@@ -216,8 +223,9 @@ impl Node {
             .map(|known| {
                 let found = indexed.binary_search_by(|w| w.worker.id.cmp(&known.definition.spec.id)).ok();
                 let indexed = found.and_then(|at| indexed.get(at)).map_or(&[][..], |w| w.streams.as_slice());
+                let report = self.engine_report(&known.definition.spec.id);
                 // A new lookup for each worker, so that queries do not wait for the whole list.
-                let mut listed = listed_worker(known.definition, indexed, &self.health_lookup());
+                let mut listed = listed_worker(known, report, indexed, &self.health_lookup());
                 for stream in
                     listed.streams.iter_mut().filter(|stream| stream.trust.state == TrustState::Rebuilding)
                 {
@@ -273,7 +281,8 @@ impl Node {
 }
 
 fn listed_worker(
-    definition: WorkerDefinition,
+    RegisteredWorker { definition, drained, .. }: RegisteredWorker,
+    report: Option<Arc<EngineReport>>,
     indexed: &[(DpRank, StreamStamp, usize)],
     health: &impl Fn(StreamRef<'_>) -> StreamHealth,
 ) -> ListedWorker {
@@ -291,7 +300,7 @@ fn listed_worker(
         ListedStream { dp_rank, source, trust, blocks, hash_check: health.hash_check, accepts_reports: false }
     };
     let streams = ranks.into_iter().map(stream).collect();
-    ListedWorker { definition, streams }
+    ListedWorker { definition, streams, drained, report }
 }
 
 /// Prepares a query for matching or explaining.

@@ -41,6 +41,9 @@ pub struct RegisteredWorker {
     /// are ignored.
     #[serde(default)]
     pub registration: Registration,
+    /// Whether routers must send no new requests to the worker. A changed definition keeps this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub drained: bool,
 }
 
 impl RegisteredWorker {
@@ -120,6 +123,8 @@ pub(super) struct Registry {
     workers: BTreeMap<WorkerId, RegisteredWorker>,
     /// Streams that have a source. A query looks up every stream of its answer.
     with_source: hashbrown::HashSet<StreamId>,
+    /// The drained workers, for the same reason.
+    drained: hashbrown::HashSet<WorkerId>,
     block_sizes: BlockSizes,
     /// Number of the last change on a node without a log.
     last: u64,
@@ -150,6 +155,7 @@ impl Registry {
         let before = self.remove(&worker.definition.spec.id);
         self.block_sizes.add(&worker.definition);
         self.with_source.extend(sourced_streams(&worker));
+        self.drained.extend(worker.drained.then(|| worker.definition.spec.id.clone()));
         self.workers.insert(worker.definition.spec.id.clone(), worker);
         before
     }
@@ -157,6 +163,7 @@ impl Registry {
     /// Returns the removed entry.
     pub(super) fn remove(&mut self, worker: &WorkerId) -> Option<RegisteredWorker> {
         let known = self.workers.remove(worker)?;
+        self.drained.remove(worker);
         self.block_sizes.remove(&known.definition);
         for stream in sourced_streams(&known) {
             self.with_source.remove(&stream);
@@ -166,6 +173,10 @@ impl Registry {
 
     pub(super) fn all(&self) -> impl Iterator<Item = &RegisteredWorker> {
         self.workers.values()
+    }
+
+    pub(super) fn is_drained(&self, worker: &WorkerId) -> bool {
+        self.drained.contains(worker)
     }
 
     /// Returns true if the worker has a source for this stream, so that kvindex subscribes to it.
@@ -194,6 +205,48 @@ impl Node {
         replace: bool,
     ) -> Result<Registered, RegisterError> {
         let _one_at_a_time = self.registration_lock.lock();
+        self.register_locked(definition, origin, replace)
+    }
+
+    /// Applies [`WorkerChange::Update`] on a single node.
+    pub(crate) fn update(
+        &self,
+        before: &WorkerDefinition,
+        after: &WorkerDefinition,
+    ) -> Result<(), RegisterError> {
+        let _one_at_a_time = self.registration_lock.lock();
+        if let Some(origin) = self.origin_if_defined_as(before) {
+            self.register_locked(after, origin, true)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the source of a worker's registration if the worker is registered with exactly this definition.
+    pub(super) fn origin_if_defined_as(&self, definition: &WorkerDefinition) -> Option<WorkerOrigin> {
+        let registry = self.registry.read();
+        registry
+            .get(&definition.spec.id)
+            .filter(|known| known.definition == *definition)
+            .map(|known| known.origin)
+    }
+
+    /// Applies [`WorkerChange::Drain`] on a single node.
+    pub(crate) fn drain(&self, worker: WorkerId, drained: bool) -> ChangeAnswer {
+        let _one_at_a_time = self.registration_lock.lock();
+        self.apply_unlogged(WorkerChange::Drain { worker, drained })
+    }
+
+    /// Resolves when a worker has been registered, changed or removed since the last call. Only for one caller.
+    pub(crate) async fn workers_changed(&self) {
+        self.registry_changed.notified().await;
+    }
+
+    fn register_locked(
+        &self,
+        definition: &WorkerDefinition,
+        origin: WorkerOrigin,
+        replace: bool,
+    ) -> Result<Registered, RegisterError> {
         let worker = &definition.spec.id;
         self.check_worker_limit(worker, 0)?;
         let before = self.registered_worker(worker);
@@ -276,6 +329,7 @@ impl Node {
     pub(super) fn remove_worker(&self, worker: &WorkerId) -> bool {
         self.apply(&[Command::Unregister { worker: worker.clone() }]);
         let known = self.registry.write().remove(worker);
+        self.registry_changed.notify_one();
         known.iter().for_each(|known| self.drop_unused_stats(known));
         known.is_some()
     }
@@ -284,6 +338,7 @@ impl Node {
     pub(super) fn store_worker(&self, worker: RegisteredWorker) {
         self.count_hits_of(&worker);
         let before = self.registry.write().insert(worker);
+        self.registry_changed.notify_one();
         before.iter().for_each(|before| self.drop_unused_stats(before));
     }
 

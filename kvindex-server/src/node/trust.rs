@@ -54,6 +54,8 @@ pub struct Trust {
     pub lag_ms: u64,
     /// Why the state is not live, or a warning although it is; otherwise empty.
     pub reason: &'static str,
+    /// Whether the stream's worker is drained.
+    pub drained: bool,
 }
 
 /// State of a stream in ingest.
@@ -81,6 +83,8 @@ pub struct StreamHealth {
     pub halted: bool,
     /// This node belongs to a cluster, but has no recent contact with a leader of the stream's shard.
     pub cut_off: bool,
+    /// The stream's worker is drained. This does not affect its events.
+    pub drained: bool,
 }
 
 impl StreamHealth {
@@ -96,6 +100,7 @@ impl StreamHealth {
         hash_check: HashCheck::Unchecked,
         halted: false,
         cut_off: false,
+        drained: false,
     };
 }
 
@@ -104,7 +109,14 @@ impl Trust {
     #[must_use]
     pub fn evaluate(stamp: &StreamStamp, health: StreamHealth) -> Self {
         let (state, reason) = state_and_reason(stamp, health);
-        Self { state, generation: stamp.generation, applied: stamp.applied, lag_ms: health.lag_ms, reason }
+        Self {
+            state,
+            generation: stamp.generation,
+            applied: stamp.applied,
+            lag_ms: health.lag_ms,
+            reason,
+            drained: health.drained,
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Worker definitions: as written in the configuration file or in a register call, and as checked and kept by the node.
 //! Both sources share one definition and one check.
 
+mod from_engine;
 mod hash_profile;
 mod kv_groups;
 mod sources;
@@ -15,6 +16,8 @@ use kvindex_core::{
 };
 
 use crate::net::{Host, HostPort};
+pub use from_engine::EngineField;
+pub(crate) use from_engine::events_flag;
 pub use hash_profile::RawHashProfile;
 pub use kv_groups::RawGroup;
 
@@ -52,6 +55,9 @@ pub struct RawWorker {
     /// See [`WorkerDefinition::base_names`]. Only discovery sets it.
     #[serde(skip)]
     pub base_names: Vec<String>,
+    /// See [`WorkerDefinition::by_tenant`]. Only the API sets it.
+    #[serde(skip)]
+    pub by_tenant: bool,
     pub tenant: String,
     pub engine: String,
     pub engine_version: Option<String>,
@@ -106,6 +112,12 @@ pub struct WorkerDefinition {
     /// its adapters in `/v1/models`, its other names count as adapters.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub base_names: Vec<String>,
+    /// The fields whose values come from the engine.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub from_engine: BTreeSet<EngineField>,
+    /// Whether a caller that is limited to some tenants has registered the worker.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub by_tenant: bool,
 }
 
 /// Event source of one data-parallel rank.
@@ -123,17 +135,16 @@ pub struct StreamSource {
 }
 
 impl RawWorker {
-    /// Checks every field. `gap_policy` applies to definitions without their own.
+    /// Checks every field. `gap_policy` applies to definitions without their own. The result may leave fields to its
+    /// engine, see [`WorkerDefinition::needs_engine`].
     ///
     /// # Errors
     /// Returns an error for the first field that is missing, malformed or contradicts another.
     pub fn check(self, gap_policy: GapPolicy) -> Result<WorkerDefinition, FieldError> {
-        let id = WorkerId::new(self.worker_id.as_str())
-            .map_err(|error| FieldError::new("worker_id", error.to_string()))?;
+        let (id, from_engine) = (self.id()?, self.engine_fields());
         let streams = self.sources()?;
-        let address = non_empty(self.address);
-        let secure = address.as_deref().and_then(|address| address.strip_prefix(HTTPS)).map(str::to_owned);
-        let https = secure.is_some();
+        let address = self.host_and_port().map(str::to_owned);
+        let https = self.address.is_some_and(|address| address.starts_with(HTTPS));
         let spec = WorkerSpec {
             id,
             model: self.model,
@@ -144,7 +155,7 @@ impl RawWorker {
                 parse_choice("engine", &self.engine, &EngineKind::ALL.map(|kind| (kind.name(), kind)))?
             },
             engine_version: non_empty(self.engine_version),
-            address: secure.or(address),
+            address,
             pod: self.pod,
             service: non_empty(self.service),
             role: non_empty(self.role),
@@ -160,18 +171,42 @@ impl RawWorker {
             hidden_identity: parse_choice("hidden_identity", &self.hidden_identity, &HIDDEN_IDENTITIES)?,
             offload_chunk: offload_chunk(self.offload_chunk)?,
         };
-        spec.validate().map_err(|error| FieldError::new(name_field(&error), error.to_string()))?;
-        if let Some(address) = &spec.address {
-            parse_address(address)?;
-        }
+        check_names(&spec, &from_engine)?;
         let policies =
             [("", gap_policy), ("purge", GapPolicy::Purge), ("keep_as_suspect", GapPolicy::KeepAsSuspect)];
         let gap_policy = parse_choice("gap_policy", &self.gap_policy, &policies)?;
         let hash_profile = self.hash_profile.and_then(RawHashProfile::non_empty);
-        if let Some(profile) = &hash_profile {
-            profile.resolve(&spec)?;
+        let (base_names, by_tenant) = (self.base_names, self.by_tenant);
+        let definition = WorkerDefinition {
+            spec,
+            streams,
+            gap_policy,
+            hash_profile,
+            https,
+            base_names,
+            from_engine,
+            by_tenant,
+        };
+        if !definition.needs_engine() {
+            definition.check_hash_profile()?;
         }
-        Ok(WorkerDefinition { spec, streams, gap_policy, hash_profile, https, base_names: self.base_names })
+        Ok(definition)
+    }
+
+    /// Returns the address without its scheme.
+    fn host_and_port(&self) -> Option<&str> {
+        let address = self.address.as_deref().filter(|address| !address.is_empty())?;
+        Some(address.strip_prefix(HTTPS).unwrap_or(address))
+    }
+
+    /// Returns the id. Its default is the address, after the prefix that the ids of a tenant's callers must have.
+    fn id(&self) -> Result<WorkerId, FieldError> {
+        let id = match self.host_and_port().filter(|_| self.worker_id.is_empty()) {
+            Some(address) if self.by_tenant => format!("{}/{address}", self.tenant),
+            Some(address) => address.to_owned(),
+            None => self.worker_id.clone(),
+        };
+        WorkerId::new(id).map_err(|error| FieldError::new("worker_id", error.to_string()))
     }
 
     fn sources(&self) -> Result<Vec<StreamSource>, FieldError> {
@@ -197,6 +232,17 @@ impl RawWorker {
     }
 }
 
+/// Checks the names and the address.
+fn check_names(spec: &WorkerSpec, from_engine: &BTreeSet<EngineField>) -> Result<(), FieldError> {
+    let mut spec = spec.clone();
+    if from_engine.contains(&EngineField::Model) {
+        spec.model = "not told yet".into();
+    }
+    spec.validate().map_err(|error| FieldError::new(name_field(&error), error.to_string()))?;
+    spec.address.as_deref().map(parse_address).transpose()?;
+    Ok(())
+}
+
 /// Parses a worker's address. Routers send prompts and credentials to it, so it must be nothing but a host and a port.
 fn parse_address(text: &str) -> Result<HostPort, FieldError> {
     let reason = match HostPort::parse(text) {
@@ -215,6 +261,11 @@ fn parse_address(text: &str) -> Result<HostPort, FieldError> {
 }
 
 impl WorkerDefinition {
+    fn check_hash_profile(&self) -> Result<(), FieldError> {
+        self.hash_profile.as_ref().map(|profile| profile.resolve(&self.spec)).transpose()?;
+        Ok(())
+    }
+
     /// Returns the host and port at which the worker serves requests, if it has an address.
     pub(crate) fn address(&self) -> Option<HostPort> {
         parse_address(self.spec.address.as_deref()?).ok()

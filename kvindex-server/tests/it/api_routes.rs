@@ -6,7 +6,7 @@ use tonic::Code;
 
 use crate::api_server::{Server, prompt, stored, tokens};
 
-const ROUTES: [(&str, &str); 21] = [
+const ROUTES: [(&str, &str); 22] = [
     ("post", "/v1/match"),
     ("post", "/v1/match_batch"),
     ("post", "/v1/explain"),
@@ -18,6 +18,7 @@ const ROUTES: [(&str, &str); 21] = [
     ("delete", "/v1/workers/{worker_id}"),
     ("post", "/v1/tokenize"),
     ("post", "/v1/clear"),
+    ("post", "/v1/drain"),
     ("post", "/v1/publish"),
     ("get", "/v1/watch"),
     ("get", "/v1/cluster"),

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod api_access;
+mod api_drain;
 mod api_engine;
 mod api_hash_check;
 mod api_hot;
@@ -16,6 +17,7 @@ mod api_server;
 mod api_snapshot;
 mod api_watch;
 mod architecture;
+mod asking_engines;
 mod certificates;
 mod cluster_bad_input;
 mod cluster_cap;

@@ -36,7 +36,7 @@ fn known(running: &RunningApp) -> Vec<String> {
 }
 
 /// Waits until this many worker changes are waiting to be retried.
-async fn until_waiting(server: &Server, change: &str, count: usize) {
+pub(crate) async fn until_waiting(server: &Server, change: &str, count: usize) {
     let line = format!("kvindex_workers_waiting{{change=\"{change}\"}} {count}");
     for _ in 0..polls(20) {
         let (_, metrics) = server.http("GET", "/metrics", "").await;

@@ -98,6 +98,16 @@ class AsyncClient(RouteReports):
         """Removes all blocks of a worker whose engine dropped its cache without an event. Returns their number."""
         return int((await self._admin(_calls.CLEAR, ingest_pb2.ClearRequest(worker_id=worker_id))).blocks)
 
+    async def drain(self, worker_id: str) -> bool:
+        """Tells routers to send no new requests to a worker. Returns False if it was drained already."""
+        request = ingest_pb2.DrainRequest(worker_id=worker_id)
+        return bool((await self._admin(_calls.DRAIN, request)).changed)
+
+    async def undrain(self, worker_id: str) -> bool:
+        """Lets routers use a drained worker again. Returns False if it was not drained."""
+        request = ingest_pb2.DrainRequest(worker_id=worker_id, undrain=True)
+        return bool((await self._admin(_calls.DRAIN, request)).changed)
+
     async def publish(self, batch: ingest_pb2.PublishRequest) -> ingest_pb2.PublishResponse:
         """Publishes one event batch of an engine that has no ZeroMQ publisher. Idempotent."""
         response: ingest_pb2.PublishResponse = await self._admin(_calls.PUBLISH, batch)

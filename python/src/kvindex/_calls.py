@@ -55,6 +55,13 @@ UNREGISTER = Call(
     # A retry of a call that took effect would return false.
     repeatable=False,
 )
+DRAIN = Call(
+    _INGEST + "Drain",
+    ingest_pb2.DrainRequest.SerializeToString,
+    ingest_pb2.DrainResponse.FromString,
+    # A retry of a call that took effect would return false.
+    repeatable=False,
+)
 CLEAR = Call(
     _INGEST + "Clear",
     ingest_pb2.ClearRequest.SerializeToString,

@@ -15,6 +15,12 @@ RESPONSES, MESSAGES = "/v1/responses", "/v1/messages"
 VLLM_GENERATE, SGLANG_GENERATE = "/inference/v1/generate", "/generate"
 MAX_RANKS = 2
 NOT_STREAMED = {"stream": False, "stream_options": None}
+VLLM_ENV = {
+    "PYTHONPATH": HERE / "vllm_plugin",
+    "VLLM_HOST_IP": "127.0.0.1",
+    "VLLM_NO_USAGE_STATS": 1,
+    "VLLM_WORKER_MULTIPROC_METHOD": "fork",  # saves importing everything again
+}
 
 
 class Engine:
@@ -58,13 +64,12 @@ class Engine:
         return [web.metric(self.address, series) for series in self.token_counters]
 
     def register(self, node, event_port=None, replay=True):
-        """Registers the engine as the README describes it. `event_port` is that of a relay."""
-        endpoint = f"tcp://127.0.0.1:{event_port or self.event_port}"
-        sockets = ["--endpoint", endpoint, "--data-parallel-size", self.ranks]
-        if replay:
-            sockets += ["--replay-endpoint", f"tcp://127.0.0.1:{self.replay_port}"]
-        engine = ["--engine", self.kind, "--engine-version", self.version(), "--address", self.address]
-        node.command("register", self.worker_id, "--model", MODEL, *engine, *sockets)
+        """Registers the engine by its address. `event_port` is that of a relay, which may come without `replay`."""
+        sockets = []
+        if event_port:
+            sockets += ["--endpoint", f"tcp://127.0.0.1:{event_port}"]
+            sockets += ["--replay-endpoint", f"tcp://127.0.0.1:{self.replay_port}"] if replay else []
+        node.command("register", self.worker_id, "--address", self.address, *sockets)
 
 
 class Vllm(Engine):
@@ -87,13 +92,7 @@ class Vllm(Engine):
             *("--enable-prompt-tokens-details", "--enable-scale-out"),
             *(ranks if self.ranks > 1 else []),
             *self.flags,
-            env={
-                "PYTHONPATH": HERE / "vllm_plugin",
-                "VLLM_HOST_IP": "127.0.0.1",
-                "VLLM_NO_USAGE_STATS": 1,
-                "VLLM_SERVER_DEV_MODE": 1,  # for /reset_prefix_cache, /sleep and /collective_rpc
-                "VLLM_WORKER_MULTIPROC_METHOD": "fork",  # saves importing everything again
-            },
+            env=VLLM_ENV | {"VLLM_SERVER_DEV_MODE": 1},  # for /reset_prefix_cache, /sleep and /collective_rpc
         )
 
     def version(self):

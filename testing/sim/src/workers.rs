@@ -48,6 +48,8 @@ fn without_streams(spec: WorkerSpec) -> WorkerDefinition {
         hash_profile: None,
         https: false,
         base_names: Vec::new(),
+        from_engine: std::collections::BTreeSet::new(),
+        by_tenant: false,
     }
 }
 

@@ -9,7 +9,8 @@ use super::fields::FieldWriter;
 use crate::config::PoolConfig;
 use crate::node::Trust;
 use crate::node::{
-    ExplainResult, FeedEvent, FindResult, GroupBest, HotPrefix, HotTenant, ListedWorker, TrustedMatch,
+    EngineProblem, EngineReport, ExplainResult, FeedEvent, FindResult, GroupBest, HotPrefix, HotTenant,
+    ListedWorker, TrustedMatch,
 };
 use crate::pool::{PoolAnswer, PoolState};
 use crate::workers::WorkerDefinition;
@@ -239,6 +240,7 @@ fn worker_match(found: &TrustedMatch, prompt_tokens: usize, pool: Option<&PoolAn
         uncached_tokens: prompt_tokens.saturating_sub(*matched_tokens) as u64,
         tiers: tiers.iter().map(tier).collect(),
         trust: Some(trust(&found.trust)),
+        drained: found.trust.drained,
         ambiguous: !doubts.is_empty(),
         doubts: doubts.iter().map(|doubt| doubt.name().to_owned()).collect(),
         with_pool_tokens: pool
@@ -282,7 +284,7 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
         });
     }
     worker.message(14, |fields| {
-        let Trust { state, generation, applied, lag_ms, reason } = &found.trust;
+        let Trust { state, generation, applied, lag_ms, reason, .. } = &found.trust;
         fields.text(6, state.name());
         fields.number(2, generation.0);
         fields.optional(3, applied.map(|seq| seq.0));
@@ -291,6 +293,7 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
     });
     worker.number(15, (!doubts.is_empty()).into()); // ambiguous
     doubts.iter().for_each(|doubt| worker.text(17, doubt.name()));
+    worker.number(20, found.trust.drained.into());
 }
 
 fn pod(pod: &kvindex_core::PodRef) -> v1::Pod {
@@ -379,9 +382,25 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         labels: spec.labels,
         streams: listed.streams.into_iter().map(stream).collect(),
         https,
-        drained: false,
-        served: None,
+        drained: listed.drained,
+        served: listed.report.as_deref().and_then(served),
+        problems: listed.report.iter().flat_map(|report| &report.problems).map(engine_problem).collect(),
     }
+}
+
+fn served(report: &EngineReport) -> Option<v1::Served> {
+    let models = report.models.clone()?;
+    Some(v1::Served {
+        names: models.names,
+        adapters: models.adapters,
+        block_size: report.block_size.unwrap_or(0),
+        cache_tokens: report.cache_tokens.unwrap_or(0),
+    })
+}
+
+fn engine_problem(problem: &EngineProblem) -> v1::EngineProblem {
+    let EngineProblem { message, remedy, alarm } = problem.clone();
+    v1::EngineProblem { message, remedy, alarm }
 }
 
 /// Converts a change of the index.
@@ -429,7 +448,14 @@ mod tests {
             doubts: [Doubt::SilentClear, Doubt::GuessedChunk].into_iter().take(blocks).collect(),
         };
         let (generation, applied) = (Generation(3), Some(BatchSeq(0)));
-        let trust = Trust { state: TrustState::Live, generation, applied, lag_ms: 5, reason: "odd" };
+        let trust = Trust {
+            state: TrustState::Live,
+            generation,
+            applied,
+            lag_ms: 5,
+            reason: "odd",
+            drained: blocks == 1,
+        };
         TrustedMatch { matched, trust }
     }
 

@@ -24,6 +24,7 @@ pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
         worker_id: request.worker_id,
         model: request.model,
         base_names: Vec::new(),
+        by_tenant: false,
         tenant: request.tenant,
         engine: request.engine,
         engine_version: request.engine_version,

@@ -1,6 +1,7 @@
 //! Validated queries. They borrow from the protocol message, so that token ids are hashed without copying.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_NAME_BYTES, MAX_SALT_BYTES};
 use kvindex_core::{EngineBlockHash, Filter, Prompt, PromptItem, Query, SequenceHash, Tokens};
@@ -9,6 +10,7 @@ use kvindex_proto::v1;
 use crate::access::{Caller, Right};
 use crate::api::error::{ApiError, ApiErrorKind};
 use crate::config::ApiLimits;
+use crate::node::Node;
 
 /// Maximum number of multimodal items in a prompt. Real prompts contain some hundred images at most.
 pub(crate) const MAX_ITEMS: usize = 4096;
@@ -23,6 +25,8 @@ pub(crate) struct ValidatedQuery<'a> {
     prompt: &'a v1::Prompt,
     /// Tenant whose workers are matched.
     pub(crate) tenant: &'a str,
+    /// The model, if the prompt has a second name of it.
+    first_name: Option<Arc<str>>,
     form: PromptForm<'a>,
     items: Vec<PromptItem<'a>>,
     candidates: Vec<&'a str>,
@@ -98,6 +102,7 @@ impl<'a> ValidatedQuery<'a> {
         Ok(Self {
             prompt,
             tenant,
+            first_name: None,
             form,
             items,
             candidates: candidates.iter().map(String::as_str).collect(),
@@ -111,6 +116,11 @@ impl<'a> ValidatedQuery<'a> {
         })
     }
 
+    /// Makes a query with a second name of a model match that model's workers.
+    pub(crate) fn with_first_name(self, node: &Node) -> Self {
+        Self { first_name: node.model_of_second_name(self.tenant, &self.prompt.model), ..self }
+    }
+
     /// Returns the query for the index.
     pub(crate) fn query(&self) -> Query<'_> {
         let prompt = match &self.form {
@@ -121,7 +131,7 @@ impl<'a> ValidatedQuery<'a> {
         };
         Query {
             tenant: self.tenant,
-            model: &self.prompt.model,
+            model: self.first_name.as_deref().unwrap_or(&self.prompt.model),
             lora: not_empty(self.prompt.lora_name.as_deref()),
             prompt,
             block_size: (self.prompt.block_size > 0).then_some(self.prompt.block_size),

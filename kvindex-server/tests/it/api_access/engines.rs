@@ -41,6 +41,8 @@ async fn tenant_tokens_can_register_only_allowed_engines() {
                 let refused = register(tenant, at(host)).await.unwrap_err();
                 assert!(refused.contains("is a loopback"), "{refused}");
             }
+            // Refused before the node asks that address, which would fail with another code.
+            register("any", json!({"model": "", "address": format!("{host}:1")})).await.unwrap_err();
             register("root", at(host)).await.unwrap();
         }
         for tenant in ["a", "any", "none"] {

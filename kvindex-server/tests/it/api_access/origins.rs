@@ -9,10 +9,11 @@ use tokio::net::TcpStream;
 
 use crate::api_server::Server;
 
-const CHANGES: [(&str, &str); 9] = [
+const CHANGES: [(&str, &str); 10] = [
     ("POST", "/v1/workers"),
     ("DELETE", "/v1/workers/w"),
     ("POST", "/v1/clear"),
+    ("POST", "/v1/drain"),
     ("POST", "/v1/publish"),
     ("POST", "/v1/cluster/remove_node"),
     ("POST", "/v1/cluster/set_voter"),

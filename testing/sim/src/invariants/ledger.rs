@@ -197,7 +197,12 @@ impl Ledger {
                 self.registered.remove(&worker);
                 vec![Command::Unregister { worker }]
             }
-            HostCommand::Worker(WorkerChange::Publish { .. } | WorkerChange::Clear { .. })
+            HostCommand::Worker(
+                WorkerChange::Publish { .. }
+                | WorkerChange::Clear { .. }
+                | WorkerChange::Update { .. }
+                | WorkerChange::Drain { .. },
+            )
             | HostCommand::Directory(_) => Vec::new(),
         }
     }

@@ -1,0 +1,142 @@
+//! The node's HTTP calls to engines: it completes definitions that have only an address, and keeps up to date what
+//! each engine serves.
+
+mod poller;
+mod problems;
+
+use arc_swap::ArcSwap;
+use axum::http::{HeaderMap, HeaderValue, header};
+use kvindex_engines::{DescribeError, EngineClient, describe};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::file_watcher::FileWatcher;
+use crate::tasks::Tasks;
+use crate::workers::{FieldError, WorkerDefinition};
+pub(crate) use poller::Poller;
+
+/// The file with the engines' API key cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("server.engine_key_file: cannot use {path}: {reason}")]
+pub struct EngineKeyError {
+    path: PathBuf,
+    reason: String,
+}
+
+/// The client and the API key for calls to engines.
+#[derive(Debug)]
+pub struct Engines {
+    client: EngineClient,
+    key_file: Option<PathBuf>,
+    /// The header with the key; empty without one.
+    credentials: ArcSwap<HeaderMap>,
+}
+
+impl Engines {
+    /// Reads the API key, if there is one.
+    ///
+    /// # Errors
+    /// Returns an error if the file cannot be read, or does not contain one line of text.
+    pub fn open(key_file: Option<&Path>) -> Result<Self, EngineKeyError> {
+        let credentials = key_file.map(read_key).transpose()?.unwrap_or_default();
+        Ok(Self {
+            client: EngineClient::default(),
+            key_file: key_file.map(Path::to_owned),
+            credentials: ArcSwap::from_pointee(credentials),
+        })
+    }
+
+    /// Reloads the API key whenever its file changes.
+    pub(crate) fn watch_key_file(self: &Arc<Self>, tasks: &mut Tasks) {
+        let Some(path) = self.key_file.clone() else { return };
+        let mut watcher =
+            FileWatcher::new(Ok(HeaderMap::clone(&self.credentials.load())), move || read_key(&path));
+        let engines = Arc::clone(self);
+        tasks.spawn("engine key watcher", async move {
+            loop {
+                match watcher.changed().await {
+                    Ok(credentials) => engines.credentials.store(Arc::new(credentials)),
+                    Err(error) => tracing::warn!(%error, "engine key not reloaded; keeping the previous one"),
+                }
+            }
+        });
+    }
+
+    /// Returns the headers for a call to a worker's engine. An address that a tenant has chosen gets no key.
+    pub(crate) fn headers_for(&self, worker: &WorkerDefinition) -> HeaderMap {
+        if worker.by_tenant { HeaderMap::new() } else { HeaderMap::clone(&self.credentials.load()) }
+    }
+
+    /// Fills the fields that a definition leaves to its engine. A definition that does not need the engine is returned
+    /// unchanged if the engine does not respond; the poller completes it later.
+    ///
+    /// # Errors
+    /// Returns an error with the remedy if the engine does not tell what the definition needs.
+    pub async fn complete(&self, worker: &WorkerDefinition) -> Result<WorkerDefinition, FieldError> {
+        let Some(address) = worker.engine_address().filter(|_| !worker.from_engine.is_empty()) else {
+            return Ok(worker.clone());
+        };
+        match describe(&self.client, &address, &self.headers_for(worker)).await {
+            Ok(told) => worker.completed(&told),
+            Err(_) if !worker.needs_engine() => Ok(worker.clone()),
+            Err(error) => {
+                let remedy = remedy(&error, worker);
+                let message = format!("{address}: {error}; {remedy}, or give --model and --endpoint");
+                Err(FieldError::new("address", message))
+            }
+        }
+    }
+}
+
+fn read_key(path: &Path) -> Result<HeaderMap, EngineKeyError> {
+    let unusable = |reason: String| EngineKeyError { path: path.into(), reason };
+    let text = std::fs::read_to_string(path).map_err(|error| unusable(error.to_string()))?;
+    let key = Some(text.trim()).filter(|key| !key.is_empty());
+    let value = key.and_then(|key| HeaderValue::try_from(format!("Bearer {key}")).ok());
+    let mut value = value.ok_or_else(|| unusable("it must contain the API key, in one line".into()))?;
+    value.set_sensitive(true);
+    Ok(HeaderMap::from_iter([(header::AUTHORIZATION, value)]))
+}
+
+/// Returns what to do about an engine that has not described itself.
+fn remedy(error: &DescribeError, worker: &WorkerDefinition) -> &'static str {
+    match error {
+        DescribeError::Unauthorized(_) if worker.by_tenant => {
+            "have an operator register the worker: the node sends no API key to an address that a tenant has chosen"
+        }
+        DescribeError::Unauthorized(_) => {
+            "start the node with --engine-key-file, a file that contains the engine's --api-key"
+        }
+        DescribeError::Call(_) | DescribeError::Timeout => {
+            "check that the engine is ready, that the node can reach it, and that the address starts with https:// if \
+             it serves HTTPS"
+        }
+        DescribeError::Status(..) | DescribeError::NoModels => "check that this is the engine's HTTP port",
+        DescribeError::TooManyNames => "load fewer adapters",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::workers::RawWorker;
+
+    #[test]
+    fn key_is_not_sent_to_an_address_that_a_tenant_has_chosen() {
+        let engines = Engines::open(None).unwrap();
+        let key = HeaderMap::from_iter([(header::AUTHORIZATION, HeaderValue::from_static("Bearer k"))]);
+        engines.credentials.store(Arc::new(key));
+        let id_and_headers = |by_tenant| {
+            let written = RawWorker {
+                address: Some("h:1".into()),
+                tenant: "t".into(),
+                by_tenant,
+                ..RawWorker::default()
+            };
+            let worker = written.check(kvindex_core::GapPolicy::Purge).unwrap();
+            (worker.spec.id.to_string(), engines.headers_for(&worker).len())
+        };
+        assert_eq!([false, true].map(id_and_headers), [("h:1".into(), 1), ("t/h:1".into(), 0)]);
+    }
+}

@@ -1,0 +1,215 @@
+//! Asks the engine of every worker with an address what it serves, and keeps the fields that came from an engine equal
+//! to its account.
+//!
+//! One task has a future for each worker. Names and adapters are asked often, with one request. All other facts change
+//! only with a restart, so they are asked after a sign of one, and otherwise rarely.
+
+use futures_util::StreamExt;
+use futures_util::future::{AbortHandle, abortable};
+use futures_util::stream::FuturesUnordered;
+use kvindex_core::WorkerId;
+use kvindex_core::replication::Role;
+use kvindex_engines::{DescribeError, EngineAddress, ServedModels, describe, list_models};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+
+use super::{Engines, problems, remedy};
+use crate::cluster::Cluster;
+use crate::node::{EngineProblem, EngineReport, Node, WorkerChange};
+use crate::workers::WorkerDefinition;
+
+/// Mean time between two requests for an engine's names. Below the time for which an idle connection is reused.
+const NAMES_INTERVAL: Duration = Duration::from_secs(3);
+/// Time between two full descriptions.
+const DESCRIBE_INTERVAL: Duration = Duration::from_secs(60);
+/// The same after a failure, and while a stream is not connected.
+const DESCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of engines that are asked at the same time. As many again may be asked whose last poll has failed, so that
+/// engines which hang do not delay the others.
+const MAX_CONCURRENT_POLLS: usize = 32;
+/// Time for which changes of workers are collected, because each comparison reads all workers.
+const CHANGE_DELAY: Duration = Duration::from_millis(50);
+
+/// Polls the engines of all workers.
+#[derive(Debug)]
+pub(crate) struct Poller {
+    engines: Arc<Engines>,
+    node: Arc<Node>,
+    cluster: Option<Arc<Cluster>>,
+    slots: Semaphore,
+    slots_after_failure: Semaphore,
+}
+
+/// A worker whose engine is polled, and the handle that ends this.
+type Polled = HashMap<WorkerId, (WorkerDefinition, AbortHandle)>;
+
+impl Poller {
+    pub(crate) fn new(engines: Arc<Engines>, node: Arc<Node>, cluster: Option<Arc<Cluster>>) -> Self {
+        let [slots, slots_after_failure] = [MAX_CONCURRENT_POLLS; 2].map(Semaphore::new);
+        Self { engines, node, cluster, slots, slots_after_failure }
+    }
+
+    /// Never returns.
+    pub(crate) async fn run(self) {
+        let (mut polled, mut polls) = (Polled::new(), FuturesUnordered::new());
+        loop {
+            self.stop_outdated(&mut polled);
+            self.node.for_each_worker(|worker| {
+                if let Some(address) =
+                    worker.engine_address().filter(|_| !polled.contains_key(&worker.spec.id))
+                {
+                    let (poll, handle) = abortable(self.poll_forever(worker.clone(), address));
+                    polled.insert(worker.spec.id.clone(), (worker.clone(), handle));
+                    polls.push(poll);
+                }
+            });
+            let changed = async {
+                self.node.workers_changed().await;
+                sleep(CHANGE_DELAY).await;
+            };
+            let polling = async {
+                while polls.next().await.is_some() {}
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                () = changed => {}
+                () = polling => {}
+            }
+        }
+    }
+
+    /// Ends the polls of workers that were removed or changed. A report is kept while it describes the same engine.
+    fn stop_outdated(&self, polled: &mut Polled) {
+        polled.retain(|id, (before, handle)| {
+            let now = self.node.registered_worker(id).map(|known| known.definition);
+            if now.as_ref() == Some(before) {
+                return true;
+            }
+            handle.abort();
+            let engine = |worker: &WorkerDefinition| (worker.engine_address(), worker.spec.tenant.clone());
+            if now.as_ref().map(engine) != Some(engine(before)) {
+                self.node.remove_engine_report(id);
+            }
+            false
+        });
+    }
+
+    async fn poll_forever(&self, worker: WorkerDefinition, address: EngineAddress) {
+        let report = self.node.engine_report(&worker.spec.id).as_deref().cloned().unwrap_or_default();
+        let mut poll =
+            WorkerPoll { poller: self, worker, address, report, described_at: None, is_unsettled: false };
+        let mut has_failed = false;
+        loop {
+            let slots = if has_failed { &self.slots_after_failure } else { &self.slots };
+            let slot = slots.acquire().await;
+            has_failed = !poll.run().await;
+            drop(slot);
+            // Varied, so that workers which were registered together are not asked together.
+            sleep(NAMES_INTERVAL.mul_f32(0.8 + 0.4 * fastrand::f32())).await;
+        }
+    }
+
+    /// Replaces a definition, unless it has been changed or removed meanwhile. In a cluster, only the leader of the
+    /// worker's shard does so.
+    async fn update(&self, before: &WorkerDefinition, after: WorkerDefinition) -> Result<(), String> {
+        let (before, after) = (Box::new(before.clone()), Box::new(after));
+        let Some(cluster) = &self.cluster else {
+            let node = Arc::clone(&self.node);
+            let updated = tokio::task::spawn_blocking(move || node.update(&before, &after)).await;
+            return updated.map_err(|error| error.to_string())?.map_err(|error| error.to_string());
+        };
+        let shard =
+            cluster.replica().and_then(|replica| replica.shard_status(replica.shard_of(&before.spec.id)));
+        if shard.is_some_and(|shard| shard.role == Role::Leader) {
+            cluster
+                .change(WorkerChange::Update { before, after })
+                .await
+                .map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+}
+
+/// The state of one worker's polls.
+struct WorkerPoll<'a> {
+    poller: &'a Poller,
+    worker: WorkerDefinition,
+    address: EngineAddress,
+    report: EngineReport,
+    /// Time of the last attempt at a full description; `None` if the engine may have restarted since.
+    described_at: Option<Instant>,
+    /// Whether that attempt has failed, or has found that the definition must change.
+    is_unsettled: bool,
+}
+
+impl WorkerPoll<'_> {
+    /// Asks for the names, and for a full description if one is due. Returns false if the engine lists no names.
+    async fn run(&mut self) -> bool {
+        let Poller { engines, .. } = self.poller;
+        let models =
+            match list_models(&engines.client, &self.address, &engines.headers_for(&self.worker)).await {
+                Ok(models) => models.served(&self.worker.base_names),
+                Err(error) => {
+                    // The last names are kept: they are the best guess for an engine that is busy or restarts.
+                    self.described_at = None;
+                    self.report.problems = vec![self.failure(&error)];
+                    self.publish();
+                    return false;
+                }
+            };
+        let is_due = self.needs_description(&models);
+        self.report.models = Some(models);
+        self.publish();
+        if is_due {
+            self.describe().await;
+            self.publish();
+        }
+        true
+    }
+
+    fn needs_description(&self, models: &ServedModels) -> bool {
+        let is_settled = !self.is_unsettled && self.poller.node.is_connected(&self.worker);
+        let interval = if is_settled { DESCRIBE_INTERVAL } else { DESCRIBE_RETRY_INTERVAL };
+        self.described_at.is_none_or(|at| at.elapsed() >= interval)
+            || self.report.models.as_ref().is_none_or(|before| before.names != models.names)
+    }
+
+    async fn describe(&mut self) {
+        let (Poller { engines, node, .. }, worker) = (self.poller, &self.worker);
+        self.described_at = Some(Instant::now());
+        self.is_unsettled = true;
+        let told = match describe(&engines.client, &self.address, &engines.headers_for(worker)).await {
+            Ok(told) => told,
+            Err(error) => {
+                self.report.problems = vec![self.failure(&error)];
+                return;
+            }
+        };
+        (self.report.block_size, self.report.cache_tokens) = (told.block_size, told.cache_tokens);
+        self.report.problems = problems::find(worker, &told, node.is_connected(worker));
+        let updated = match worker.completed(&told) {
+            Ok(completed) if completed == *worker => {
+                self.is_unsettled = false;
+                return;
+            }
+            Ok(completed) => self.poller.update(worker, completed).await,
+            Err(error) => Err(error.to_string()),
+        };
+        if let Err(reason) = updated {
+            let message = "the engine's settings have changed, and the worker still has the previous ones";
+            self.report.problems.push(EngineProblem::error(message, reason));
+        }
+    }
+
+    fn failure(&self, error: &DescribeError) -> EngineProblem {
+        let message = format!("the node cannot ask the engine what it serves: {error}");
+        EngineProblem::warning(message, remedy(error, &self.worker))
+    }
+
+    fn publish(&self) {
+        self.poller.node.store_engine_report(&self.worker.spec, &self.report);
+    }
+}

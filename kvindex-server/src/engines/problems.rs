@@ -1,0 +1,130 @@
+//! Compares a worker's definition with its engine's own account, and finds the engine flags that are missing.
+
+use kvindex_core::{EngineKind, parse_version};
+use kvindex_engines::{EngineDescription, EventSource};
+
+use crate::node::EngineProblem;
+use crate::workers::{EngineField, WorkerDefinition, events_flag};
+
+const REGISTER_AGAIN: &str =
+    "correct the worker's definition; `kvindex register HOST:PORT` takes it from the engine";
+
+/// Returns all problems of a worker. `is_connected` tells whether the node receives all its streams.
+pub(super) fn find(
+    worker: &WorkerDefinition,
+    told: &EngineDescription,
+    is_connected: bool,
+) -> Vec<EngineProblem> {
+    // Decode workers often have neither a prefix cache nor events, because they get no prompts to compute.
+    let is_decode = told.role.or(worker.spec.role.as_deref()) == Some("decode");
+    let mut problems = missing_flags(told, is_decode);
+    problems.extend(differences(worker, told));
+    match told.events.as_deref() {
+        // The events are pushed, or the engine tells nothing about them.
+        _ if worker.streams.is_empty() => {}
+        None => {}
+        Some([]) if is_decode => {}
+        Some([]) => {
+            let remedy = format!("start the engine with {}", events_flag(told.kind.unwrap_or_default()));
+            problems.push(EngineProblem::error("the engine publishes no KV events", remedy));
+        }
+        Some(sources) => {
+            problems.extend(replay_problem(worker, sources));
+            problems.extend(stream_problem(worker, sources, is_connected));
+        }
+    }
+    problems
+}
+
+fn missing_flags(told: &EngineDescription, is_decode: bool) -> Vec<EngineProblem> {
+    let is_sglang = told.kind == Some(EngineKind::Sglang);
+    let mut problems = Vec::new();
+    if told.caches_prefixes == Some(false) && !is_decode {
+        let flag = if is_sglang { "without --disable-radix-cache" } else { "with --enable-prefix-caching" };
+        problems.push(EngineProblem::error("prefix caching is off", format!("start the engine {flag}")));
+    }
+    let warnings = [
+        (
+            told.has_metrics,
+            "the engine reports no load, so picker and router see only their own requests",
+            if is_sglang { "with --enable-metrics" } else { "without --disable-log-stats" },
+        ),
+        (
+            told.reports_cached_tokens,
+            "responses have no cached_tokens, so `hits` cannot compare matches with the engine's count",
+            "with --enable-cache-report",
+        ),
+        (
+            told.renders_messages,
+            "the engine does not render Messages and Responses requests, so their matches are estimates",
+            "with --enable-scale-out",
+        ),
+    ];
+    for (_, message, flag) in warnings.into_iter().filter(|(is_on, ..)| *is_on == Some(false)) {
+        problems.push(EngineProblem::warning(message, format!("start the engine {flag}")));
+    }
+    problems
+}
+
+fn differences(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<EngineProblem> {
+    let spec = &worker.spec;
+    let mut problems = Vec::new();
+    if let Some(kind) = told.kind.filter(|kind| *kind != spec.engine) {
+        let message =
+            format!("the worker is defined as {}, but the engine is {}", spec.engine.name(), kind.name());
+        problems.push(EngineProblem::error(message, REGISTER_AGAIN));
+    }
+    if let Some((defined, version)) = spec.engine_version.as_deref().zip(told.version.as_deref())
+        && parse_version(defined) != parse_version(version)
+    {
+        let message = format!("the worker is defined with version {defined}, but the engine has {version}");
+        problems.push(EngineProblem::warning(message, REGISTER_AGAIN));
+    }
+    if let Some(role) = told.role.filter(|role| spec.role.as_deref() != Some(role)) {
+        let message = format!("the engine has the role {role}, but the worker does not");
+        problems.push(EngineProblem::warning(message, REGISTER_AGAIN));
+    }
+    if !told.models.served(&[]).names.contains(&spec.model) {
+        let name = told.models.first_name().unwrap_or_default();
+        let message = format!("the worker's model is {:?}, but the engine serves {name:?}", spec.model);
+        problems.push(EngineProblem::warning(message, REGISTER_AGAIN));
+    }
+    problems
+}
+
+fn replay_problem(worker: &WorkerDefinition, sources: &[EventSource]) -> Option<EngineProblem> {
+    let remedy = if worker.streams.iter().all(|stream| stream.replay_endpoint.is_some()) {
+        return None;
+    } else if sources.iter().all(|source| source.replay.is_some())
+        && !worker.from_engine.contains(&EngineField::Streams)
+    {
+        REGISTER_AGAIN
+    } else {
+        r#"add "replay_endpoint": "tcp://*:6590" to the engine's --kv-events-config"#
+    };
+    Some(EngineProblem::warning(
+        "the worker has no replay endpoint, so lost events cannot be recovered",
+        remedy,
+    ))
+}
+
+fn stream_problem(
+    worker: &WorkerDefinition,
+    sources: &[EventSource],
+    is_connected: bool,
+) -> Option<EngineProblem> {
+    let stream_of =
+        |source: &EventSource| worker.streams.iter().find(|stream| stream.dp_rank.0 == source.rank);
+    // In Kubernetes, the other ranks belong to the workers of other pods.
+    if worker.spec.pod.is_none() && sources.len() > worker.streams.len() {
+        let message =
+            format!("the engine has {} ranks, but the worker has {}", sources.len(), worker.streams.len());
+        return Some(EngineProblem::warning(message, REGISTER_AGAIN));
+    }
+    // A connected stream may use another port: that of a relay, or one that a container maps.
+    sources.iter().filter(|_| !is_connected).find_map(|source| {
+        let (port, endpoint) = (source.publisher.as_ref()?.port, &stream_of(source)?.endpoint);
+        let message = format!("rank {} publishes on port {port}, but the worker has {endpoint}", source.rank);
+        (!endpoint.ends_with(&format!(":{port}"))).then(|| EngineProblem::error(message, REGISTER_AGAIN))
+    })
+}

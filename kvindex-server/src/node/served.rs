@@ -1,0 +1,127 @@
+//! What the engines have told this node, and the second names of models that follow from it. Each node asks the engines
+//! itself, so none of this is replicated or saved.
+
+use kvindex_core::{WorkerId, WorkerSpec};
+use kvindex_engines::ServedModels;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use super::Node;
+
+/// The last account of one worker's engine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EngineReport {
+    /// `None` until the engine has listed its names.
+    pub models: Option<ServedModels>,
+    /// Tokens per block.
+    pub block_size: Option<u32>,
+    /// Capacity of one rank's device cache in tokens.
+    pub cache_tokens: Option<u64>,
+    /// Missing engine flags, differences to the definition, or why the engine cannot be asked.
+    pub problems: Vec<EngineProblem>,
+}
+
+/// Something to correct about an engine or its worker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EngineProblem {
+    /// What was found.
+    pub message: String,
+    /// What to do about it.
+    pub remedy: String,
+    /// True if the worker's matches are missing or wrong because of it.
+    pub alarm: bool,
+}
+
+impl EngineProblem {
+    pub(crate) fn error(message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { alarm: true, ..Self::warning(message, remedy) }
+    }
+
+    pub(crate) fn warning(message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { message: message.into(), remedy: remedy.into(), alarm: false }
+    }
+}
+
+#[derive(Debug)]
+struct StoredReport {
+    tenant: String,
+    model: Arc<str>,
+    report: Arc<EngineReport>,
+}
+
+impl StoredReport {
+    fn second_names(&self) -> impl Iterator<Item = &String> {
+        self.report.models.iter().flat_map(|models| &models.names).filter(|name| ***name != *self.model)
+    }
+}
+
+/// For each second name, the models of the workers that serve it, with the number of these workers.
+type SecondNames = HashMap<String, BTreeMap<Arc<str>, usize>>;
+
+#[derive(Debug, Default)]
+pub(super) struct EngineReports {
+    workers: HashMap<WorkerId, StoredReport>,
+    /// By tenant.
+    second_names: HashMap<String, SecondNames>,
+}
+
+impl EngineReports {
+    fn insert(&mut self, worker: WorkerId, stored: StoredReport) {
+        self.remove(&worker);
+        for name in stored.second_names() {
+            let names = self.second_names.entry(stored.tenant.clone()).or_default();
+            *names.entry(name.clone()).or_default().entry(Arc::clone(&stored.model)).or_default() += 1;
+        }
+        self.workers.insert(worker, stored);
+    }
+
+    fn remove(&mut self, worker: &WorkerId) {
+        let Some(stored) = self.workers.remove(worker) else { return };
+        let Some(names) = self.second_names.get_mut(&stored.tenant) else { return };
+        for name in stored.second_names() {
+            let Some(models) = names.get_mut(name) else { continue };
+            models.entry(Arc::clone(&stored.model)).and_modify(|workers| *workers -= 1);
+            models.retain(|_, workers| *workers > 0);
+            if models.is_empty() {
+                names.remove(name);
+            }
+        }
+        if names.is_empty() {
+            self.second_names.remove(&stored.tenant);
+        }
+    }
+}
+
+impl Node {
+    /// Returns what a worker's engine has told this node; `None` before the first attempt to ask it has ended.
+    #[must_use]
+    pub fn engine_report(&self, worker: &WorkerId) -> Option<Arc<EngineReport>> {
+        self.reports.read().workers.get(worker).map(|stored| Arc::clone(&stored.report))
+    }
+
+    /// Stores a report. Queries wait only if it has changed.
+    pub(crate) fn store_engine_report(&self, worker: &WorkerSpec, report: &EngineReport) {
+        let is_same = |stored: &StoredReport| *stored.report == *report && *stored.model == worker.model;
+        if self.reports.read().workers.get(&worker.id).is_some_and(is_same) {
+            return;
+        }
+        let (tenant, model) = (worker.tenant.clone(), worker.model.as_str().into());
+        let stored = StoredReport { tenant, model, report: Arc::new(report.clone()) };
+        self.reports.write().insert(worker.id.clone(), stored);
+    }
+
+    pub(crate) fn remove_engine_report(&self, worker: &WorkerId) {
+        self.reports.write().remove(worker);
+    }
+
+    /// Returns the model whose engines also serve `name`. Returns `None` if `name` is a worker's model itself, or a
+    /// second name of several models.
+    pub(crate) fn model_of_second_name(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
+        let model = {
+            let reports = self.reports.read();
+            let models = reports.second_names.get(tenant)?.get(name).filter(|models| models.len() == 1)?;
+            Arc::clone(models.keys().next()?)
+        };
+        self.block_sizes(tenant, name).is_empty().then_some(model)
+    }
+}
