@@ -78,7 +78,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Discover(args) => discover::run(&args, output),
         Command::Watch(args) => watch::run(args, output),
         Command::Picker(args) => picker::run(args, output),
-        Command::Router(args) => router::run(args),
+        Command::Router(args) => router::run(args, output),
         Command::Replay(args) => replay::run(args, output),
         Command::Dump(args) => dump::run(args, output),
         Command::Token(args) => token::run(args, output),

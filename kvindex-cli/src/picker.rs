@@ -4,15 +4,14 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use kvindex_client::Client;
 use kvindex_gateway::picker::{self, PickerOptions, TlsIdentity};
-use kvindex_gateway::{TOKENIZE_TIMEOUT, try_out};
+use kvindex_gateway::try_out;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
-use tracing_subscriber::EnvFilter;
 
 use crate::args::{Output, ServerArgs};
-use crate::router::{GatewayArgs, ShutdownSignals, use_all_nodes};
+use crate::router::{GatewayArgs, ShutdownSignals};
 use crate::{connect, failure, output};
 
 #[derive(Debug, Args)]
@@ -53,13 +52,6 @@ struct PickerServeArgs {
     /// Serve gateways without TLS
     #[arg(long, conflicts_with = "tls_cert")]
     plaintext: bool,
-    /// Time for which a request waits for its token IDs, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = TOKENIZE_TIMEOUT.as_millis() as u64,
-        value_parser = clap::value_parser!(u64).range(1..=60_000))]
-    tokenize_timeout: u64,
-    /// Time for which a request waits for the index, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=60_000))]
-    match_timeout: u64,
     /// Further addresses in each pick; only for gateways that accept a list, such as Istio
     #[arg(long, value_name = "N", default_value_t = 0)]
     fallbacks: usize,
@@ -72,9 +64,6 @@ struct PickerServeArgs {
     /// Minimum time to keep serving after SIGTERM, so that gateways notice; a second signal stops immediately
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
     drain_delay: u64,
-    /// Log level; info logs every pick. `--output json` selects JSON logs
-    #[arg(long, value_name = "FILTER", default_value = "info")]
-    log_filter: String,
     #[command(flatten)]
     gateway: GatewayArgs,
     #[command(flatten)]
@@ -91,17 +80,9 @@ pub(crate) fn run(args: PickerArgs, format: Output) -> anyhow::Result<ExitCode> 
 }
 
 async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
-    let filter = EnvFilter::try_new(&args.log_filter)
-        .map_err(|error| failure::usage(format!("--log-filter: {error}")))?;
-    let logs =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false);
-    match format {
-        Output::Json => logs.json().init(),
-        Output::Table => logs.init(),
-    }
+    args.gateway.start_logging(format)?;
     let (mut stop, mut abort) = (ShutdownSignals::listen()?, ShutdownSignals::listen()?);
-    let mut config = use_all_nodes(connect::config(&args.server)?)
-        .routing_timeout(Duration::from_millis(args.match_timeout));
+    let mut config = args.gateway.configure(connect::config(&args.server)?);
     if let Some(path) = &args.server.token_file {
         // Reloaded when it changes.
         config = config.token_file(path);
@@ -121,13 +102,11 @@ async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
     let options = PickerOptions {
         pool: args.inference_pool,
         tls,
-        tokenize_timeout: Duration::from_millis(args.tokenize_timeout),
         fallbacks: args.fallbacks,
         sheddable: args.sheddable,
         test_headers: args.test_headers,
         drain_delay: Duration::from_secs(args.drain_delay),
-        explain_headers: args.gateway.explain_headers,
-        max_held_bytes: args.gateway.max_held_bytes(),
+        gateway: args.gateway.options(),
     };
     let second_signal = async {
         abort.next().await;

@@ -3,14 +3,21 @@
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use kvindex_client::{Client, ClientConfig, v1};
+use kvindex_engines::EngineAddress;
 use kvindex_gateway::engine::{Engine, EngineOptions, EventEndpoints};
-use kvindex_gateway::{IDLE_TIMEOUT, MAX_HELD_BYTES, Router, RouterOptions, try_out};
+use kvindex_gateway::{
+    GatewayOptions, IDLE_TIMEOUT, MAX_HELD_BYTES, Router, RouterOptions, TOKENIZE_TIMEOUT, try_out,
+};
 use kvindex_server::net::HostPort;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tracing_subscriber::EnvFilter;
+
+use crate::args::Output;
+use crate::failure;
 
 /// Maximum lag of an index node. The gateway uses a node with more lag only if no other node is current. Readiness does
 /// not show the lag: a node stays ready while it is cut off from its cluster.
@@ -19,25 +26,58 @@ const MAX_ANSWER_AGE: Duration = Duration::from_secs(2);
 /// Flags that picker and router share.
 #[derive(Debug, Args)]
 pub(crate) struct GatewayArgs {
+    /// Time for which a short prompt waits for its token IDs, in milliseconds; 10 more for each 1,000 tokens
+    #[arg(long, value_name = "MS", default_value_t = TOKENIZE_TIMEOUT.as_millis() as u64,
+        value_parser = clap::value_parser!(u64).range(1..=60_000))]
+    tokenize_timeout: u64,
+    /// Time for which a request waits for the index, in milliseconds
+    #[arg(long, value_name = "MS", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=60_000))]
+    match_timeout: u64,
+    /// Service that renders requests in place of the engines, such as `vllm launch render`
+    #[arg(long, value_name = "HOST:PORT", value_parser = EngineAddress::parse)]
+    render_service: Option<EngineAddress>,
     /// Allow response headers that explain a pick. They show clients the engines and which prefixes are cached
     #[arg(long)]
-    pub(crate) explain_headers: bool,
+    explain_headers: bool,
     /// Memory for connections, requests and unread responses, in MiB; when it is full, the request that has held the
     /// most for the longest time is ended
     #[arg(long, value_name = "MIB", default_value_t = (MAX_HELD_BYTES >> 20) as u32,
         value_parser = clap::value_parser!(u32).range(1..))]
     max_held: u32,
+    /// Log level; info logs every request. `--output json` selects JSON logs
+    #[arg(long, value_name = "FILTER", default_value = "info")]
+    log_filter: String,
 }
 
 impl GatewayArgs {
-    pub(crate) fn max_held_bytes(&self) -> usize {
-        (self.max_held as usize) << 20
+    pub(crate) fn options(&self) -> GatewayOptions {
+        GatewayOptions {
+            tokenize_timeout: Duration::from_millis(self.tokenize_timeout),
+            render_service: self.render_service.clone(),
+            explain_headers: self.explain_headers,
+            max_held_bytes: (self.max_held as usize) << 20,
+        }
     }
-}
 
-/// Makes a gateway's client use every address of its names, and avoid nodes that are behind.
-pub(crate) fn use_all_nodes(config: ClientConfig) -> ClientConfig {
-    config.every_address().max_age(MAX_ANSWER_AGE)
+    /// Sets a client's deadline, and makes it use every address of its names and avoid nodes that are behind.
+    pub(crate) fn configure(&self, config: ClientConfig) -> ClientConfig {
+        config
+            .every_address()
+            .max_age(MAX_ANSWER_AGE)
+            .routing_timeout(Duration::from_millis(self.match_timeout))
+    }
+
+    pub(crate) fn start_logging(&self, format: Output) -> anyhow::Result<()> {
+        let filter = EnvFilter::try_new(&self.log_filter)
+            .map_err(|error| failure::usage(format!("--log-filter: {error}")))?;
+        let logs =
+            tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false);
+        match format {
+            Output::Json => logs.json().init(),
+            Output::Table => logs.init(),
+        }
+        Ok(())
+    }
 }
 
 #[derive(Debug, Args)]
@@ -48,8 +88,8 @@ pub(crate) struct RouterArgs {
 
 #[derive(Debug, Subcommand)]
 enum RouterCommand {
-    /// Run the router: OpenAI's completions API in front of the engines registered in an index
-    Serve(RouterServeArgs),
+    /// Run the router: the APIs of OpenAI and Anthropic in front of the engines registered in an index
+    Serve(Box<RouterServeArgs>),
     /// Run a simulated engine and register it in an index
     Engine(SimulatedEngineArgs),
     /// Start an index, simulated engines and a router, and send requests to show how they are routed
@@ -61,6 +101,9 @@ struct RouterServeArgs {
     /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:8080")]
     listen: String,
+    /// Address for metrics and the status page [default: none]
+    #[arg(long, value_name = "ADDR")]
+    admin_listen: Option<std::net::SocketAddr>,
     /// URL of the index, or of several of its nodes with commas
     #[arg(
         long,
@@ -74,7 +117,7 @@ struct RouterServeArgs {
     /// both engines itself
     #[arg(long, value_name = "HOST:PORT", value_parser = HostPort::parse)]
     proxy: Option<HostPort>,
-    /// Maximum time until an engine's response starts; after it, one other engine is tried
+    /// Maximum time until the first byte of an engine's answer; after it, one other engine is tried
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..=IDLE_TIMEOUT.as_secs()))]
     answer_timeout: u64,
     /// Maximum time to finish open responses after SIGTERM or Ctrl-C; a second signal stops the router immediately
@@ -127,10 +170,10 @@ fn parse_event_endpoints(text: &str) -> Result<EventEndpoints, serde_json::Error
     serde_json::from_str(text)
 }
 
-pub(crate) fn run(args: RouterArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(args: RouterArgs, format: Output) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
     match args.command {
-        RouterCommand::Serve(args) => runtime.block_on(serve(args))?,
+        RouterCommand::Serve(args) => runtime.block_on(serve(*args, format))?,
         RouterCommand::Engine(args) => runtime.block_on(engine(args))?,
         RouterCommand::Try => {
             crate::output::line(&(runtime.block_on(try_out::aggregate())? + "\n"))?;
@@ -160,23 +203,25 @@ impl ShutdownSignals {
     }
 }
 
-async fn serve(args: RouterServeArgs) -> anyhow::Result<()> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
+async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
+    args.gateway.start_logging(format)?;
     let mut signals = ShutdownSignals::listen()?;
-    let client = Client::connect(use_all_nodes(crate::connect::nodes(&args.index))).context("--index")?;
+    let client =
+        Client::connect(args.gateway.configure(crate::connect::nodes(&args.index))).context("--index")?;
     let listener =
         TcpListener::bind(&args.listen).await.with_context(|| format!("--listen {}", args.listen))?;
+    let bind =
+        |address| kvindex_server::net::listen(address).with_context(|| format!("--admin-listen {address}"));
+    let admin = args.admin_listen.map(bind).transpose()?;
     println!("serving http://{} with index {}; Ctrl-C to stop", listener.local_addr()?, args.index);
     let options = RouterOptions {
         proxy: args.proxy,
         answer_timeout: Duration::from_secs(args.answer_timeout),
-        explain_headers: args.gateway.explain_headers,
-        max_held_bytes: args.gateway.max_held_bytes(),
-        ..RouterOptions::default()
+        gateway: args.gateway.options(),
     };
     let (end, ended) = tokio::sync::oneshot::channel::<()>();
     let ended = async { ended.await.unwrap_or_default() };
-    let mut serving = pin!(Router::new(client, options).serve(listener, ended));
+    let mut serving = pin!(Router::new(client, options).serve(listener, admin, ended));
     tokio::select! {
         served = &mut serving => return served,
         () = signals.next() => drop(end),
@@ -211,7 +256,7 @@ async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
         replace: true,
         ..try_out::registration(&id, &options, &engine)
     };
-    client.register(worker).await.map_err(|error| crate::failure::from_call(&args.index, error))?;
+    client.register(worker).await.map_err(|error| failure::from_call(&args.index, error))?;
     let events: Vec<String> = engine.streams().into_iter().map(|stream| stream.endpoint).collect();
     println!("{id} on http://{}, events at {}; Ctrl-C to stop", engine.address(), events.join(", "));
     signals.next().await;

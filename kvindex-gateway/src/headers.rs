@@ -10,10 +10,8 @@ pub(crate) const LLMD_PREFILL: &str = "x-prefiller-host-port";
 pub(crate) const PREFILL: &str = "x-openfuyao-prefill-pod-address-port";
 pub(crate) const DECODE: &str = "x-openfuyao-decode-pod-address-port";
 
-/// Responses: the worker that computes the prompt, its matched tokens, and why the index was not used.
-pub(crate) const WORKER: &str = "x-kvindex-worker";
-pub(crate) const MATCHED: &str = "x-kvindex-matched-tokens";
-pub(crate) const UNKNOWN: &str = "x-kvindex-unknown";
+/// Header names with their values.
+pub(crate) type HeaderList = Vec<(&'static str, String)>;
 
 /// Returns true for headers with which a client could choose an engine, or a host that an engine connects to.
 pub(crate) fn is_reserved(name: &str) -> bool {

@@ -3,43 +3,38 @@
 //! - [`picker`]: an endpoint picker for Kubernetes gateways.
 //! - [`Router`]: an example of a proxy, without rate limits and authentication.
 //!
-//! Both use `route.rs`, and these principles:
-//! - **They fail open.** Without token ids or an answer of the index, a request goes to its conversation's last engine or
-//!   to the least loaded one. If the list of workers cannot be refreshed, the last one is used.
+//! Both are thin fronts on `pipeline/`, and follow these principles:
+//! - **They fail open.** Without token ids or an answer of the index, a request goes to its conversation's engine, on
+//!   which all replicas agree. If the list of workers cannot be refreshed, the last one is used.
+//! - **Nothing is silent.** Each request counts as matched, estimated or not understood, with a reason.
 //! - **Cache and load have one unit.** An engine's cost is the number of prompt tokens to compute before this request's
 //!   first token: those already queued, and the uncached part of this prompt ([`choose`]).
 //! - **Trust is used.** A match on a suspect stream counts half.
-//! - **Callers are separate.** None can get the others refused (`budget.rs`), or see their prompts (`caller.rs`).
+//! - **Callers are separate.** None can get the others refused (`budget.rs`), or see their prompts (`pipeline/caller.rs`).
 //!
 //! Both need a multi-threaded tokio runtime.
 //!
 //! [`engine`] is a simulated engine for tests and demos: no model, but a real block cache and real KV events.
 
-mod address;
 mod block_buffer;
 mod budget;
-mod caller;
 pub mod choose;
 pub mod engine;
 mod fleet;
-mod forward;
 mod headers;
-mod large_work;
 pub mod picker;
-mod request;
-mod route;
+mod pipeline;
+mod refusal;
 mod router;
 mod server;
+mod status;
 mod supervisor;
 pub mod testbed;
 #[cfg(test)]
 mod tests;
-mod tokens;
 pub mod try_out;
-mod usage;
-mod workers;
 
 pub use budget::{IDLE_TIMEOUT, MAX_HELD_BYTES};
 pub use fleet::{Backend, Fleet};
+pub use pipeline::{GatewayOptions, TOKENIZE_TIMEOUT};
 pub use router::{Router, RouterOptions};
-pub use tokens::TOKENIZE_TIMEOUT;

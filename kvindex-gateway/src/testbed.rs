@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use tokio_stream::StreamExt;
 
 use crate::engine::{Engine, EngineOptions};
-use crate::{Router, RouterOptions};
+use crate::{GatewayOptions, Router, RouterOptions};
 
 /// Time limit for each step on a busy machine.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -94,6 +94,12 @@ pub fn registration(id: &str, options: &EngineOptions, engine: &Engine) -> v1::R
     }
 }
 
+/// Returns options with which a busy machine does not change the routing, and responses explain it.
+#[must_use]
+pub fn gateway_options() -> GatewayOptions {
+    GatewayOptions { tokenize_timeout: STEP_TIMEOUT, explain_headers: true, ..GatewayOptions::default() }
+}
+
 impl Testbed {
     /// Starts everything, and waits until the index is connected to every engine and the router knows them.
     ///
@@ -103,11 +109,7 @@ impl Testbed {
         Self::with_router(
             specs,
             options,
-            RouterOptions {
-                tokenize_timeout: STEP_TIMEOUT,
-                explain_headers: true,
-                ..RouterOptions::default()
-            },
+            RouterOptions { gateway: gateway_options(), ..RouterOptions::default() },
         )
         .await
     }
@@ -142,7 +144,7 @@ impl Testbed {
         let router = Router::new(router_client.clone(), router_options);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}", listener.local_addr()?);
-        tokio::spawn(Arc::clone(&router).serve(listener, std::future::pending()));
+        tokio::spawn(Arc::clone(&router).serve(listener, None, std::future::pending()));
         let testbed =
             Self { index: Some(index), client, router_client, engines, router, url, model: options.model };
         testbed.wait_connected(specs.len()).await?;

@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 use crate::engine::EngineOptions;
 use crate::picker::{self, PickerOptions};
 pub use crate::testbed::registration;
-use crate::testbed::{EngineSpec, STEP_TIMEOUT, Testbed};
+use crate::testbed::{EngineSpec, STEP_TIMEOUT, Testbed, gateway_options};
 
 /// The common prefix.
 const DOCUMENT: &str = "Once upon a time there was a cache that knew where it was. ";
@@ -50,12 +50,14 @@ pub async fn gateway(envoy: &Path) -> anyhow::Result<String> {
     let mut testbed = start(&TWO_ENGINES).await?;
     let bind = || TcpListener::bind("127.0.0.1:0");
     let (listener, admin, gateway) = (bind().await?, bind().await?, bind().await?.local_addr()?);
+    let port_of = |engine: usize| testbed.engines[engine].1.address().replace("127.0.0.1:", "");
     let config = include_str!("../../deploy/envoy/envoy.yaml")
         .replace(" 10100}", &format!(" {}}}", gateway.port()))
+        .replace(" 8000}", &format!(" {}}}", port_of(0)))
+        .replace(" 8001}", &format!(" {}}}", port_of(1)))
         .replace(" 9002}", &format!(" {}}}", listener.local_addr()?.port()));
     let index = ClientConfig::new(testbed.index_url().unwrap_or_default()).routing_timeout(STEP_TIMEOUT);
-    let options =
-        PickerOptions { tokenize_timeout: STEP_TIMEOUT, explain_headers: true, ..PickerOptions::default() };
+    let options = PickerOptions { gateway: gateway_options(), fallbacks: 1, ..PickerOptions::default() };
     let picker = picker::serve(Client::connect(index)?, options, listener, admin, std::future::pending());
     let mut envoy = Command::new(envoy)
         .args([

@@ -114,7 +114,7 @@ impl RequestBody {
     }
 
     /// Sets a field of the object in the field `outer`.
-    fn set_within(&mut self, outer: &str, name: &str, json: Bytes) {
+    pub fn set_within(&mut self, outer: &str, name: &str, json: Bytes) {
         let mut object = self.object(outer).unwrap_or_default();
         object.set(name, json);
         self.set(outer, object.to_bytes());

@@ -138,6 +138,13 @@ impl PromptRequest {
         if let IdSource::Given(ids) = &self.source { Some(ids) } else { None }
     }
 
+    /// Returns an estimate of the tokens of the whole request, of which `rendered` tokens have ids.
+    #[must_use]
+    pub fn estimated_tokens(&self, rendered: Option<u64>) -> u64 {
+        let unknown = self.outline.rendered_end().estimated_tokens();
+        self.outline.end.estimated_tokens() - unknown + rendered.unwrap_or(unknown) + self.other_tokens
+    }
+
     /// Returns the size of the body that an engine must render; `None` if no engine is called.
     #[must_use]
     pub fn bytes_to_render(&self) -> Option<usize> {

@@ -12,8 +12,8 @@ use std::collections::VecDeque;
 use super::wire::processing_request::Request as Incoming;
 use super::wire::processing_response::Response as Outgoing;
 use super::wire::{self, ProcessingRequest, ProcessingResponse};
-use crate::headers::{DESTINATION, is_reserved};
-use crate::request::{MAX_BODY, body_too_large, error_body};
+use crate::headers::{DESTINATION, HeaderList, is_reserved};
+use crate::refusal::{MAX_BODY, Refusal};
 
 /// Values of Envoy's `BodySendMode`.
 const NONE: i32 = 0;
@@ -28,39 +28,17 @@ const PIECE_OVERHEAD: usize = 64;
 const HEADER_OVERHEAD: usize = 2 * size_of::<wire::HeaderValue>();
 const MESSAGE_OVERHEAD: usize = 2 * size_of::<ProcessingResponse>();
 
-/// Header names with their values.
-pub(super) type HeaderList = Vec<(&'static str, String)>;
-
 /// What the picker must do or know after a message.
 #[derive(Debug, PartialEq)]
 pub(super) enum ExchangeEvent {
     /// The request is complete. Call [`Exchange::forward`] or [`Exchange::refuse`].
     Request,
     /// The request cannot be handled. Call [`Exchange::refuse`].
-    Invalid(PickRefusal),
+    Invalid(Refusal),
     /// The response has begun. Call [`Exchange::respond`].
     Response { status: u16, served: Option<String> },
     /// A piece of the response has passed.
     ResponsePiece(Bytes),
-}
-
-/// An error response for the client.
-#[derive(Debug, Clone, PartialEq)]
-pub(super) struct PickRefusal {
-    pub(super) status: u16,
-    /// One word, for a header and a metric.
-    pub(super) reason: &'static str,
-    pub(super) message: String,
-}
-
-impl PickRefusal {
-    pub(super) fn new(status: u16, reason: &'static str, message: impl Into<String>) -> Self {
-        Self { status, reason, message: message.into() }
-    }
-
-    pub(super) fn body_too_large() -> Self {
-        Self::new(413, "body_too_large", body_too_large())
-    }
 }
 
 /// A client's request, as far as it has arrived.
@@ -75,6 +53,7 @@ pub(super) struct GatewayRequest {
     /// Memory of the headers, and of the subset.
     header_bytes: usize,
     subset_bytes: usize,
+    has_headers: bool,
     has_trailers: bool,
 }
 
@@ -86,6 +65,21 @@ impl GatewayRequest {
     /// Returns all values of a header.
     pub(super) fn header_values(&self, name: &'static str) -> impl Iterator<Item = &Bytes> {
         header_values(&self.headers, name)
+    }
+
+    /// Returns true for the start of a WebSocket. A POST is none: an engine would ignore the upgrade, and read the body.
+    pub(super) fn is_upgrade(&self) -> bool {
+        let asks = |name| self.header(name).is_some();
+        match self.header(":method") {
+            Some("GET") => asks("upgrade"),
+            Some("CONNECT") => asks(":protocol"),
+            _ => false,
+        }
+    }
+
+    /// Returns the length of the body.
+    pub(super) fn body_bytes(&self) -> usize {
+        self.pieces.iter().map(Bytes::len).sum()
     }
 
     /// Returns the body in one piece, for parsing.
@@ -111,6 +105,8 @@ pub(super) struct Exchange {
     /// are on their way would be lost.
     pub(super) may_close: bool,
     skips_response_body: bool,
+    /// Whether the request was picked at its headers. Its pieces then return at once.
+    is_tunnel: bool,
 }
 
 impl Exchange {
@@ -138,9 +134,9 @@ impl Exchange {
             if config.request_body_mode != FULL_DUPLEX_STREAMED
                 || ![NONE, FULL_DUPLEX_STREAMED].contains(&config.response_body_mode)
             {
-                let message =
-                    "the gateway must send bodies to the endpoint picker in the mode FULL_DUPLEX_STREAMED";
-                return Some(ExchangeEvent::Invalid(PickRefusal::new(500, "gateway_mode", message)));
+                return Some(wrong_mode(
+                    "set request_body_mode to FULL_DUPLEX_STREAMED, and response_body_mode to that or NONE",
+                ));
             }
         }
         if let Some(
@@ -158,6 +154,10 @@ impl Exchange {
             request.subset = Some(subset);
         }
         self.request_has_ended = match message.request? {
+            Incoming::RequestBody(piece) if self.is_tunnel => {
+                self.send_piece(Outgoing::RequestBody, piece.body, piece.end_of_stream);
+                return None;
+            }
             // Envoy 1.35 to 1.37 repeat the last piece of a large body.
             Incoming::RequestHeaders(_) | Incoming::RequestBody(_) | Incoming::RequestTrailers(_)
                 if self.request_has_ended =>
@@ -168,13 +168,15 @@ impl Exchange {
             Incoming::RequestHeaders(headers) => {
                 let count = headers.headers.as_ref().map_or(0, |map| map.headers.len());
                 request.header_bytes = headers.encoded_len() + count * HEADER_OVERHEAD;
-                request.headers = headers;
-                request.headers.end_of_stream
+                (request.headers, request.has_headers) = (headers, true);
+                // The body of an upgraded request starts after the response, and has no end.
+                self.is_tunnel = request.is_upgrade() && !request.headers.end_of_stream;
+                request.headers.end_of_stream || self.is_tunnel
             }
             Incoming::RequestBody(piece) => {
                 request.bytes += piece.body.len() + PIECE_OVERHEAD;
                 if request.bytes > MAX_BODY {
-                    return Some(ExchangeEvent::Invalid(PickRefusal::body_too_large()));
+                    return Some(ExchangeEvent::Invalid(Refusal::body_too_large()));
                 }
                 request.pieces.extend(Some(piece.body).filter(|body| !body.is_empty()));
                 piece.end_of_stream
@@ -201,6 +203,9 @@ impl Exchange {
                 return None;
             }
         };
+        if self.request_has_ended && !self.request.has_headers {
+            return Some(wrong_mode("set request_header_mode to SEND"));
+        }
         self.request_has_ended.then_some(ExchangeEvent::Request)
     }
 
@@ -239,7 +244,7 @@ impl Exchange {
     }
 
     /// The gateway sends this response to the client and calls no engine.
-    pub(super) fn refuse(&mut self, refusal: &PickRefusal) {
+    pub(super) fn refuse(&mut self, refusal: &Refusal) {
         let reason = refusal.reason;
         let mut headers = vec![
             ("content-type", "application/json".into()),
@@ -249,7 +254,7 @@ impl Exchange {
         self.send(Outgoing::ImmediateResponse(wire::ImmediateResponse {
             status: Some(wire::HttpStatus { code: refusal.status.into() }),
             headers: Some(mutation(headers, Vec::new())),
-            body: error_body(refusal.status, &refusal.message).to_string().into(),
+            body: refusal.body().to_string().into(),
             details: reason.into(),
         }));
         (self.request, self.request_has_ended, self.may_close) = (GatewayRequest::default(), true, true);
@@ -258,7 +263,7 @@ impl Exchange {
     /// Lets the response's headers pass, with further ones.
     pub(super) fn respond(&mut self, headers: HeaderList) {
         self.send(Outgoing::ResponseHeaders(headers_response(headers, Vec::new())));
-        self.may_close = self.skips_response_body;
+        self.may_close = self.skips_response_body && !self.is_tunnel;
     }
 
     fn send_piece(&mut self, kind: fn(wire::PartResponse) -> Outgoing, mut piece: Bytes, is_last: bool) {
@@ -284,6 +289,11 @@ impl Exchange {
         self.output_bytes += message.encoded_len() + MESSAGE_OVERHEAD;
         self.output.push_back(message);
     }
+}
+
+fn wrong_mode(remedy: &str) -> ExchangeEvent {
+    let message = format!("the endpoint picker does not support the gateway's processing_mode; {remedy}");
+    ExchangeEvent::Invalid(Refusal::new(500, "gateway_mode", message))
 }
 
 fn header_values<'a>(headers: &'a wire::HttpHeaders, name: &str) -> impl Iterator<Item = &'a Bytes> {
@@ -402,11 +412,34 @@ mod tests {
     }
 
     #[test]
+    fn only_a_websocket_is_picked_at_its_headers_and_its_pieces_return() {
+        for (method, expected) in [("POST", None), ("GET", Some(ExchangeEvent::Request))] {
+            let header = |(key, value): (&str, &'static str)| wire::HeaderValue {
+                key: key.into(),
+                raw_value: value.into(),
+                ..Default::default()
+            };
+            let headers = [(":method", method), ("upgrade", "websocket")].map(header).into();
+            let headers =
+                wire::HttpHeaders { headers: Some(wire::HeaderMap { headers }), end_of_stream: false };
+            let (mut exchange, frame) = (Exchange::default(), Bytes::from("frame"));
+            assert_eq!(exchange.receive(message(Incoming::RequestHeaders(headers))), expected);
+            if expected.is_some() {
+                exchange.forward("10.0.0.1:8000", Vec::new(), None);
+                exchange.receive(message(Incoming::ResponseHeaders(wire::HttpHeaders::default())));
+                assert_eq!(exchange.receive(piece(&frame, false)), None);
+                assert_eq!(pieces(&exchange), [(frame.as_ptr(), 5, false)]);
+            }
+        }
+    }
+
+    #[test]
     fn other_modes_and_endless_bodies_are_refused() {
         let status = |event| {
             if let Some(ExchangeEvent::Invalid(refusal)) = event { Some(refusal.status) } else { None }
         };
         assert_eq!(status(begin(2, NONE).1), Some(500));
+        assert_eq!(status(Exchange::default().receive(piece(&Bytes::new(), true))), Some(500), "no headers");
         let ((mut exchange, _), body) = (begin(FULL_DUPLEX_STREAMED, NONE), Bytes::from(vec![0; 1 << 20]));
         assert_eq!((0..64).find_map(|_| status(exchange.receive(piece(&body, false)))), Some(413));
     }

@@ -15,6 +15,8 @@ use crate::fleet::PoolPod;
 /// Labels of llm-d and InferNex. Without them, a pod has the role and group of its worker in the index.
 const ROLE_LABELS: [&str; 2] = ["llm-d.ai/role", "openfuyao.com/pdRole"];
 const GROUP_LABEL: &str = "openfuyao.com/pdGroupID";
+/// The pool's target ports that a pod serves, with commas. Without it, a pod serves all.
+const ACTIVE_PORTS: &str = "inference.networking.k8s.io/active-ports";
 
 #[derive(Debug, Clone, PartialEq)]
 struct PoolSpec {
@@ -90,10 +92,13 @@ fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
         .iter()
         .find(|condition| condition.type_ == "Ready" && condition.status == "True")?;
     let label = |name: &str| pod.labels().get(name).cloned();
+    let active = pod.annotations().get(ACTIVE_PORTS);
+    let is_active =
+        |port: &u16| active.is_none_or(|list| list.split(',').any(|item| item.trim().parse() == Ok(*port)));
     Some(PoolPod {
         uid: pod.uid()?,
         ip: status.pod_ip.as_ref()?.parse().ok()?,
-        ports: ports.to_vec(),
+        ports: ports.iter().copied().filter(is_active).collect(),
         role: ROLE_LABELS.into_iter().find_map(label),
         group: label(GROUP_LABEL),
     })

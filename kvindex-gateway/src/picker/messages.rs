@@ -8,10 +8,9 @@ use bytes::BufMut;
 use futures_util::StreamExt;
 use prost::Message;
 
-use super::exchange::PickRefusal;
 use super::wire::{BodyFields, ProcessingRequest, ProcessingResponse};
 use crate::block_buffer::BlockBuffer;
-use crate::request::MAX_BODY;
+use crate::refusal::{MAX_BODY, Refusal};
 
 /// A flag for compression, and the length of the message.
 const PREFIX_BYTES: usize = 5;
@@ -61,7 +60,7 @@ impl MessageReader {
     }
 
     /// Returns the next message, if all of it has been read. The message shares no memory with the buffer.
-    pub(super) fn next_message(&mut self) -> Result<Option<ProcessingRequest>, PickRefusal> {
+    pub(super) fn next_message(&mut self) -> Result<Option<ProcessingRequest>, Refusal> {
         let Some(length) = self.buffer_next_message()? else { return Ok(None) };
         let message = decode(&self.buffer[self.decoded..][PREFIX_BYTES..length]);
         self.decoded += length;
@@ -73,7 +72,7 @@ impl MessageReader {
     }
 
     /// Returns the length of the next message with its prefix, once all of it is in `buffer`.
-    fn buffer_next_message(&mut self) -> Result<Option<usize>, PickRefusal> {
+    fn buffer_next_message(&mut self) -> Result<Option<usize>, Refusal> {
         loop {
             let rest = &self.buffer[self.decoded..];
             let needed = PREFIX_BYTES + rest.first_chunk().map_or(Ok(0), announced_length)?;
@@ -88,27 +87,27 @@ impl MessageReader {
     }
 }
 
-fn announced_length(&[is_compressed, length @ ..]: &[u8; PREFIX_BYTES]) -> Result<usize, PickRefusal> {
+fn announced_length(&[is_compressed, length @ ..]: &[u8; PREFIX_BYTES]) -> Result<usize, Refusal> {
     if is_compressed != 0 {
         return Err(invalid("compression is not supported"));
     }
     let length = u32::from_be_bytes(length) as usize;
-    if length > MAX_BODY + MAX_STRUCTURE_BYTES { Err(PickRefusal::body_too_large()) } else { Ok(length) }
+    if length > MAX_BODY + MAX_STRUCTURE_BYTES { Err(Refusal::body_too_large()) } else { Ok(length) }
 }
 
-fn decode(encoded: &[u8]) -> Result<ProcessingRequest, PickRefusal> {
+fn decode(encoded: &[u8]) -> Result<ProcessingRequest, Refusal> {
     if encoded.len() > MAX_STRUCTURE_BYTES {
         let BodyFields { request_body, response_body } = BodyFields::decode(encoded).map_err(invalid)?;
         if encoded.len() - request_body.len() - response_body.len() > MAX_STRUCTURE_BYTES {
             let message = format!("headers and metadata exceed the limit of {MAX_STRUCTURE_BYTES} bytes");
-            return Err(PickRefusal::new(431, "headers_too_large", message));
+            return Err(Refusal::new(431, "headers_too_large", message));
         }
     }
     ProcessingRequest::decode(encoded).map_err(invalid)
 }
 
-fn invalid(cause: impl std::fmt::Display) -> PickRefusal {
-    PickRefusal::new(500, "gateway_message", format!("the gateway sent an invalid ext_proc message: {cause}"))
+fn invalid(cause: impl std::fmt::Display) -> Refusal {
+    Refusal::new(500, "gateway_message", format!("the gateway sent an invalid ext_proc message: {cause}"))
 }
 
 /// Appends a message for the gateway to `buffer`.

@@ -7,9 +7,7 @@ mod exchange;
 mod inference_pool;
 mod messages;
 mod pick;
-mod scrape;
 mod service;
-mod status;
 mod tls;
 
 #[allow(clippy::all, clippy::semicolon_if_nothing_returned, unreachable_pub)]
@@ -19,9 +17,7 @@ pub(crate) mod wire {
 
 use anyhow::Context;
 use axum::Extension;
-use axum::http::header::CONTENT_TYPE;
-use axum::response::Html;
-use axum::routing::{get, post};
+use axum::routing::post;
 use kvindex_client::Client;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -32,16 +28,14 @@ use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::server::HealthReporter;
 
-use crate::address::AddressForm;
-use crate::budget::{Budget, MAX_HELD_BYTES};
-use crate::route::Scheduler;
+use crate::fleet::AddressForm;
+pub use crate::fleet::SCRAPE_INTERVAL;
+use crate::pipeline::{GatewayOptions, Pipeline};
 use crate::server::Server;
+use crate::status::admin_server;
 use crate::supervisor::Supervisor;
-use crate::tokens::TOKENIZE_TIMEOUT;
-pub use scrape::SCRAPE_INTERVAL;
 pub(crate) use service::PROCESS_PATH;
 use service::SERVICE_NAME;
-use status::PickerStatus;
 pub use tls::TlsIdentity;
 
 /// Names under which the gRPC health service reports readiness. `liveness` is always `SERVING`.
@@ -49,18 +43,18 @@ const READINESS: [&str; 3] = ["", "readiness", SERVICE_NAME];
 
 /// Maximum size of a health check's request, which has only one of those names.
 const MAX_HEALTH_BYTES: usize = 1024;
-/// Budget of the admin port. It is separate, so that a full budget for requests does not affect probes.
-const ADMIN_BYTES: usize = 16 << 20;
+/// Time for which a new picker waits for the index's workers, before it becomes ready without them.
+const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Options of a picker.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct PickerOptions {
+    /// The options that a router has too.
+    pub gateway: GatewayOptions,
     /// The `InferencePool`, as `NAME` or `NAMESPACE/NAME`. `None`: all workers of the index that have an address.
     pub pool: Option<String>,
     /// Certificate and key for the gateway's connections; `None` for plain text.
     pub tls: Option<TlsIdentity>,
-    /// Time for which a request waits for its token ids.
-    pub tokenize_timeout: Duration,
     /// Number of further addresses in a pick. Some gateways accept none.
     pub fallbacks: usize,
     /// `InferenceObjective`s whose requests are refused while all engines are busy.
@@ -69,36 +63,14 @@ pub struct PickerOptions {
     pub test_headers: bool,
     /// Time that gateways need to notice that a picker is not ready.
     pub drain_delay: Duration,
-    /// Whether a request may ask for headers that explain its pick. They show engines' addresses and cached prefixes.
-    pub explain_headers: bool,
-    /// Memory for connections, requests and unread responses.
-    pub max_held_bytes: usize,
-}
-
-impl Default for PickerOptions {
-    fn default() -> Self {
-        Self {
-            pool: None,
-            tls: None,
-            tokenize_timeout: TOKENIZE_TIMEOUT,
-            fallbacks: 0,
-            sheddable: Vec::new(),
-            test_headers: false,
-            drain_delay: Duration::ZERO,
-            explain_headers: false,
-            max_held_bytes: MAX_HELD_BYTES,
-        }
-    }
 }
 
 #[derive(Debug)]
 pub(crate) struct Picker {
     options: PickerOptions,
-    pub(crate) scheduler: Scheduler,
-    status: PickerStatus,
+    pub(crate) pipeline: Arc<Pipeline>,
     /// Each stream holds a receiver.
     open_streams: Mutex<watch::Sender<()>>,
-    pub(crate) budget: Arc<Budget>,
 }
 
 /// Serves gateways on `listener`, and health, metrics and the status page on `admin`. After `shutdown` has resolved, it
@@ -121,13 +93,8 @@ impl Picker {
     pub(crate) fn new(client: Client, options: PickerOptions) -> Arc<Self> {
         // With a pool, the addresses come from its pods.
         let form = if options.pool.is_some() { AddressForm::HostPort } else { AddressForm::IpPort };
-        Arc::new(Self {
-            scheduler: Scheduler::new(client, options.tokenize_timeout, form),
-            status: PickerStatus::new(),
-            open_streams: Mutex::default(),
-            budget: Budget::new(options.max_held_bytes),
-            options,
-        })
+        let pipeline = Pipeline::new("picker", client, &options.gateway, form);
+        Arc::new(Self { options, pipeline, open_streams: Mutex::default() })
     }
 
     /// See [`serve`].
@@ -143,8 +110,7 @@ impl Picker {
         set_readiness(&health, ServingStatus::NotServing).await;
         let synced = Arc::new(Notify::new());
         let mut supervisor = self.follow_engines(Arc::clone(&synced)).await?;
-        let (routes, admin_routes) = self.routes(health_service);
-        let admin_server = Server { routes: admin_routes, tls: None, budget: Budget::new(ADMIN_BYTES) };
+        let (routes, admin_server) = self.routes(health_service);
         supervisor.spawn("admin port", admin_server.serve(admin, std::future::pending()));
         let lifetime = async {
             let become_ready = async {
@@ -159,40 +125,38 @@ impl Picker {
             set_readiness(&health, ServingStatus::NotServing).await;
             self.drain().await;
         };
-        let server = Server { routes, tls, budget: Arc::clone(&self.budget) };
-        supervisor.run(&self.scheduler.client, server.serve(listener, lifetime)).await
+        let server = Server { routes, tls, budget: Arc::clone(&self.pipeline.budget) };
+        supervisor.run(&self.pipeline.client, server.serve(listener, lifetime)).await
     }
 
-    /// Returns the routes for gateways, and those of the admin port.
-    fn routes(self: &Arc<Self>, health: HealthServer<impl Health>) -> (axum::Router, axum::Router) {
+    /// Returns the routes for gateways, and the server of the admin port.
+    fn routes(self: &Arc<Self>, health: HealthServer<impl Health>) -> (axum::Router, Server) {
         let health = health.max_decoding_message_size(MAX_HEALTH_BYTES);
         let health = tonic::service::Routes::new(health).into_axum_router();
         let gateway = health.clone().route(PROCESS_PATH, post(service::process));
-        let admin = health.route("/", get(page)).route("/metrics", get(metrics));
-        (gateway.layer(Extension(Arc::clone(self))), admin.layer(Extension(Arc::clone(self))))
+        (gateway.layer(Extension(Arc::clone(self))), admin_server(&self.pipeline, health))
     }
 
     /// Starts the tasks that keep the fleet current. Notifies `synced` once the engines are known.
     async fn follow_engines(&self, synced: Arc<Notify>) -> anyhow::Result<Supervisor> {
-        let (mut supervisor, fleet) = (Supervisor::default(), &self.scheduler.fleet);
-        if let Some(pool) = self.options.pool.clone() {
-            let kube = kube::Client::try_default()
-                .await
-                .context("no Kubernetes API server is configured; set KUBECONFIG")?;
-            fleet.set_pods(Vec::new());
-            supervisor.spawn("worker list", Arc::clone(fleet).refresh_loop(|| {}));
-            let fleet = Arc::clone(fleet);
+        let Some(pool) = self.options.pool.clone() else {
+            return Ok(self.pipeline.follow_engines(move || synced.notify_one()));
+        };
+        let kube = kube::Client::try_default().await;
+        let kube = kube.context("no Kubernetes API server is configured; set KUBECONFIG")?;
+        let (fleet, listed) = (Arc::clone(&self.pipeline.fleet), Arc::new(Notify::new()));
+        fleet.set_pods(Vec::new());
+        let first_list = Arc::clone(&listed);
+        let mut supervisor = self.pipeline.follow_engines(move || listed.notify_one());
+        supervisor.spawn("InferencePool watch", async move {
+            // Without their workers, the pods would get requests for models that they do not serve.
+            let _ = tokio::time::timeout(FIRST_LIST_TIMEOUT, first_list.notified()).await;
             let update = move |pods| {
                 fleet.set_pods(pods);
                 synced.notify_one();
             };
-            supervisor.spawn("InferencePool watch", async move {
-                inference_pool::watch(kube, &pool, update).await;
-            });
-        } else {
-            supervisor.spawn("worker list", Arc::clone(fleet).refresh_loop(move || synced.notify_one()));
-        }
-        supervisor.spawn("engine metrics", scrape::scrape_loop(Arc::clone(fleet)));
+            inference_pool::watch(kube, &pool, update).await;
+        });
         Ok(supervisor)
     }
 
@@ -210,14 +174,4 @@ async fn set_readiness(health: &HealthReporter, status: ServingStatus) {
     for name in READINESS {
         health.set_service_status(name, status).await;
     }
-}
-
-async fn page(Extension(picker): Extension<Arc<Picker>>) -> Html<String> {
-    Html(picker.status.page(picker.scheduler.fleet.all()))
-}
-
-async fn metrics(Extension(picker): Extension<Arc<Picker>>) -> impl axum::response::IntoResponse {
-    let open_streams = picker.open_streams.lock().receiver_count();
-    let text = picker.status.metrics(&picker.scheduler.fleet.all(), open_streams, picker.budget.held_bytes());
-    ([(CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
 }

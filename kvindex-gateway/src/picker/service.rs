@@ -16,11 +16,12 @@ use std::task::{Context, Poll, ready};
 use tokio::sync::mpsc;
 
 use super::Picker;
-use super::exchange::{Exchange, ExchangeEvent, PickRefusal};
+use super::exchange::{Exchange, ExchangeEvent};
 use super::messages::{self, MessageReader};
 use super::pick::OpenPick;
 use super::wire::ProcessingRequest;
 use crate::budget::Lease;
+use crate::refusal::Refusal;
 
 /// Name of the gRPC service.
 pub(super) const SERVICE_NAME: &str = "envoy.service.ext_proc.v3.ExternalProcessor";
@@ -36,6 +37,7 @@ pub(super) async fn process(
 ) -> impl IntoResponse {
     let (sender, batches) = mpsc::channel(1);
     let open = picker.open_streams.lock().subscribe();
+    picker.pipeline.status.open_streams.inc();
     let mut stream = GatewayStream {
         picker,
         lease: Arc::clone(&lease),
@@ -51,8 +53,9 @@ pub(super) async fn process(
             () = stream.run(&sender) => {}
         }
         if let Some(end) = stream.lease.end() {
-            stream.picker.status.count_refusal(end.reason());
+            stream.picker.pipeline.status.count_refusal(end.reason());
         }
+        stream.picker.pipeline.status.open_streams.dec();
         drop((stream, open));
     });
     ([(CONTENT_TYPE, "application/grpc")], Body::new(Replies { batches: Some(batches), lease }))
@@ -70,7 +73,7 @@ impl GatewayStream {
     async fn run(&mut self, batches: &mpsc::Sender<Bytes>) {
         loop {
             if let Err(refusal) = self.handle_messages().await {
-                self.picker.status.record_refusal(&refusal);
+                self.picker.pipeline.status.record_refusal(&refusal);
                 self.exchange.refuse(&refusal);
             }
             self.update_lease();
@@ -90,7 +93,7 @@ impl GatewayStream {
         }
     }
 
-    async fn handle_messages(&mut self) -> Result<(), PickRefusal> {
+    async fn handle_messages(&mut self) -> Result<(), Refusal> {
         while !self.exchange.may_close
             && let Some(message) = self.input.next_message()?
         {
@@ -101,7 +104,7 @@ impl GatewayStream {
         Ok(())
     }
 
-    async fn handle(&mut self, message: ProcessingRequest) -> Result<(), PickRefusal> {
+    async fn handle(&mut self, message: ProcessingRequest) -> Result<(), Refusal> {
         match self.exchange.receive(message) {
             None => {}
             Some(ExchangeEvent::Invalid(refusal)) => return Err(refusal),
@@ -114,13 +117,14 @@ impl GatewayStream {
                 self.pick.iter_mut().for_each(|pick| pick.on_piece(&piece));
             }
         }
-        if self.exchange.response_has_ended {
-            self.pick = None;
+        if let Some(mut pick) = self.pick.take_if(|_| self.exchange.response_has_ended) {
+            // A gateway may not send the body. The end of the response then stands for its first token.
+            pick.on_piece(&[]);
         }
         Ok(())
     }
 
-    async fn pick_endpoint(&mut self) -> Result<OpenPick, PickRefusal> {
+    async fn pick_endpoint(&mut self) -> Result<OpenPick, Refusal> {
         // A pick parses a copy of the body.
         let held_bytes = 2 * self.exchange.held_bytes();
         let keep_reading = async {
@@ -172,7 +176,7 @@ impl hyper::body::Body for Replies {
             (Some(end), Some(_)) => {
                 self.batches = None;
                 let mut exchange = Exchange::default();
-                exchange.refuse(&PickRefusal::new(end.status(), end.reason(), end.message()));
+                exchange.refuse(&end.into());
                 next_batch(&mut exchange)
             }
         };

@@ -4,9 +4,9 @@
 mod response_body;
 mod stream_table;
 
-use axum::http::{HeaderMap, Request, StatusCode};
+use axum::Router as Routes;
+use axum::http::{HeaderMap, Request};
 use axum::response::{IntoResponse, Response};
-use axum::{Json, Router as Routes};
 use futures_util::FutureExt;
 use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
@@ -26,7 +26,7 @@ use tokio::time::{Instant, interval, sleep};
 use tokio_rustls::TlsAcceptor;
 
 use crate::budget::{Budget, CLIENT_TIMEOUT, Lease, Wait};
-use crate::request::error_body;
+use crate::refusal::Refusal;
 use response_body::LeasedBody;
 use stream_table::{StreamTable, WatchedSocket};
 
@@ -196,7 +196,7 @@ async fn respond(routes: Routes, mut request: Request<Incoming>) -> Result<Respo
     request.extensions_mut().insert(Arc::clone(&lease));
     let mut handler = pin!(TowerToHyperService::new(routes).call(request));
     let response = poll_fn(|context| match lease.end() {
-        Some(end) => Poll::Ready(Ok(error_response(end.status(), &end.message()))),
+        Some(end) => Poll::Ready(Ok(Refusal::from(end).into_response())),
         None => handler.as_mut().poll(context),
     });
     let response = response.await?;
@@ -205,12 +205,6 @@ async fn respond(routes: Routes, mut request: Request<Incoming>) -> Result<Respo
 
 fn header_bytes(headers: &HeaderMap) -> usize {
     headers.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD).sum()
-}
-
-/// Returns a response with an error in OpenAI's format.
-pub(crate) fn error_response(status: u16, message: &str) -> Response {
-    let code = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    (code, Json(error_body(status, message))).into_response()
 }
 
 #[cfg(test)]

@@ -5,9 +5,10 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::ext_proc::{GatewayConnection, request_headers, request_piece, response_headers, response_piece};
-use super::rig::{Front, PATH, Rig, RigOptions, WRONG_KEY, prompt, until, wait_until_idle, with};
+use super::rig::{Front, PATH, Rig, WRONG_KEY, prompt, until, wait_until_idle, with};
 use crate::budget::IDLE_TIMEOUT;
 use crate::server::CONNECTION_BYTES;
+use crate::testbed::gateway_options;
 
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 enum Point {
@@ -70,7 +71,7 @@ async fn expect_idle(rig: &Rig) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn router_is_idle_after_calls_that_end_anywhere() {
-    let rig = Rig::start(Front::Router, RigOptions::default()).await;
+    let rig = Rig::start(Front::Router, gateway_options()).await;
     for (point, ending, verdict) in all_cases() {
         let (case, body) = (format!("{point:?}, {ending:?}, {verdict:?}"), body(point, verdict));
         let key = if verdict == Verdict::RefusedByEngine { WRONG_KEY } else { "Bearer key" };
@@ -108,7 +109,7 @@ async fn router_is_idle_after_calls_that_end_anywhere() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn picker_is_idle_after_calls_that_end_anywhere() {
-    let rig = Rig::start(Front::Picker, RigOptions::default()).await;
+    let rig = Rig::start(Front::Picker, gateway_options()).await;
     for (point, ending, verdict) in all_cases() {
         let case = format!("{point:?}, {ending:?}, {verdict:?}");
         let gateway = GatewayConnection::open(rig.address).await;

@@ -10,13 +10,13 @@ use std::net::SocketAddr;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-use super::rig::{Front, PATH, Rig, RigOptions, prompt, with};
+use super::rig::{Front, PATH, Rig, prompt, with};
 use crate::headers::DESTINATION;
 use crate::picker::PROCESS_PATH;
 use crate::picker::wire::processing_request::Request as ToPicker;
 use crate::picker::wire::processing_response::Response as FromPicker;
 use crate::picker::wire::{self, ProcessingRequest, ProcessingResponse};
-use crate::testbed::{self, Reply};
+use crate::testbed::{self, Reply, gateway_options};
 
 /// Closes the connection when dropped.
 pub(super) struct GatewayConnection {
@@ -47,25 +47,46 @@ impl GatewayConnection {
         ProcessCall { output, input: response.await.unwrap().into_body(), buffer: BytesMut::new() }
     }
 
-    /// Does what Envoy does: asks the picker, calls the engine, and passes the response's headers through the picker.
-    pub(super) async fn post(&self, headers: &[(&str, &str)], body: &Value) -> Reply {
+    /// Does what Envoy does: asks the picker, calls the engines until one does not fail, and passes the response through
+    /// the picker. Returns the picker's refusal as a reply too.
+    pub(super) async fn post(&self, path: &str, headers: &[(&str, &str)], body: &Value) -> Reply {
         let mut call = self.call().await;
-        call.send(request_headers(headers));
+        call.send(encode(ToPicker::RequestHeaders(http_headers(
+            &[&[(":method", "POST"), (":path", path)], headers].concat(),
+            false,
+        ))));
         call.send(request_piece(body.to_string(), true));
         let picked = match call.next().await {
-            Some(FromPicker::RequestHeaders(picked)) => set_headers(picked),
+            Some(FromPicker::RequestHeaders(picked)) => destination(picked),
+            Some(FromPicker::ImmediateResponse(refusal)) => {
+                let status = refusal.status.unwrap().code.try_into().unwrap();
+                return Reply { status, headers: Default::default(), chunks: Vec::new() };
+            }
             other => panic!("{other:?}"),
         };
-        let (_, engine) = picked.iter().find(|(name, _)| name == DESTINATION).unwrap();
-        let mut reply = testbed::post(&format!("http://{engine}{PATH}"), headers, body).await.unwrap();
-        call.send(response_headers(reply.status, true));
+        let mut engines = picked.split(',').peekable();
+        let (engine, mut reply) = loop {
+            let engine = engines.next().unwrap();
+            let reply = testbed::post(&format!("http://{engine}{path}"), headers, body).await.unwrap();
+            if reply.status < 500 || engines.peek().is_none() {
+                break (engine, reply);
+            }
+        };
+        call.send(served_headers(reply.status, engine));
+        call.send(encode(ToPicker::ResponseBody(wire::HttpBody {
+            body: reply.text().into(),
+            end_of_stream: true,
+        })));
         loop {
-            if let FromPicker::ResponseHeaders(added) = call.next().await.unwrap() {
-                let header = |(name, value): (String, String)| {
-                    (HeaderName::try_from(name).unwrap(), value.parse().unwrap())
-                };
-                reply.headers.extend(set_headers(added).into_iter().map(header));
-                return reply;
+            match call.next().await.unwrap() {
+                FromPicker::ResponseHeaders(added) => {
+                    let header = |(name, value): (String, String)| {
+                        (HeaderName::try_from(name).unwrap(), value.parse().unwrap())
+                    };
+                    reply.headers.extend(set_headers(added).into_iter().map(header));
+                }
+                FromPicker::ResponseBody(_) => return reply,
+                _ => {}
             }
         }
     }
@@ -112,6 +133,24 @@ fn set_headers(part: wire::PartResponse) -> Vec<(String, String)> {
     set.into_iter().map(|option| pair(option.header.unwrap())).collect()
 }
 
+fn destination(picked: wire::PartResponse) -> String {
+    set_headers(picked).into_iter().find(|(name, _)| name == DESTINATION).unwrap().1
+}
+
+/// Returns the headers of a response, with the engine that sent it.
+fn served_headers(status: u16, engine: &str) -> Bytes {
+    let served = prost_types::Value { kind: Some(prost_types::value::Kind::StringValue(engine.into())) };
+    let fields = [(format!("{DESTINATION}-served"), served)].into();
+    let message = ProcessingRequest {
+        request: Some(ToPicker::ResponseHeaders(http_headers(&[(":status", &status.to_string())], false))),
+        metadata_context: Some(wire::Metadata {
+            filter_metadata: [("envoy.lb".into(), prost_types::Struct { fields })].into(),
+        }),
+        ..Default::default()
+    };
+    framed(&message.encode_to_vec())
+}
+
 fn framed(message: &[u8]) -> Bytes {
     [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat().into()
 }
@@ -153,7 +192,7 @@ pub(super) fn response_piece(bytes: usize) -> Bytes {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_may_be_split_anywhere() {
-    let rig = Rig::start(Front::Picker, RigOptions::default()).await;
+    let rig = Rig::start(Front::Picker, gateway_options()).await;
     let gateway = GatewayConnection::open(rig.address).await;
     let body = prompt("a").to_string();
     let request = Bytes::from([request_headers(&[]), request_piece(body.clone(), true)].concat());
@@ -169,7 +208,7 @@ async fn messages_may_be_split_anywhere() {
 /// Regression test: 16 MiB of empty headers were decoded to 1 GiB.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_bodies_may_make_a_message_large() {
-    let rig = Rig::start(Front::Picker, RigOptions::default()).await;
+    let rig = Rig::start(Front::Picker, gateway_options()).await;
     let gateway = GatewayConnection::open(rig.address).await;
     let filter_metadata = (0..50_000).map(|key| (key.to_string(), Default::default())).collect();
     let metadata = ProcessingRequest {
@@ -190,5 +229,20 @@ async fn only_bodies_may_make_a_message_large() {
         assert_eq!((call.refusal().await, call.next().await), (status, None));
     }
     let large = with(prompt("a"), "user", &"x".repeat(2 << 20));
-    assert_eq!(gateway.post(&[], &large).await.status, 200);
+    assert_eq!(gateway.post(PATH, &[], &large).await.status, 200);
+}
+
+/// Regression test: behind NGINX Gateway Fabric, no request was routed by the cache.
+#[tokio::test(flavor = "multi_thread")]
+async fn request_without_path_and_response_is_matched() {
+    let rig = Rig::start(Front::Picker, gateway_options()).await;
+    let (gateway, cached) = (GatewayConnection::open(rig.address).await, "c".repeat(1600));
+    rig.announce(&rig.engines[1], 1, &cached).await;
+    for _ in 0..3 {
+        let mut call = gateway.call().await;
+        call.send(encode(ToPicker::RequestHeaders(http_headers(&[], false))));
+        call.send(request_piece(prompt(&cached).to_string(), true));
+        let Some(FromPicker::RequestHeaders(picked)) = call.next().await else { panic!() };
+        assert_eq!(destination(picked).split(',').next().unwrap(), rig.engines[1].address);
+    }
 }

@@ -5,14 +5,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::ext_proc::{GatewayConnection, request_headers, request_piece, response_headers, response_piece};
-use super::rig::{FRONTS, Front, PATH, Rig, RigOptions, prompt, until, wait_until_idle, with};
+use super::rig::{FRONTS, Front, PATH, Rig, prompt, until, wait_until_idle, with};
+use crate::GatewayOptions;
 use crate::budget::CLIENT_TIMEOUT;
-use crate::route::MAX_QUERY_TOKENS;
+use crate::pipeline::MAX_QUERY_TOKENS;
+use crate::testbed::gateway_options;
 
 const BUDGET: usize = 4 << 20;
 
 async fn small_rig(front: Front) -> Rig {
-    Rig::start(front, RigOptions { max_held_bytes: BUDGET, ..RigOptions::default() }).await
+    Rig::start(front, GatewayOptions { max_held_bytes: BUDGET, ..gateway_options() }).await
 }
 
 /// Makes the open calls older than any request of this test can get, without reaching their deadline.
@@ -112,7 +114,7 @@ async fn picker_tells_an_ended_upload_why_and_keeps_the_connection() {
     let mut silent = gateway.call().await;
     rig.budget.age(2 * CLIENT_TIMEOUT);
     assert_eq!(silent.refusal().await, 408);
-    assert_eq!(gateway.post(&[], &prompt("a")).await.status, 200);
+    assert_eq!(gateway.post(PATH, &[], &prompt("a")).await.status, 200);
 }
 
 /// Regression test: a prompt that missed the deadline excluded two engines, and opened the circuit breaker for all.
@@ -121,12 +123,12 @@ async fn long_prompt_that_is_not_tokenized_in_time_affects_no_other() {
     for front in FRONTS {
         let rig = Rig::start(
             front,
-            RigOptions { tokenize_timeout: Duration::from_secs(2), ..RigOptions::default() },
+            GatewayOptions { tokenize_timeout: Duration::from_secs(2), ..gateway_options() },
         )
         .await;
-        let long = rig.post("Bearer other", &prompt(&"slow".repeat(50_000))).await;
-        assert_eq!(long.header("x-kvindex-unknown"), "tokenizer_failed", "{front:?}");
-        assert!(rig.fleet.all().iter().all(|engine| !engine.is_excluded()), "{front:?}");
+        let long = rig.post("Bearer other", &prompt(&"slow".repeat(10_000))).await;
+        assert_eq!(long.header("x-kvindex-unknown"), "tokenizer_late", "{front:?}");
+        assert!(rig.engines.iter().all(|engine| rig.condition(engine) == "ready"), "{front:?}");
         assert_eq!(rig.post("Bearer key", &prompt("a")).await.header("x-kvindex-unknown"), "", "{front:?}");
     }
 }
@@ -155,7 +157,7 @@ async fn bodies_at_engines_may_exceed_the_budget() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn huge_prompt_is_matched_by_its_beginning() {
-    let rig = Rig::start(Front::Router, RigOptions::default()).await;
+    let rig = Rig::start(Front::Router, gateway_options()).await;
     let request = serde_json::json!({"model": "m", "prompt": vec![1; MAX_QUERY_TOKENS + 1000]});
     rig.post("Bearer key", &request).await;
     let reply = rig.post("Bearer key", &request).await;

@@ -4,10 +4,11 @@ use kvindex_server::App;
 use kvindex_server::config::Config;
 use kvindex_server::net::listen;
 
-use super::rig::{FRONTS, Front, Rig, RigOptions, prompt, until};
+use super::rig::{FRONTS, Front, Rig, prompt, until};
+use crate::testbed::gateway_options;
 
 async fn run(front: Front) {
-    let mut rig = Rig::start(front, RigOptions::default()).await;
+    let mut rig = Rig::start(front, gateway_options()).await;
     rig.index.take().unwrap().shutdown().await.unwrap();
     let _empty = App::start(Config::defaults(), listen(rig.index_port.address()).unwrap()).await.unwrap();
     while rig.fleet.refresh().await.is_err() {}
@@ -16,7 +17,7 @@ async fn run(front: Front) {
 
     rig.engines.pop().unwrap().stop().await;
     until("the dead engine goes", || rig.fleet.all().len() == 1).await;
-    assert_eq!(rig.fleet.all()[0].address, rig.engines[0].address);
+    assert_eq!(rig.fleet.all()[0].address.authority, rig.engines[0].address);
 
     rig.register(&rig.engines[0]).await;
     rig.fleet.refresh().await.unwrap();

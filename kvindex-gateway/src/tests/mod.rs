@@ -1,9 +1,11 @@
-//! What one client can do to picker and router, and to their other clients. Each test runs against both.
+//! Picker and router with engines that a test controls, and with hostile clients. Each test runs against both.
 #![allow(clippy::unwrap_used)]
 
+mod candidates;
 mod endings;
 mod ext_proc;
 mod floods;
 mod index_loss;
+mod long_prompts;
 mod privacy;
 mod rig;

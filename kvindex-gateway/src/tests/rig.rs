@@ -4,7 +4,7 @@ use axum::body::{Body, Bytes};
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::routing::post;
+use axum::routing::{get, post};
 use axum::{Json, Router as Routes};
 use futures_util::stream;
 use kvindex_client::{Client, ClientConfig, v1};
@@ -17,16 +17,16 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use super::ext_proc::GatewayConnection;
-use crate::budget::{Budget, MAX_HELD_BYTES};
+use crate::budget::Budget;
 use crate::picker::{Picker, PickerOptions};
-use crate::testbed::{self, Reply, STEP_TIMEOUT};
-use crate::{Fleet, Router, RouterOptions};
+use crate::testbed::{self, Reply, STEP_TIMEOUT, gateway_options};
+use crate::{Fleet, GatewayOptions, Router, RouterOptions};
 
 pub(super) const PATH: &str = "/v1/completions";
 /// The engines refuse this credential, and accept all others.
@@ -42,18 +42,6 @@ pub(super) enum Front {
 
 pub(super) const FRONTS: [Front; 2] = [Front::Picker, Front::Router];
 
-pub(super) struct RigOptions {
-    pub(super) explain_headers: bool,
-    pub(super) max_held_bytes: usize,
-    pub(super) tokenize_timeout: Duration,
-}
-
-impl Default for RigOptions {
-    fn default() -> Self {
-        Self { explain_headers: true, max_held_bytes: MAX_HELD_BYTES, tokenize_timeout: STEP_TIMEOUT }
-    }
-}
-
 pub(super) struct Rig {
     pub(super) front: Front,
     pub(super) address: SocketAddr,
@@ -67,28 +55,13 @@ pub(super) struct Rig {
 
 impl Rig {
     /// Starts a front with two engines, whose ids are their addresses.
-    pub(super) async fn start(front: Front, options: RigOptions) -> Self {
+    pub(super) async fn start(front: Front, options: GatewayOptions) -> Self {
         let index_port = ReservedPort::new().unwrap();
         let index = App::start(Config::defaults(), listen(index_port.address()).unwrap()).await.unwrap();
         let config = ClientConfig::new(index.local_addr().to_string()).speculative_ttl(10 * STEP_TIMEOUT);
         let client =
             Client::connect(config.routing_timeout(STEP_TIMEOUT).admin_timeout(STEP_TIMEOUT)).unwrap();
-        let listener = bind().await;
-        let address = listener.local_addr().unwrap();
-        let RigOptions { explain_headers, max_held_bytes, tokenize_timeout } = options;
-        let (budget, fleet) = if front == Front::Picker {
-            let options =
-                PickerOptions { explain_headers, max_held_bytes, tokenize_timeout, ..Default::default() };
-            let picker = Picker::new(client.clone(), options);
-            tokio::spawn(Arc::clone(&picker).serve(listener, bind().await, pending()));
-            (Arc::clone(&picker.budget), Arc::clone(&picker.scheduler.fleet))
-        } else {
-            let options =
-                RouterOptions { explain_headers, max_held_bytes, tokenize_timeout, ..Default::default() };
-            let router = Router::new(client.clone(), options);
-            tokio::spawn(Arc::clone(&router).serve(listener, pending()));
-            (Arc::clone(&router.budget), Arc::clone(router.fleet()))
-        };
+        let (address, budget, fleet) = start_front(front, &client, options).await;
         let engines = vec![ScriptedEngine::start().await, ScriptedEngine::start().await];
         let rig = Self { front, address, budget, fleet, index: Some(index), index_port, client, engines };
         for engine in &rig.engines {
@@ -97,6 +70,13 @@ impl Rig {
         }
         until("the front has the engines", || rig.fleet.all().len() == 2).await;
         rig
+    }
+
+    /// Replaces the front with a new one, which remembers nothing: another replica.
+    pub(super) async fn use_new_front(&mut self) {
+        (self.address, self.budget, self.fleet) =
+            start_front(self.front, &self.client, gateway_options()).await;
+        until("the front has the engines", || self.fleet.all().len() == 2).await;
     }
 
     pub(super) async fn register(&self, engine: &ScriptedEngine) {
@@ -121,23 +101,54 @@ impl Rig {
 
     /// Sends a request with a credential, and asks for the explanation.
     pub(super) async fn post(&self, key: &str, body: &Value) -> Reply {
-        let headers = [("authorization", key), ("x-kvindex-explain", "1")];
+        self.post_to(PATH, &[("authorization", key)], body).await
+    }
+
+    /// Like [`Rig::post`], with any path and headers.
+    pub(super) async fn post_to(&self, path: &str, headers: &[(&str, &str)], body: &Value) -> Reply {
+        let headers = [headers, &[("x-kvindex-explain", "1")]].concat();
         match self.front {
-            Front::Picker => GatewayConnection::open(self.address).await.post(&headers, body).await,
+            Front::Picker => GatewayConnection::open(self.address).await.post(path, &headers, body).await,
             Front::Router => {
-                testbed::post(&format!("http://{}{PATH}", self.address), &headers, body).await.unwrap()
+                testbed::post(&format!("http://{}{path}", self.address), &headers, body).await.unwrap()
             }
         }
     }
 
+    /// Returns the condition of an engine, as the front sees it.
+    pub(super) fn condition(&self, engine: &ScriptedEngine) -> &'static str {
+        let known = self.fleet.all().into_iter().find(|known| known.address.authority == engine.address);
+        known.unwrap().condition_name()
+    }
+
     /// Returns the number of requests that count as load.
     pub(super) fn load(&self) -> u64 {
-        self.fleet.all().iter().map(|engine| engine.own_requests()).sum()
+        self.fleet.all().iter().map(|engine| engine.state.own_requests()).sum()
     }
 
     pub(super) fn tokenize_calls(&self) -> usize {
-        self.engines.iter().map(|engine| engine.tokenize_calls.load(Ordering::Relaxed)).sum()
+        self.engines.iter().map(|engine| engine.script.tokenize_calls.load(Ordering::Relaxed)).sum()
     }
+}
+
+async fn start_front(
+    front: Front,
+    client: &Client,
+    gateway: GatewayOptions,
+) -> (SocketAddr, Arc<Budget>, Arc<Fleet>) {
+    let listener = bind().await;
+    let address = listener.local_addr().unwrap();
+    let pipeline = if front == Front::Picker {
+        let picker =
+            Picker::new(client.clone(), PickerOptions { gateway, fallbacks: 1, ..Default::default() });
+        tokio::spawn(Arc::clone(&picker).serve(listener, bind().await, pending()));
+        Arc::clone(&picker.pipeline)
+    } else {
+        let router = Router::new(client.clone(), RouterOptions { gateway, ..Default::default() });
+        tokio::spawn(Arc::clone(&router).serve(listener, None, pending()));
+        Arc::clone(&router.pipeline)
+    };
+    (address, Arc::clone(&pipeline.budget), Arc::clone(&pipeline.fleet))
 }
 
 /// Returns a request for a text.
@@ -174,27 +185,51 @@ async fn bind() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.unwrap()
 }
 
-/// An engine with a token for each byte. Its tokenizer hangs on prompts that start with `slow`. The request's field
-/// `answer` may be `never`, `endless` or `invalid`.
+/// An engine with a token for each byte, which renders only texts. Its tokenizer hangs on prompts that start with `slow`.
+/// The request's field `answer` may be `never`, `endless` or `invalid`.
 pub(super) struct ScriptedEngine {
     pub(super) address: String,
-    tokenize_calls: Arc<AtomicUsize>,
+    pub(super) script: Arc<Script>,
     stop: tokio::sync::oneshot::Sender<()>,
     serving: JoinHandle<std::io::Result<()>>,
 }
 
+/// What a test can change about an engine, and see of it.
+#[derive(Default)]
+pub(super) struct Script {
+    address: String,
+    tokenize_calls: AtomicUsize,
+    /// The tokenizer waits while a test holds this lock.
+    pub(super) tokenizer: tokio::sync::Mutex<()>,
+    /// Whether all prompts get status 500.
+    pub(super) fails: AtomicBool,
+    pub(super) metrics: parking_lot::Mutex<&'static str>,
+}
+
+impl Script {
+    /// Returns the id of all its responses.
+    fn response_id(&self) -> String {
+        self.address.replace("127.0.0.1:", "resp_")
+    }
+}
+
 impl ScriptedEngine {
     async fn start() -> Self {
-        let (listener, tokenize_calls) = (bind().await, Arc::<AtomicUsize>::default());
+        let listener = bind().await;
         let address = listener.local_addr().unwrap().to_string();
-        let routes = Routes::new()
-            .route("/tokenize", post(tokenize).with_state(Arc::clone(&tokenize_calls)))
-            .route(PATH, post(complete).with_state(address.clone()))
-            .layer(DefaultBodyLimit::disable());
+        let script = Arc::new(Script { address: address.clone(), ..Script::default() });
+        let routes = [PATH, "/v1/responses", "/v1/messages", "/v1/embeddings"]
+            .into_iter()
+            .fold(Routes::new(), |routes, path| routes.route(path, post(complete)))
+            .route("/tokenize", post(tokenize))
+            .route(&format!("/v1/responses/{}", script.response_id()), get(async || "{}"))
+            .route("/metrics", get(async |State(script): State<Arc<Script>>| *script.metrics.lock()))
+            .layer(DefaultBodyLimit::disable())
+            .with_state(Arc::clone(&script));
         let (stop, stopped) = tokio::sync::oneshot::channel();
         let serving =
             axum::serve(listener, routes).with_graceful_shutdown(async { stopped.await.unwrap_or(()) });
-        Self { address, tokenize_calls, stop, serving: tokio::spawn(serving.into_future()) }
+        Self { address, script, stop, serving: tokio::spawn(serving.into_future()) }
     }
 
     /// Closes the port and all connections.
@@ -204,8 +239,9 @@ impl ScriptedEngine {
     }
 }
 
-async fn tokenize(State(calls): State<Arc<AtomicUsize>>, Json(request): Json<Value>) -> Json<Value> {
-    calls.fetch_add(1, Ordering::Relaxed);
+async fn tokenize(State(script): State<Arc<Script>>, Json(request): Json<Value>) -> Json<Value> {
+    script.tokenize_calls.fetch_add(1, Ordering::Relaxed);
+    drop(script.tokenizer.lock().await);
     let text = request["prompt"].as_str().unwrap_or_default();
     if text.starts_with("slow") {
         pending::<()>().await;
@@ -213,16 +249,21 @@ async fn tokenize(State(calls): State<Arc<AtomicUsize>>, Json(request): Json<Val
     Json(json!({"tokens": text.as_bytes()}))
 }
 
-async fn complete(State(address): State<String>, headers: HeaderMap, Json(request): Json<Value>) -> Response {
+async fn complete(
+    State(script): State<Arc<Script>>,
+    headers: HeaderMap,
+    Json(request): Json<Value>,
+) -> Response {
     let endless = stream::repeat(Ok::<_, Infallible>(Bytes::from(vec![b'.'; 16 << 10])));
     let response = match request["answer"].as_str() {
         _ if headers.get("authorization").is_some_and(|key| key == WRONG_KEY) => {
             StatusCode::UNAUTHORIZED.into_response()
         }
+        _ if script.fails.load(Ordering::Relaxed) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
         Some("invalid") => StatusCode::BAD_REQUEST.into_response(),
         Some("never") => pending().await,
         Some("endless") => Body::from_stream(endless).into_response(),
-        _ => Json(json!({"choices": []})).into_response(),
+        _ => Json(json!({"id": script.response_id(), "choices": []})).into_response(),
     };
-    ([(ENGINE, address)], response).into_response()
+    ([(ENGINE, script.address.clone())], response).into_response()
 }

@@ -1,13 +1,17 @@
 //! Headers and fields sent to engines and proxies, and engines that never answer.
 
+use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
+use axum::routing::post;
 use axum::{Json, Router};
 use kvindex_gateway::RouterOptions;
 use kvindex_gateway::engine::EngineOptions;
-use kvindex_gateway::testbed::Testbed;
+use kvindex_gateway::testbed::{Testbed, gateway_options};
 use kvindex_server::net::HostPort;
 use serde_json::{Value, json};
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -40,11 +44,8 @@ async fn recording_server() -> (String, Requests) {
         requests.lock().unwrap().push((head, body));
         Json(json!({"choices": []}))
     };
-    let routes = Router::new().fallback(keep).with_state(Arc::clone(&requests));
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move { axum::serve(listener, routes).await });
-    (address, requests)
+    let routes = Router::new().route("/v1/completions", post(keep)).route("/v1/chat/completions", post(keep));
+    (serve(routes.with_state(Arc::clone(&requests))).await, requests)
 }
 
 fn ids(stage: &Testbed) -> Value {
@@ -84,7 +85,7 @@ async fn proxy_receives_the_pair_chosen_by_the_router() {
     let (address, requests) = recording_server().await;
     let how = RouterOptions {
         proxy: HostPort::parse(&address).ok(),
-        explain_headers: true,
+        gateway: gateway_options(),
         ..RouterOptions::default()
     };
     let stage = Testbed::with_router(&GROUPS, EngineOptions::default(), how).await.unwrap();
@@ -103,71 +104,55 @@ async fn proxy_receives_the_pair_chosen_by_the_router() {
     assert!(head.get("x-data-parallel-rank").is_none(), "{head:?}");
 }
 
-/// Returns the address of an engine that accepts connections and never answers, until the task ends.
-async fn hangs() -> (String, tokio::task::JoinHandle<()>) {
-    let hung = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = hung.local_addr().unwrap().to_string();
-    let held = tokio::spawn(async move {
-        let mut connections = Vec::new();
-        while let Ok((connection, _)) = hung.accept().await {
-            connections.push(connection);
-        }
-    });
-    (address, held)
+/// Starts an engine that counts prompts and never answers them. Returns its address.
+async fn hanging_engine(called: &Arc<AtomicUsize>) -> String {
+    let hang = async |State(called): State<Arc<AtomicUsize>>| {
+        called.fetch_add(1, Ordering::Relaxed);
+        std::future::pending::<()>().await;
+    };
+    serve(Router::new().route("/v1/completions", post(hang)).with_state(Arc::clone(called))).await
+}
+
+async fn serve(routes: Router) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move { axum::serve(listener, routes).await });
+    address
 }
 
 /// Regression test: a request that exceeded the timeout was computed at three engines, one after the other.
 #[tokio::test(flavor = "multi_thread")]
 async fn request_is_retried_at_one_engine_after_a_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(1);
-    let (one, other) = (hangs().await, hangs().await);
     let how = RouterOptions { answer_timeout: TIMEOUT, ..RouterOptions::default() };
-    let stage = Testbed::with_router(&ONE_AND_TWO[..1], EngineOptions::default(), how).await.unwrap();
-    // Listed before the third engine, and so tried first.
-    stage.add("hangs", &one.0).await.unwrap();
-    stage.add("hangs-too", &other.0).await.unwrap();
+    let stage = Testbed::with_router(&[], EngineOptions::default(), how).await.unwrap();
+    let called = Arc::<AtomicUsize>::default();
+    for id in ["a", "b", "c"] {
+        stage.add(id, &hanging_engine(&called).await).await.unwrap();
+    }
     let request = ids(&stage);
-    let post = stage.post("/v1/completions", &request);
-    let reply = tokio::time::timeout(SOON, post).await.unwrap().unwrap();
+    let reply = tokio::time::timeout(SOON, stage.post("/v1/completions", &request)).await.unwrap().unwrap();
     assert_eq!(reply.status, 503, "{}", reply.text());
     assert!(reply.text().contains("gave no answer within 1 s"), "{}", reply.text());
-    drop((one, other));
+    assert!(called.load(Ordering::Relaxed) <= 2);
 }
 
-/// Regression test: there was no timeout for an engine that accepts connections and never answers.
+/// Regression test: a request stayed at an engine that had sent the headers of a stream, and nothing else.
 #[tokio::test(flavor = "multi_thread")]
-async fn request_leaves_a_hanging_engine_after_the_timeout() {
-    const TIMEOUT: Duration = Duration::from_secs(2);
-    // The timeout applies to the working engine too. If a stall exceeds it, the status is 503.
-    'attempts: for attempt in 1.. {
-        let (address, held) = hangs().await;
-        let how =
-            RouterOptions { answer_timeout: TIMEOUT, explain_headers: true, ..RouterOptions::default() };
-        let stage = Testbed::with_router(&ONE_AND_TWO[..1], EngineOptions::default(), how).await.unwrap();
-        // Listed before the other engine, and so tried first.
-        stage.add("hangs", &address).await.unwrap();
-        let post =
-            async |path, body| tokio::time::timeout(SOON, stage.post(path, &body)).await.unwrap().unwrap();
-        let first = post("/v1/completions", ids(&stage)).await;
-        if first.status == 503 && attempt < 3 {
-            continue;
-        }
-        assert_eq!((first.status, first.header("x-kvindex-worker")), (200, "one"), "{}", first.text());
-        let took = first.chunks.first().unwrap().0;
-        assert!(took >= TIMEOUT, "the hanging engine was not tried first: {took:?}");
-        // The engine is excluded for a while. After that it is called for token ids, with a timeout too.
-        for pause in [Duration::ZERO, TIMEOUT] {
-            tokio::time::sleep(pause).await;
-            let chat = post("/v1/chat/completions", stage.chat(&story("Hans"), false)).await;
-            if chat.status == 503
-                && attempt < 3
-                && chat.chunks.first().is_some_and(|(took, _)| *took >= TIMEOUT)
-            {
-                continue 'attempts;
-            }
-            assert_eq!((chat.status, chat.header("x-kvindex-worker")), (200, "one"), "{}", chat.text());
-        }
-        held.abort();
-        break;
+async fn request_leaves_an_engine_that_hangs_after_its_headers() {
+    let silent = async || Body::from_stream(futures_util::stream::pending::<Result<String, Infallible>>());
+    let address = serve(Router::new().route("/v1/completions", post(silent))).await;
+    let stage = Testbed::start(&ONE_AND_TWO[..1], EngineOptions::default()).await.unwrap();
+    stage.add("hangs", &address).await.unwrap();
+    // One of two equal requests at the same time goes to each engine.
+    let mut request = ids(&stage);
+    (request["stream"], request["max_tokens"]) = (true.into(), 200.into());
+    let send =
+        async || tokio::time::timeout(SOON, stage.post("/v1/completions", &request)).await.unwrap().unwrap();
+    let replies = futures_util::future::join_all([send(), send()]).await;
+    for reply in &replies {
+        assert_eq!((reply.status, reply.header("x-kvindex-worker")), (200, "one"), "{}", reply.text());
     }
+    let slowest = replies.iter().map(|reply| reply.chunks[0].0).max().unwrap();
+    assert!(slowest >= Duration::from_secs(3), "the hanging engine was not tried");
 }

@@ -154,8 +154,12 @@ async fn requests_are_served_without_the_index() {
     let mut stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
     stage.stop_index().await.unwrap();
     let mut workers = Vec::new();
-    for name in ["Hans", "Grete", "Else", "Ilse"] {
-        let reply = stage.post("/v1/chat/completions", &stage.chat(&story(name), true)).await.unwrap();
+    // Until a hash of the conversation has selected each engine.
+    for name in (0..100).map(|number| number.to_string()) {
+        if workers.iter().any(|worker| *worker != workers[0]) {
+            break;
+        }
+        let reply = stage.post("/v1/chat/completions", &stage.chat(&story(&name), true)).await.unwrap();
         assert_eq!(reply.status, 200, "{}", reply.text());
         assert!(!reply.header("x-kvindex-unknown").is_empty(), "{:?}", reply.headers);
         assert_eq!(reply.events().unwrap().len(), 9);
@@ -188,8 +192,8 @@ async fn token_ids_are_accepted_and_invalid_requests_rejected() {
     assert_eq!((reply.status, body["usage"]["prompt_tokens"].as_u64()), (200, Some(64)), "{body}");
     stage.wait_cached(reply.header("x-kvindex-worker"), &ids, 64).await.unwrap();
     for (request, status, word) in [
-        (json!({"prompt": "x"}), 400, "model: is required"),
-        (json!({"model": "other", "prompt": "x"}), 503, "no engine serves model"),
+        (json!(["x"]), 400, "not a valid JSON object"),
+        (json!({"model": "other", "prompt": "x"}), 404, "no such model"),
         (json!({"model": "simulated"}), 400, "prompt or messages"),
     ] {
         let reply = stage.post("/v1/completions", &request).await.unwrap();

@@ -25,7 +25,7 @@ pub(crate) enum AddressForm {
 
 /// The usable form of each registered address.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct AddressTable {
+pub(super) struct AddressTable {
     entries: HashMap<String, CheckedAddress>,
 }
 

@@ -2,16 +2,13 @@
 //! accept. SECURITY.md says what a caller can still find out.
 
 use axum::http::HeaderMap;
+use kvindex_engines::{HIDDEN_FIELDS, RequestBody};
 use quick_cache::sync::Cache;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::request::RequestBody;
-
 /// Headers that carry a credential.
 pub(crate) const CREDENTIAL_HEADERS: [&str; 3] = ["authorization", "x-api-key", "api-key"];
-/// SGLang's fields that separate an engine's cache, besides `model` and `cache_salt`. A query cannot name them.
-pub(crate) const HIDDEN_FIELDS: [&str; 2] = ["extra_key", "lora_path"];
 /// Number of remembered credentials. One that is forgotten costs a blind pick.
 const REMEMBERED: usize = 65_536;
 

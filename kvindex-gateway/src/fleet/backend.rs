@@ -1,0 +1,245 @@
+//! Turns the workers of the index, and the pods of an `InferencePool`, into the engines that requests are sent to.
+//!
+//! Several workers may share an address: the pods of a multi-pod engine. One worker may have several: a port for each
+//! data-parallel rank.
+
+use kvindex_client::v1;
+use kvindex_core::EngineKind;
+use kvindex_engines::{EngineAddress, EngineModel, ServedModels};
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use super::address::AddressTable;
+use super::state::LiveState;
+use crate::choose::{Candidate, EngineRole};
+
+/// An engine that can serve requests: one HTTP address.
+#[derive(Debug, Clone)]
+pub struct Backend {
+    /// The id of the engine's worker, or of the first of them; empty if the index does not know the engine.
+    pub worker: String,
+    /// Where the engine serves HTTP.
+    pub address: EngineAddress,
+    pub(crate) model: EngineModel,
+    pub(crate) role: EngineRole,
+    group: Option<String>,
+    /// The data-parallel ranks behind the address. Empty if the index knows none yet.
+    pub(crate) ranks: Vec<EngineRank>,
+    /// Tokens per block by the engine's own account; 0 if unknown.
+    pub(crate) block_size: u32,
+    pub(crate) is_drained: bool,
+    /// The uid of the worker's pod.
+    pod: Option<String>,
+    pub(crate) state: Arc<LiveState>,
+}
+
+/// A data-parallel rank.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct EngineRank {
+    /// The rank's stream in the index.
+    pub(crate) worker: String,
+    pub(crate) dp_rank: u32,
+    /// The value of the rank header that reaches it.
+    pub(crate) header: u32,
+    /// Whether the index can learn from its reports of cache hits.
+    pub(crate) accepts_reports: bool,
+}
+
+/// A ready pod of an `InferencePool`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct PoolPod {
+    pub(crate) uid: String,
+    pub(crate) ip: IpAddr,
+    /// The pool's target ports that the pod uses, in ascending order.
+    pub(crate) ports: Vec<u16>,
+    pub(crate) role: Option<String>,
+    pub(crate) group: Option<String>,
+}
+
+impl Backend {
+    fn new(worker: &v1::Worker, authority: String) -> Self {
+        let kind = EngineKind::ALL.into_iter().find(|kind| kind.name() == worker.engine);
+        let names = |served: &v1::Served| ServedModels {
+            names: served.names.clone(),
+            adapters: served.adapters.clone(),
+        };
+        Self {
+            worker: worker.worker_id.clone(),
+            address: EngineAddress { authority, is_https: worker.https },
+            model: EngineModel {
+                indexed: Some(worker.model.clone()).filter(|model| !model.is_empty()),
+                kind: kind.unwrap_or_default(),
+                served: worker.served.as_ref().map(names),
+            },
+            role: role_of(worker.role.as_deref()),
+            group: worker.pd_group.clone(),
+            ranks: Vec::new(),
+            block_size: worker.served.as_ref().map_or(0, |served| served.block_size),
+            is_drained: false,
+            pod: worker.pod.as_ref().map(|pod| pod.uid.clone()),
+            state: Arc::default(),
+        }
+    }
+
+    /// Returns a copy without load and history.
+    pub(super) fn with_new_state(&self) -> Self {
+        Self { state: Arc::default(), ..self.clone() }
+    }
+
+    /// Returns true if the address leads to several data-parallel ranks.
+    pub(crate) fn has_ranks(&self) -> bool {
+        self.ranks.len() > 1
+    }
+
+    /// Returns the engine with its current load, for a prompt of which it has `cached` tokens.
+    pub(crate) fn candidate(&self, cached: u64) -> Candidate {
+        let (queued, running) = self.state.queued_and_running();
+        Candidate { role: self.role, group: self.group.clone(), cached, queued, running }
+    }
+
+    /// Returns `drained`, or the name of the engine's condition.
+    pub(crate) fn condition_name(&self) -> &'static str {
+        if self.is_drained { "drained" } else { self.state.condition().name() }
+    }
+}
+
+fn role_of(label: Option<&str>) -> EngineRole {
+    match label {
+        Some("prefill" | "encode-prefill") => EngineRole::Prefill,
+        Some("decode") => EngineRole::Decode,
+        _ => EngineRole::Aggregate,
+    }
+}
+
+/// Returns the addresses of a worker: one for each stream, or its own if it has no stream.
+pub(super) fn addresses_of(
+    worker: &v1::Worker,
+) -> impl Iterator<Item = (&String, Option<&v1::WorkerStream>)> {
+    let streams = worker.streams.iter().map(Some).chain(worker.streams.is_empty().then_some(None));
+    streams.filter_map(|stream| {
+        let own = stream.and_then(|stream| stream.address.as_ref());
+        Some((own.or(worker.address.as_ref())?, stream))
+    })
+}
+
+/// Returns an engine for each usable address and model of the workers.
+pub(super) fn of_workers<'a>(
+    workers: impl Iterator<Item = &'a v1::Worker>,
+    table: &AddressTable,
+) -> Vec<Backend> {
+    let (mut engines, mut positions) = (Vec::new(), HashMap::new());
+    for worker in workers {
+        for (registered, stream) in addresses_of(worker) {
+            let Some(address) = table.get(registered) else { continue };
+            let position = *positions.entry((address.to_string(), &worker.model)).or_insert(engines.len());
+            if position == engines.len() {
+                engines.push(Backend::new(worker, address.to_string()));
+            }
+            let engine: &mut Backend = &mut engines[position];
+            // The leader of a multi-pod engine has the first rank, and is the pod that a pool selects.
+            if stream.is_some_and(|stream| engine.ranks.iter().all(|rank| stream.dp_rank < rank.dp_rank)) {
+                let (ranks, is_drained) = (std::mem::take(&mut engine.ranks), engine.is_drained);
+                *engine = Backend { ranks, is_drained, ..Backend::new(worker, address.to_string()) };
+            }
+            // The engine may give a request to any of its ranks.
+            engine.is_drained |= worker.drained;
+            engine.ranks.extend(stream.map(|stream| EngineRank {
+                worker: worker.worker_id.clone(),
+                dp_rank: stream.dp_rank,
+                header: stream.rank_header.unwrap_or(stream.dp_rank),
+                accepts_reports: stream.accepts_reports,
+            }));
+        }
+    }
+    engines
+}
+
+/// Returns an engine for each port of the pods. `registered` are the engines of [`of_workers`].
+pub(super) fn of_pods(pods: &[PoolPod], registered: &[Backend]) -> Vec<Backend> {
+    let mut by_address_or_pod: HashMap<&str, Vec<&Backend>> = HashMap::new();
+    for engine in registered {
+        for key in engine.pod.iter().chain([&engine.address.authority]) {
+            by_address_or_pod.entry(key).or_default().push(engine);
+        }
+    }
+    let find = |key: &String| by_address_or_pod.get(key.as_str());
+    let mut engines = Vec::new();
+    for pod in pods.iter().filter(|pod| pod.role.as_deref() != Some("encode")) {
+        let addresses =
+            Vec::from_iter(pod.ports.iter().map(|port| SocketAddr::new(pod.ip, *port).to_string()));
+        // A sidecar may serve the pool's ports, so the workers' own addresses may be others.
+        let of_pod =
+            find(&pod.uid).or_else(|| addresses.iter().find_map(find)).map_or(&[][..], Vec::as_slice);
+        for (i, authority) in addresses.iter().enumerate() {
+            let mut engine = match (of_pod, find(authority).and_then(|engines| engines.first())) {
+                ([only], _) if only.ranks.len() == addresses.len() => {
+                    Backend { ranks: vec![only.ranks[i].clone()], ..(*only).clone() }
+                }
+                (_, Some(engine)) => (*engine).clone(),
+                ([only], None) if addresses.len() == 1 => (*only).clone(),
+                (all, None) if all.len() == addresses.len() && find(&pod.uid).is_some() => all[i].clone(),
+                _ => Backend::new(&v1::Worker::default(), String::new()),
+            };
+            engine.address.authority.clone_from(authority);
+            engine.role = pod.role.as_deref().map_or(engine.role, |label| role_of(Some(label)));
+            engine.group = pod.group.clone().or(engine.group);
+            engines.push(engine);
+        }
+    }
+    engines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::address::AddressForm;
+    use super::*;
+
+    /// Returns a worker of the pod `id`. A stream is a rank, and its own port if it has one.
+    fn worker(id: &str, address: &str, streams: &[(u32, Option<u16>)]) -> v1::Worker {
+        let stream = |(dp_rank, port): &(u32, Option<u16>)| v1::WorkerStream {
+            dp_rank: *dp_rank,
+            address: port.map(|port| format!("10.0.0.1:{port}")),
+            ..Default::default()
+        };
+        let mut worker =
+            v1::Worker { worker_id: id.into(), address: Some(address.into()), ..Default::default() };
+        worker.pod.get_or_insert_default().uid = id.into();
+        v1::Worker { streams: streams.iter().map(stream).collect(), ..worker }
+    }
+
+    /// Returns `port=worker+rank…` for each engine. With `ports`, the engines are those of the pod `a`.
+    async fn engines(workers: &[v1::Worker], ports: &[u16]) -> String {
+        let addresses = workers.iter().flat_map(addresses_of).map(|(address, _)| address.clone());
+        let table = AddressTable::default().updated(addresses.collect(), AddressForm::HostPort).await;
+        let mut engines = of_workers(workers.iter(), &table);
+        if !ports.is_empty() {
+            let (uid, ip) = ("a".into(), [10, 0, 0, 1].into());
+            engines = of_pods(&[PoolPod { uid, ip, ports: ports.into(), role: None, group: None }], &engines);
+        }
+        let describe = |engine: &Backend| {
+            let ranks =
+                Vec::from_iter(engine.ranks.iter().map(|rank| format!("{}{}", rank.worker, rank.dp_rank)));
+            engine.address.authority.replace("10.0.0.1:", "") + "=" + &ranks.join("+")
+        };
+        Vec::from_iter(engines.iter().map(describe)).join(" ")
+    }
+
+    #[tokio::test]
+    async fn each_rank_is_behind_the_address_that_reaches_it() {
+        let leader = worker("a", "10.0.0.1:1", &[(0, None), (1, None)]);
+        let group = [worker("b", "10.0.0.1:1", &[(2, None)]), leader.clone()];
+        let with_ports = [worker("a", "10.0.0.1:1", &[(4, Some(1)), (5, Some(2))])];
+        for (workers, ports, expected, case) in [
+            (&group[..], &[][..], "1=b2+a0+a1", "a headless follower"),
+            (&group, &[7], "7=b2+a0+a1", "the same behind a sidecar"),
+            (&[leader.clone()], &[1, 2], "1=a0 2=a1", "the pool has a port for each rank"),
+            (&[leader], &[1, 2, 3], "1=a0+a1 2= 3=", "other ports"),
+            (&with_ports, &[], "1=a4 2=a5", "the worker has a port for each rank"),
+            (&with_ports, &[2], "2=a5", "the pod uses one of them"),
+            (&with_ports, &[7, 8], "7=a4 8=a5", "the same behind a sidecar"),
+        ] {
+            assert_eq!(engines(workers, ports).await, expected, "{case}");
+        }
+    }
+}

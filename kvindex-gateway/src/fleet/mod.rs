@@ -1,0 +1,205 @@
+//! The engines that can serve requests. They are the workers of the index or, for a picker, the endpoints of an
+//! `InferencePool` with the workers that belong to them.
+
+mod address;
+mod backend;
+mod health;
+mod monitor;
+mod state;
+mod workers;
+
+use futures_util::future::join_all;
+use kvindex_client::{Client, v1};
+use kvindex_core::HashScheme;
+use kvindex_engines::{BlockHashing, EngineCall, EngineClient};
+use parking_lot::RwLock;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::time::timeout;
+
+use crate::choose::next_mean_tokens;
+use crate::status::CountsByLabel;
+pub(crate) use address::AddressForm;
+use address::AddressTable;
+pub use backend::Backend;
+pub(crate) use backend::{EngineRank, PoolPod};
+pub(crate) use health::Condition;
+pub use monitor::SCRAPE_INTERVAL;
+pub(crate) use monitor::is_failure;
+pub(crate) use state::{LiveState, LoadGuard, Work};
+use workers::WorkerList;
+
+/// Interval at which the list of workers is refreshed.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// Path that shows whether the engine of a lost worker still runs. Unlike SGLang's `/health`, it computes nothing.
+const CHECK_PATH: &str = "/v1/models";
+/// Time limit of that check.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Tokens per block if neither the index nor the engine tells: vLLM's default.
+const DEFAULT_BLOCK_SIZE: u32 = 16;
+
+/// The list of engines.
+#[derive(Debug)]
+pub struct Fleet {
+    client: Client,
+    /// The client for all calls to engines.
+    pub(crate) http: EngineClient,
+    form: AddressForm,
+    state: RwLock<FleetState>,
+    /// Average prompt tokens to compute for a request.
+    mean_tokens: AtomicU64,
+    pub(crate) ejections: CountsByLabel,
+}
+
+#[derive(Debug, Default)]
+struct FleetState {
+    workers: WorkerList,
+    hashings: Vec<v1::BlockHashing>,
+    addresses: Arc<AddressTable>,
+    /// `None` if every worker with an address is an engine.
+    pods: Option<Vec<PoolPod>>,
+    backends: Vec<Arc<Backend>>,
+}
+
+impl Fleet {
+    pub(crate) fn new(client: Client, form: AddressForm) -> Arc<Self> {
+        let ejections = CountsByLabel::default();
+        // Alerts on an increase need these series from the start.
+        for reason in Condition::FAILURES {
+            ejections.get_or_create(&[("reason", reason)]).inc_by(0);
+        }
+        let (http, state) = (EngineClient::default(), RwLock::default());
+        Arc::new(Self { client, http, form, state, mean_tokens: AtomicU64::new(0), ejections })
+    }
+
+    /// Refreshes the list periodically, without end. Calls `on_refresh` after each success.
+    pub(crate) async fn refresh_loop(self: Arc<Self>, on_refresh: impl Fn()) {
+        let mut was_ok = true;
+        loop {
+            let result = self.refresh().await;
+            match (std::mem::replace(&mut was_ok, result.is_ok()), result) {
+                (_, Ok(())) => on_refresh(),
+                (true, Err(error)) => {
+                    tracing::warn!(%error, "cannot list the index's workers; keeping the last list");
+                }
+                (false, Err(_)) => {}
+            }
+            self.check_lost_workers().await;
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+        }
+    }
+
+    /// Reads the workers of the client's default tenant.
+    ///
+    /// # Errors
+    /// If the index does not answer. The last list stays in use.
+    pub async fn refresh(&self) -> Result<(), kvindex_client::CallError> {
+        let request = v1::ListWorkersRequest { tenant: Some(String::new()), model: None };
+        let mut listed = self.client.list_workers(request).await?;
+        let (known, registered) = {
+            let state = self.state.read();
+            let workers = listed.workers.iter().chain(state.workers.all());
+            let addresses = workers.flat_map(backend::addresses_of).map(|(address, _)| address.clone());
+            (Arc::clone(&state.addresses), Vec::from_iter(addresses.collect::<HashSet<_>>()))
+        };
+        let addresses = known.updated(registered, self.form).await;
+        let mut state = self.state.write();
+        (state.addresses, state.hashings) = (Arc::new(addresses), std::mem::take(&mut listed.hashings));
+        state.workers.update(listed);
+        state.update_backends();
+        Ok(())
+    }
+
+    /// Checks the engines of the workers that the index has lost. Drops those that have stopped.
+    async fn check_lost_workers(&self) {
+        let lost: HashSet<_> =
+            self.state.read().workers.lost().map(|worker| worker.worker_id.clone()).collect();
+        if lost.is_empty() {
+            return;
+        }
+        let check = async |engine: Arc<Backend>| {
+            let call = self.http.send(&engine.address, EngineCall::get(CHECK_PATH));
+            let status = timeout(CHECK_TIMEOUT, call).await.ok()?.ok()?.status();
+            (!is_failure(status)).then_some(engine)
+        };
+        let checks = self.all().into_iter().filter(|engine| lost.contains(&engine.worker)).map(check);
+        let mut answering = HashSet::new();
+        for engine in join_all(checks).await.into_iter().flatten() {
+            answering.insert(engine.worker.clone());
+            answering.extend(engine.ranks.iter().map(|rank| rank.worker.clone()));
+        }
+        let mut state = self.state.write();
+        state.workers.record_check(&answering);
+        state.update_backends();
+    }
+
+    /// Limits the engines to the endpoints of these pods.
+    pub(crate) fn set_pods(&self, pods: Vec<PoolPod>) {
+        let mut state = self.state.write();
+        state.pods = Some(pods);
+        state.update_backends();
+    }
+
+    /// Returns all engines, least recently chosen first.
+    #[must_use]
+    pub fn all(&self) -> Vec<Arc<Backend>> {
+        let mut engines = self.state.read().backends.clone();
+        engines.sort_by_cached_key(|engine| engine.state.last_chosen());
+        engines
+    }
+
+    /// Returns how the index hashes a model's prompts; `None` if that differs between its engines. Before the first
+    /// event, `engine` tells the block size.
+    pub(crate) fn hashing(&self, model: &str, engine: &Backend) -> Option<BlockHashing> {
+        let state = self.state.read();
+        let hashings = Vec::from_iter(state.hashings.iter().filter(|hashing| hashing.model == model));
+        let told = Some(engine.block_size).filter(|tokens| *tokens > 0).unwrap_or(DEFAULT_BLOCK_SIZE);
+        let shape =
+            |hashing: &&v1::BlockHashing| (hashing.block_size, hashing.lookahead, hashing.content_only);
+        let first = hashings.first().map_or((told, 0, false), shape);
+        let (block_size, lookahead, content_only) = first;
+        // A prompt without a salt has the same hashes, whether they would cover a salt or not.
+        let salt = hashings.iter().all(|hashing| hashing.salt);
+        let scheme =
+            HashScheme { salt, lookahead: lookahead.try_into().ok()?, content_only, ..HashScheme::default() };
+        hashings.iter().all(|hashing| shape(hashing) == first).then_some(BlockHashing { block_size, scheme })
+    }
+
+    /// Records that an engine has accepted a request with `tokens` prompt tokens to compute.
+    pub(crate) fn record_accepted(&self, tokens: u64) {
+        if tokens > 0 {
+            self.mean_tokens.store(next_mean_tokens(self.mean_tokens(), tokens), Ordering::Relaxed);
+        }
+    }
+
+    fn mean_tokens(&self) -> u64 {
+        self.mean_tokens.load(Ordering::Relaxed)
+    }
+}
+
+impl FleetState {
+    fn update_backends(&mut self) {
+        let mut engines = backend::of_workers(self.workers.all(), &self.addresses);
+        if let Some(pods) = &self.pods {
+            engines = backend::of_pods(pods, &engines);
+        }
+        let mut known: HashMap<_, _> = self
+            .backends
+            .iter()
+            .map(|engine| (engine.address.authority.clone(), Arc::clone(engine)))
+            .collect();
+        for engine in &mut engines {
+            let before = known
+                .entry(engine.address.authority.clone())
+                .or_insert_with(|| Arc::new(Backend::with_new_state(engine)));
+            engine.state = Arc::clone(&before.state);
+            // A node that has just started has not asked the engine yet.
+            if engine.model.served.is_none() && engine.worker == before.worker {
+                engine.model.served.clone_from(&before.model.served);
+            }
+        }
+        self.backends = engines.into_iter().map(Arc::new).collect();
+    }
+}

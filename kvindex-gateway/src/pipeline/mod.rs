@@ -1,0 +1,122 @@
+//! The way of a request to an engine. Picker and router differ only in how the request arrives and leaves.
+//!
+//! | step | function | file |
+//! | --- | --- | --- |
+//! | find the API, the model and the stored response that the request names | [`Pipeline::read`] | `request.rs` |
+//! | find the engines that can serve it | [`Pipeline::candidates`] | `candidates.rs` |
+//! | get its token ids or its known beginning, and query the index | [`Pipeline::match_prompt`] | `matching.rs` |
+//! | choose the engines with the lowest cost | [`MatchedPrompt::choose`] | `route.rs` |
+//! | follow the request until its response has ended | [`Pipeline::dispatch`] | `flight.rs` |
+
+mod affinity;
+mod caller;
+mod candidates;
+mod flight;
+mod matching;
+mod rendering;
+mod request;
+mod route;
+mod stored_responses;
+mod unknown_prefixes;
+mod usage;
+
+use kvindex_client::Client;
+use kvindex_engines::EngineAddress;
+use quick_cache::sync::Cache;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::budget::{Budget, MAX_HELD_BYTES};
+use crate::fleet::{AddressForm, Fleet};
+use crate::status::GatewayStatus;
+use crate::supervisor::Supervisor;
+use affinity::LastRoutes;
+pub(crate) use caller::CREDENTIAL_HEADERS;
+use caller::Callers;
+pub(crate) use flight::InFlight;
+#[cfg(test)]
+pub(crate) use matching::MAX_QUERY_TOKENS;
+pub(crate) use matching::{MatchedPrompt, Outcome};
+use rendering::Rendering;
+pub(crate) use request::{ClientRequest, RequestHead};
+pub(crate) use route::{Route, RouteTarget};
+use stored_responses::StoredResponses;
+use unknown_prefixes::UnknownPrefixes;
+pub(crate) use usage::is_server_error_event;
+
+/// Default time for which a short prompt waits for its token ids.
+pub const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);
+/// Number of remembered workers that report their cache hits.
+const MAX_REPORTING_WORKERS: usize = 65_536;
+
+/// Options that picker and router share.
+#[derive(Debug, Clone)]
+pub struct GatewayOptions {
+    /// Time for which a short prompt waits for its token ids. A long one waits 10 ms more for each 1,000 tokens.
+    pub tokenize_timeout: Duration,
+    /// A service that renders requests in place of the engines, such as `vllm launch render`.
+    pub render_service: Option<EngineAddress>,
+    /// Whether accepted requests may get headers that explain the choice. They show engines and cached prefixes.
+    pub explain_headers: bool,
+    /// Memory for connections, requests and unread responses.
+    pub max_held_bytes: usize,
+}
+
+impl Default for GatewayOptions {
+    fn default() -> Self {
+        Self {
+            tokenize_timeout: TOKENIZE_TIMEOUT,
+            render_service: None,
+            explain_headers: false,
+            max_held_bytes: MAX_HELD_BYTES,
+        }
+    }
+}
+
+/// The state that all requests of a picker or a router share.
+#[derive(Debug)]
+pub(crate) struct Pipeline {
+    pub(crate) client: Client,
+    pub(crate) fleet: Arc<Fleet>,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) status: GatewayStatus,
+    callers: Callers,
+    rendering: Arc<Rendering>,
+    last_routes: LastRoutes,
+    stored_responses: StoredResponses,
+    unknown_prefixes: UnknownPrefixes,
+    /// Workers that have returned `cached_tokens`.
+    reporting_workers: Cache<String, ()>,
+}
+
+impl Pipeline {
+    /// Creates the pipeline of `front`, which is `picker` or `router`.
+    pub(crate) fn new(
+        front: &'static str,
+        client: Client,
+        options: &GatewayOptions,
+        form: AddressForm,
+    ) -> Arc<Self> {
+        let fleet = Fleet::new(client.clone(), form);
+        Arc::new(Self {
+            client,
+            budget: Budget::new(options.max_held_bytes),
+            status: GatewayStatus::new(front),
+            callers: Callers::new(),
+            rendering: Rendering::new(fleet.http.clone(), options),
+            last_routes: LastRoutes::default(),
+            stored_responses: StoredResponses::default(),
+            unknown_prefixes: UnknownPrefixes::default(),
+            reporting_workers: Cache::new(MAX_REPORTING_WORKERS),
+            fleet,
+        })
+    }
+
+    /// Starts the tasks that keep the fleet current. Calls `on_refresh` after each list of the index's workers.
+    pub(crate) fn follow_engines(&self, on_refresh: impl Fn() + Send + 'static) -> Supervisor {
+        let mut supervisor = Supervisor::default();
+        supervisor.spawn("worker list", Arc::clone(&self.fleet).refresh_loop(on_refresh));
+        supervisor.spawn("engine monitor", Arc::clone(&self.fleet).monitor_loop());
+        supervisor
+    }
+}

@@ -1,0 +1,221 @@
+//! Decides whether a request waits for its token ids, and which engine renders it.
+//!
+//! A long prompt with a known beginning does not wait: it is rendered later, for the next turn. Other prompts wait up to
+//! a deadline that grows with their length. A call goes on after its deadline, so that its result is remembered.
+
+use axum::http::HeaderMap;
+use bytes::Bytes;
+use kvindex_engines::{
+    BlockHashing, EngineAddress, EngineClient, KnownBeginning, MAX_RENDERED_BYTES, PromptError, PromptMemory,
+    PromptRequest, Renderer, large_work,
+};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+use super::GatewayOptions;
+use crate::budget::Budget;
+use crate::fleet::{Backend, LiveState};
+
+/// A prompt of this size is long: an engine needs 6 ms or more to render it.
+pub(super) const LONG_BYTES: usize = 8 << 10;
+/// A healthy engine renders this much within the deadline. Only such a call shows that its tokenizer is slow.
+const SHORT_BYTES: usize = 32 << 10;
+/// Time that a request waits for each token. An engine needs about 3 µs.
+const WAIT_PER_TOKEN: Duration = Duration::from_micros(10);
+/// Time for which a call goes on after its deadline.
+const OVERTIME: Duration = Duration::from_secs(30);
+/// Memory of all calls, and of a call besides its prompt.
+const MAX_CALL_BYTES: usize = 16 * MAX_RENDERED_BYTES;
+const CALL_OVERHEAD: usize = 64 << 10;
+
+/// What a query can ask about a prompt.
+#[derive(Debug)]
+pub(super) enum Rendered {
+    /// Token ids as little-endian words.
+    Ids(Bytes),
+    Beginning(KnownBeginning),
+    /// Nothing, for this reason.
+    Missing(&'static str),
+}
+
+/// A prompt to render.
+#[derive(Debug, Clone)]
+pub(super) struct RenderJob {
+    pub(super) request: Arc<PromptRequest>,
+    pub(super) credentials: HeaderMap,
+    /// The caller's scope, and the index's hashing. Without a hashing, nothing is remembered.
+    pub(super) scope: u64,
+    pub(super) hashing: Option<BlockHashing>,
+}
+
+#[derive(Debug)]
+pub(super) struct Rendering {
+    renderer: Renderer,
+    memory: PromptMemory,
+    /// Shared by the prompts that are being rendered or matched. One that is evicted is routed without matches.
+    pub(super) budget: Arc<Budget>,
+    timeout: Duration,
+    service: Option<Tokenizer>,
+}
+
+/// An engine or the render service.
+#[derive(Debug, Clone)]
+struct Tokenizer {
+    address: EngineAddress,
+    state: Arc<LiveState>,
+    is_service: bool,
+}
+
+/// An open call, which counts in the load of its tokenizer.
+struct OpenCall {
+    tokenizer: Tokenizer,
+    bytes: usize,
+    overdue: usize,
+}
+
+impl Rendering {
+    pub(super) fn new(client: EngineClient, options: &GatewayOptions) -> Arc<Self> {
+        let service = |address| Tokenizer { address, state: Arc::default(), is_service: true };
+        Arc::new(Self {
+            renderer: Renderer::new(client),
+            memory: PromptMemory::default(),
+            budget: Budget::new(MAX_CALL_BYTES),
+            timeout: options.tokenize_timeout,
+            service: options.render_service.clone().map(service),
+        })
+    }
+
+    /// Returns what is known about a prompt by its deadline. `engines` must not be empty.
+    pub(super) async fn render(self: &Arc<Self>, job: RenderJob, engines: &[Arc<Backend>]) -> Rendered {
+        let Some(bytes) = job.request.bytes_to_render() else {
+            // The request has its ids or can have none, so this calls no engine.
+            let ids = self.renderer.token_ids(&job.request, &engines[0].address, &job.credentials).await;
+            return ids.map_or_else(|error| Rendered::Missing(error.name()), Rendered::Ids);
+        };
+        let is_long = job.request.outline.end.bytes >= LONG_BYTES;
+        let mut known =
+            job.hashing.and_then(|hashing| self.memory.recall(job.scope, &job.request.outline, hashing));
+        let tokenizers = self.tokenizers(engines);
+        if let Some(known) = known.take_if(|known| is_long && known.is_conclusive) {
+            if !known.is_complete {
+                // Later, so that it does not delay the engine that tokenizes the request itself.
+                self.spawn(job, tokenizers, bytes, true);
+            }
+            return Rendered::Beginning(known);
+        }
+        let reason = if tokenizers.iter().all(Tokenizer::is_slow) {
+            if is_long {
+                self.spawn(job, tokenizers, bytes, false);
+            }
+            "tokenizer_skipped"
+        } else {
+            let deadline = self.timeout + wait_for_length(&job.request);
+            match timeout(deadline, self.spawn(job, tokenizers, bytes, false)).await {
+                Ok(Ok(Ok(ids))) => return Rendered::Ids(ids),
+                Ok(Ok(Err(reason))) => reason,
+                Ok(Err(_)) => "tokenizer_failed",
+                Err(_) => "tokenizer_late",
+            }
+        };
+        // Affinity keeps a conversation together better than a beginning that all conversations share.
+        known.filter(|known| known.is_conclusive).map_or(Rendered::Missing(reason), Rendered::Beginning)
+    }
+
+    /// Returns the tokenizer to call, and the one to call if that fails.
+    fn tokenizers(&self, engines: &[Arc<Backend>]) -> Vec<Tokenizer> {
+        let mut engines = Vec::from_iter(engines.iter().rev());
+        // Of equal engines, the one that was chosen last is the least likely to get this request.
+        engines.sort_by_cached_key(|engine| *engine.state.renders.lock());
+        let tokenizer = |engine: &Arc<Backend>| Tokenizer {
+            address: engine.address.clone(),
+            state: Arc::clone(&engine.state),
+            is_service: false,
+        };
+        let service = self.service.clone().filter(|service| !service.is_slow());
+        service.into_iter().chain(engines.into_iter().map(tokenizer)).take(2).collect()
+    }
+
+    /// Renders in a task of its own, which outlives the request.
+    fn spawn(
+        self: &Arc<Self>,
+        job: RenderJob,
+        tokenizers: Vec<Tokenizer>,
+        bytes: usize,
+        is_delayed: bool,
+    ) -> tokio::task::JoinHandle<Result<Bytes, &'static str>> {
+        let (rendering, lease) = (Arc::clone(self), self.budget.lease(2 * bytes + CALL_OVERHEAD));
+        // Opened at once, so that the next request sees it.
+        let first = OpenCall::new(tokenizers[0].clone(), bytes);
+        tokio::spawn(async move {
+            let work = async {
+                if is_delayed {
+                    sleep(wait_for_length(&job.request) / 2).await;
+                }
+                rendering.render_and_remember(&job, first, tokenizers.get(1)).await
+            };
+            lease.run(work).await.map_or(Err("displaced"), |ids| ids.map_err(|error| error.name()))
+        })
+    }
+
+    async fn render_and_remember(
+        &self,
+        job: &RenderJob,
+        first: OpenCall,
+        second: Option<&Tokenizer>,
+    ) -> Result<Bytes, PromptError> {
+        // The service may lack a model or an adapter that the engines have.
+        let (bytes, is_service) = (first.bytes, first.tokenizer.is_service);
+        let ids = match (self.call(job, first).await, second) {
+            (Err(error), Some(second)) if is_service || matches!(error, PromptError::Failed(_)) => {
+                self.call(job, OpenCall::new(second.clone(), bytes)).await?
+            }
+            (result, _) => result?,
+        };
+        if let Some(hashing) = job.hashing {
+            large_work::run(ids.len(), || self.memory.remember(job.scope, &job.request, &ids, hashing)).await;
+        }
+        Ok(ids)
+    }
+
+    async fn call(&self, job: &RenderJob, mut call: OpenCall) -> Result<Bytes, PromptError> {
+        let address = call.tokenizer.address.clone();
+        let mut ids = pin!(self.renderer.token_ids(&job.request, &address, &job.credentials));
+        if let Ok(ids) = timeout(self.timeout + wait_for_length(&job.request), &mut ids).await {
+            return ids;
+        }
+        call.mark_overdue();
+        timeout(OVERTIME, ids).await.unwrap_or_else(|_| Err(PromptError::Failed("timed out".into())))
+    }
+}
+
+fn wait_for_length(request: &PromptRequest) -> Duration {
+    // The size of the call, because the outline also counts what follows an image.
+    WAIT_PER_TOKEN * (request.bytes_to_render().unwrap_or(0) / 4) as u32
+}
+
+impl Tokenizer {
+    fn is_slow(&self) -> bool {
+        self.state.renders.lock().overdue > 0
+    }
+}
+
+impl OpenCall {
+    fn new(tokenizer: Tokenizer, bytes: usize) -> Self {
+        tokenizer.state.renders.lock().bytes += bytes;
+        Self { tokenizer, bytes, overdue: 0 }
+    }
+
+    fn mark_overdue(&mut self) {
+        self.overdue = usize::from(self.bytes <= SHORT_BYTES);
+        self.tokenizer.state.renders.lock().overdue += self.overdue;
+    }
+}
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        let mut renders = self.tokenizer.state.renders.lock();
+        (renders.bytes, renders.overdue) = (renders.bytes - self.bytes, renders.overdue - self.overdue);
+    }
+}

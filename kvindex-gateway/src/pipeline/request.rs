@@ -1,0 +1,110 @@
+//! Reads a client's request: its API, its model, and the stored response that it names.
+
+use axum::http::{HeaderMap, header};
+use bytes::Bytes;
+use kvindex_engines::{Api, RequestBody, large_work};
+use std::time::Instant;
+
+use super::Pipeline;
+use super::caller::CREDENTIAL_HEADERS;
+use super::stored_responses::named_response;
+use crate::refusal::Refusal;
+
+/// A longer `x-request-id` is not logged.
+const MAX_REQUEST_ID_BYTES: usize = 256;
+
+/// What a front knows about a request besides its body. Some gateways send neither method nor path.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RequestHead<'a> {
+    pub(crate) method: Option<&'a str>,
+    pub(crate) path: Option<&'a str>,
+    /// Only [`RequestHead::HEADERS`] and the credentials are read.
+    pub(crate) headers: &'a HeaderMap,
+    pub(crate) body_bytes: usize,
+    /// Whether the request opens a WebSocket.
+    pub(crate) is_upgrade: bool,
+}
+
+/// A request that can be routed.
+#[derive(Debug)]
+pub(crate) struct ClientRequest {
+    /// Without its reserved fields. `None` if it is empty or no JSON.
+    pub(crate) body: Option<RequestBody>,
+    /// The API of a request with a prompt, or why the request is not understood.
+    pub(crate) api: Result<Api, &'static str>,
+    pub(super) body_bytes: usize,
+    /// Whether the request makes an engine compute. Only such a request tells whether the engine works.
+    pub(super) is_work: bool,
+    pub(super) model: Option<String>,
+    pub(super) credentials: HeaderMap,
+    /// The address of the engine that has the stored response which the request names.
+    pub(super) owner: Option<String>,
+    pub(crate) id: Option<String>,
+    pub(crate) arrived: Instant,
+}
+
+impl RequestHead<'_> {
+    pub(crate) const HEADERS: [&'static str; 3] = ["content-type", "content-encoding", "x-request-id"];
+
+    fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    /// Returns true if an engine would read the body as JSON.
+    fn has_json(&self) -> bool {
+        let is_json = |kind: &str| kind.is_empty() || kind.to_ascii_lowercase().contains("json");
+        self.body_bytes > 0 && self.header("content-type").is_none_or(is_json)
+    }
+
+    /// Parses a body, so that no path lets reserved fields pass.
+    fn parse(&self, text: &Bytes) -> Result<RequestBody, Refusal> {
+        let mut encodings = self.headers.get_all(header::CONTENT_ENCODING).iter();
+        if encodings.any(|name| !name.is_empty() && !name.as_bytes().eq_ignore_ascii_case(b"identity")) {
+            let message =
+                "content-encoding: a JSON body must not be compressed, or the gateway must decompress it";
+            return Err(Refusal::new(415, "compressed_body", message));
+        }
+        RequestBody::parse(text).map_err(|error| Refusal::new(400, "invalid_body", error))
+    }
+}
+
+impl ClientRequest {
+    pub(super) fn is_streamed(&self) -> bool {
+        self.body.as_ref().is_some_and(RequestBody::is_streamed)
+    }
+}
+
+impl Pipeline {
+    /// Reads a request. `text` returns its body, and is called only if that must be JSON.
+    pub(crate) async fn read(
+        &self,
+        head: RequestHead<'_>,
+        text: impl FnOnce() -> Bytes,
+    ) -> Result<ClientRequest, Refusal> {
+        let arrived = Instant::now();
+        let is_post = head.method.map_or(head.body_bytes > 0, |method| method == "POST");
+        let api_of_path = head.path.filter(|_| is_post).and_then(Api::of_path);
+        let parse = || -> Result<_, Refusal> {
+            let body = (api_of_path.is_some() || head.has_json()).then(|| head.parse(&text())).transpose()?;
+            let api = if head.path.is_some() { api_of_path } else { body.as_ref().and_then(Api::of_body) };
+            Ok((body, api))
+        };
+        let (body, api) = large_work::run(head.body_bytes, parse).await?;
+        let credentials = head.headers.iter().filter(|(name, _)| CREDENTIAL_HEADERS.contains(&name.as_str()));
+        let mut request = ClientRequest {
+            api: api.ok_or(if head.is_upgrade { "upgrade" } else { "other_route" }),
+            body_bytes: head.body_bytes,
+            is_work: is_post && head.body_bytes > 0,
+            model: body.as_ref().and_then(RequestBody::model),
+            credentials: credentials.map(|(name, value)| (name.clone(), value.clone())).collect(),
+            owner: None,
+            id: head.header("x-request-id").filter(|id| id.len() <= MAX_REQUEST_ID_BYTES).map(str::to_owned),
+            arrived,
+            body,
+        };
+        if let Some(id) = named_response(head.path, request.body.as_ref()) {
+            request.owner = self.stored_responses.find(&id, &request, &self.fleet).await;
+        }
+        Ok(request)
+    }
+}

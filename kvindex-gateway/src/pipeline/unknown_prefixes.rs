@@ -1,0 +1,72 @@
+//! Finds the prefixes that an engine has cached and the index does not know.
+//!
+//! An index that missed an engine's first events never learns the prefixes that stay cached. Such a prefix shows when a
+//! second request has the same first unknown block, because the first request would have stored it.
+
+use kvindex_client::v1::{self, TrustState};
+use quick_cache::sync::Cache;
+use std::hash::{Hash, Hasher};
+use std::time::{Duration, Instant};
+use xxhash_rust::xxh3::Xxh3;
+
+use super::Pipeline;
+use super::caller::Caller;
+use super::matching::{MatchedPrompt, has_state};
+use super::route::{Route, RouteTarget};
+
+/// Number of remembered prefixes.
+const REMEMBERED: usize = 65_536;
+/// Time after which a report is requested again for a prefix that is still unknown.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Prefixes that were sent to a stream that the index knows only in part, with the time of the last report.
+#[derive(Debug)]
+pub(super) struct UnknownPrefixes(Cache<(Caller, u64), Option<Instant>>);
+
+impl Default for UnknownPrefixes {
+    fn default() -> Self {
+        Self(Cache::new(REMEMBERED))
+    }
+}
+
+impl Pipeline {
+    /// Returns true if the engine should report this request's cache hit.
+    pub(crate) fn needs_report(&self, matched: &MatchedPrompt, route: &Route) -> bool {
+        // Both engines of a pair get the same request.
+        let accepts = |target: &RouteTarget| {
+            let ranks = &target.engine.ranks;
+            let is_rebuilding = target.row.as_ref().is_some_and(|row| has_state(row, TrustState::Rebuilding));
+            is_rebuilding && !ranks.is_empty() && ranks.iter().all(|rank| rank.accepts_reports)
+        };
+        let (true, Some(caller), Some(prompt), Some(row)) =
+            (route.targets().all(accepts), matched.caller, matched.forms.last(), &route.prefill.row)
+        else {
+            return false;
+        };
+        let Some(block) = first_unknown_block(prompt, row) else { return false };
+        let (prefixes, key, now) = (&self.unknown_prefixes.0, (caller, block), Instant::now());
+        let seen = prefixes.get(&key);
+        let is_due = seen.is_some_and(|reported| reported.is_none_or(|at| now > at + REPORT_INTERVAL));
+        if seen.is_none() || is_due {
+            prefixes.insert(key, is_due.then_some(now));
+        }
+        if is_due {
+            self.status.count_report();
+        }
+        is_due
+    }
+}
+
+/// Returns a hash of the stream, and of the prompt up to the end of the first block that the index lacks there.
+fn first_unknown_block(prompt: &v1::Prompt, row: &v1::WorkerMatch) -> Option<u64> {
+    // Unlike `matched_tokens`, the tiers do not include routed prompts.
+    let known =
+        row.tiers.iter().find(|tier| tier.tier == "device").map_or(0, |tier| tier.prefix_tokens) as usize;
+    let mut hasher = Xxh3::new();
+    (&row.worker_id, row.dp_rank).hash(&mut hasher);
+    match known.checked_div(prompt.block_size as usize) {
+        Some(blocks) => prompt.sequence_hashes.get(blocks)?.hash(&mut hasher),
+        None => prompt.token_ids_le.get(..4 * (known + row.block_size as usize))?.hash(&mut hasher),
+    }
+    Some(hasher.finish())
+}

@@ -1,0 +1,311 @@
+//! The router: a proxy that forwards each request along the pipeline's route, and to other engines while that fails.
+
+mod forward;
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Json, Router as Routes};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use hyper::body::Body as _;
+use kvindex_client::Client;
+use kvindex_engines::{Api, EngineCall, RequestBody};
+use kvindex_server::net::HostPort;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+
+use crate::block_buffer::BlockBuffer;
+use crate::budget::{Lease, Wait};
+use crate::fleet::{AddressForm, Backend, Fleet};
+use crate::headers::{DECODE, HeaderList, PREFILL};
+use crate::pipeline::{ClientRequest, GatewayOptions, InFlight, MatchedPrompt, Pipeline, RequestHead, Route};
+use crate::refusal::{MAX_BODY, Refusal};
+use crate::server::Server;
+use crate::status::{PickRecord, admin_server};
+use forward::{Attempt, Failure, headers_for_engine, insert};
+
+/// Maximum number of engines tried for a request.
+const MAX_ATTEMPTS: usize = 3;
+/// Routes without a prompt to match that are forwarded too. An engine's other routes may control it.
+const OTHER_PATHS: [&str; 3] = ["/v1/messages/count_tokens", "/v1/embeddings", "/v1/responses/{id}/cancel"];
+
+/// Options of the router.
+#[derive(Debug, Clone)]
+pub struct RouterOptions {
+    /// The options that a picker has too.
+    pub gateway: GatewayOptions,
+    /// Proxy that calls the pair of a prefill-decode group; it gets the pair in headers. `None`: the
+    /// router calls both engines.
+    pub proxy: Option<HostPort>,
+    /// Maximum time until the first byte of a response's body; without streaming that is the whole response. After it,
+    /// one other engine is tried. At most [`IDLE_TIMEOUT`](crate::IDLE_TIMEOUT).
+    pub answer_timeout: Duration,
+}
+
+impl Default for RouterOptions {
+    fn default() -> Self {
+        Self { gateway: GatewayOptions::default(), proxy: None, answer_timeout: Duration::from_secs(600) }
+    }
+}
+
+/// The router.
+#[derive(Debug)]
+pub struct Router {
+    pub(crate) pipeline: Arc<Pipeline>,
+    options: RouterOptions,
+}
+
+/// A client's request, while it may be needed for another attempt.
+struct KeptRequest {
+    request: ClientRequest,
+    matched: MatchedPrompt,
+    /// With the body that the client sent.
+    call: EngineCall,
+}
+
+impl Router {
+    /// Creates a router on the index of `client`.
+    #[must_use]
+    pub fn new(client: Client, options: RouterOptions) -> Arc<Self> {
+        Arc::new(Self {
+            pipeline: Pipeline::new("router", client, &options.gateway, AddressForm::HostPort),
+            options,
+        })
+    }
+
+    /// Returns the list of engines.
+    #[must_use]
+    pub fn fleet(&self) -> &Arc<Fleet> {
+        &self.pipeline.fleet
+    }
+
+    /// Serves clients on `listener`, and metrics and the status page on `admin`. After `shutdown` has resolved, it
+    /// returns when the last response has ended.
+    ///
+    /// # Errors
+    /// If a background task fails.
+    pub async fn serve(
+        self: Arc<Self>,
+        listener: TcpListener,
+        admin: Option<TcpListener>,
+        shutdown: impl Future<Output = ()>,
+    ) -> anyhow::Result<()> {
+        let mut supervisor = self.pipeline.follow_engines(|| {});
+        if let Some(admin) = admin {
+            let server = admin_server(&self.pipeline, Routes::new());
+            supervisor.spawn("admin port", server.serve(admin, std::future::pending()));
+        }
+        let paths = Api::ALL.map(Api::path).into_iter().chain(OTHER_PATHS);
+        let routes = paths
+            .fold(Routes::new(), |routes, path| routes.route(path, post(forward_request)))
+            .route("/v1/responses/{id}", get(forward_request).delete(forward_request))
+            .route("/v1/models", get(models))
+            .route("/healthz", get(async || "ok\n"))
+            .fallback(unknown_route)
+            .with_state(Arc::clone(&self));
+        let server = Server { routes, tls: None, budget: Arc::clone(&self.pipeline.budget) };
+        supervisor.run(&self.pipeline.client, server.serve(listener, shutdown)).await
+    }
+
+    async fn handle(&self, request: Request, lease: &Lease) -> Result<Response, Refusal> {
+        let (parts, body) = request.into_parts();
+        let (body, mut headers) = (read_body(body, lease).await?, headers_for_engine(&parts.headers));
+        // Every body is JSON for the engine, so it must be read as JSON here.
+        headers.remove(header::CONTENT_TYPE);
+        let head = RequestHead {
+            method: Some(parts.method.as_str()),
+            path: Some(parts.uri.path()),
+            headers: &headers,
+            body_bytes: body.len(),
+            is_upgrade: false,
+        };
+        let request = self.pipeline.read(head, || body.clone()).await?;
+        let matched =
+            self.pipeline.match_prompt(&request, &Pipeline::candidates(&request, self.fleet().all())?).await;
+        let path = parts.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
+        let call = EngineCall { method: parts.method, path, headers, body };
+        self.forward_with_retries(KeptRequest { request, matched, call }, lease).await
+    }
+
+    /// Sends a request to the best engine, and to others while that fails.
+    async fn forward_with_retries(&self, kept: KeptRequest, lease: &Lease) -> Result<Response, Refusal> {
+        let mut engines = Pipeline::candidates(&kept.request, self.fleet().all())?.engines;
+        let mut route = kept.matched.choose(&engines)?;
+        self.pipeline
+            .status
+            .record_pick(PickRecord::new(&kept.request, &kept.matched, &route), &kept.request);
+        let (mut kept, mut left, mut failed) = (Some(kept), MAX_ATTEMPTS - 1, Vec::new());
+        loop {
+            let may_leave = left > 0 && engines.len() > 1;
+            let (failure, engine) = match self.attempt(&mut kept, &route, may_leave, lease).await {
+                Ok(response) => {
+                    self.pipeline.status.count_served(if failed.is_empty() { "pick" } else { "fallback" });
+                    return Ok(response);
+                }
+                Err(failure) => failure,
+            };
+            let (endpoint, is_body_kept) = (&engine.address.authority, kept.is_some());
+            tracing::warn!(endpoint, worker = engine.worker, is_body_kept, error = %failure, "forwarding failed");
+            failed.push(engine.address.clone());
+            left = left.min(failure.max_retries());
+            let next_route = kept.as_ref().filter(|_| left > 0).and_then(|kept| {
+                engines = Pipeline::candidates(&kept.request, self.fleet().all()).ok()?.engines;
+                engines.retain(|engine| !failed.contains(&engine.address));
+                kept.matched.choose(&engines).ok()
+            });
+            let Some(next_route) = next_route else {
+                self.pipeline.status.count_refusal("engine_failed");
+                return Ok(failure.into_response());
+            };
+            (route, left) = (next_route, left - 1);
+        }
+    }
+
+    /// Sends the request along one route. An error has the engine that failed. Drops the request if memory is scarce.
+    async fn attempt(
+        &self,
+        kept: &mut Option<KeptRequest>,
+        route: &Route,
+        may_leave: bool,
+        lease: &Lease,
+    ) -> Result<Response, (Failure, Arc<Backend>)> {
+        let KeptRequest { request, matched, call } =
+            kept.as_mut().expect("a request is retried only if it is kept");
+        let sends_rank = route.decode.is_none() || self.options.proxy.is_none();
+        let mut flight = self.pipeline.dispatch(request, matched, route, sends_rank);
+        let explanation = self.explanation(request, matched, route);
+        let mut body = request.body.clone();
+        if let Some(body) = body.as_mut().filter(|_| self.pipeline.needs_report(matched, route)) {
+            body.request_report();
+        }
+        let changed = body.as_ref().and_then(RequestBody::changed_text);
+        let copies = 1 + usize::from(changed.is_some()) + usize::from(route.decode.is_some());
+        let overhead = 2 * body.as_ref().map_or(0, RequestBody::overhead_bytes);
+        lease.hold(copies * call.body.len() + overhead + matched.held_bytes());
+        lease.wait_for(Wait::Engine);
+        let call = EngineCall { body: changed.unwrap_or_else(|| call.body.clone()), ..call.clone() };
+        let prompt = request.api.ok().zip(body);
+        let attempt = Attempt { router: self, route, flight: &mut flight, call, prompt, may_leave };
+        let release_unless_cheap = || {
+            // Only a retry needs the request now. That must not cost other requests their memory.
+            if self.pipeline.budget.held_bytes() > self.pipeline.budget.max_bytes() / 4 {
+                *kept = None;
+                lease.hold(0);
+            }
+        };
+        match run_attempt(attempt, release_unless_cheap).await {
+            Ok(response) => Ok(pass_on(response, flight, explanation)),
+            Err(failure) => {
+                let engine = flight.first_engine().unwrap_or(&route.prefill.engine).clone();
+                flight.end(failure.is_engine_error());
+                Err((failure, engine))
+            }
+        }
+    }
+
+    /// Returns the headers that explain the choice, if the options allow them.
+    fn explanation(&self, request: &ClientRequest, matched: &MatchedPrompt, route: &Route) -> HeaderList {
+        if !self.options.gateway.explain_headers {
+            return Vec::new();
+        }
+        let mut headers = PickRecord::new(request, matched, route).headers();
+        if let Some(decode) = &route.decode {
+            headers.push((PREFILL, route.prefill.engine.address.authority.clone()));
+            headers.push((DECODE, decode.engine.address.authority.clone()));
+        }
+        headers
+    }
+}
+
+/// Runs an attempt. Calls `on_written` when its last engine has been sent the body.
+async fn run_attempt(attempt: Attempt<'_>, on_written: impl FnOnce()) -> Result<Response, Failure> {
+    let (writing, written) = oneshot::channel();
+    let mut running = pin!(attempt.run(writing));
+    tokio::select! {
+        // First, because a failure to connect drops the body too.
+        biased;
+        result = &mut running => return result,
+        _ = written => on_written(),
+    }
+    running.await
+}
+
+/// Returns an engine's response for the client. The request is in flight until the body ends, or the client leaves.
+fn pass_on(mut response: Response, mut flight: InFlight, explanation: HeaderList) -> Response {
+    if !flight.on_status(response.status()) {
+        return response;
+    }
+    for (name, value) in explanation {
+        insert(response.headers_mut(), name, &value);
+    }
+    let read = move |piece: Result<Bytes, axum::Error>| piece.inspect(|piece| flight.on_piece(piece));
+    response.map(|body| Body::from_stream(body.into_data_stream().map(read)))
+}
+
+/// Reads a client's body, and counts it in the lease as it arrives.
+async fn read_body(body: Body, lease: &Lease) -> Result<Bytes, Refusal> {
+    if body.size_hint().lower() > MAX_BODY as u64 {
+        return Err(Refusal::body_too_large());
+    }
+    let (mut pieces, mut text) = (body.into_data_stream(), BlockBuffer::default());
+    while let Some(piece) = pieces.next().await {
+        let incomplete =
+            |error| Refusal::new(400, "invalid_body", format!("the body is incomplete: {error}"));
+        let piece = piece.map_err(incomplete)?;
+        if text.len() + piece.len() > MAX_BODY {
+            return Err(Refusal::body_too_large());
+        }
+        text.push(&piece);
+        lease.hold(text.held_bytes());
+    }
+    Ok(text.take_after(&[]).into())
+}
+
+async fn forward_request(
+    State(router): State<Arc<Router>>,
+    Extension(lease): Extension<Arc<Lease>>,
+    request: Request,
+) -> Result<Response, Refusal> {
+    let response = router.handle(request, &lease).await;
+    lease.hold(0);
+    lease.wait_for(Wait::Engine);
+    response.inspect_err(|refusal| router.pipeline.status.record_refusal(refusal))
+}
+
+async fn unknown_route(State(router): State<Arc<Router>>, request: Request) -> Refusal {
+    let refusal = if request.headers().contains_key(header::UPGRADE) {
+        Refusal::new(
+            501,
+            "upgrade",
+            "the router does not forward WebSockets; use a gateway with the endpoint picker",
+        )
+    } else {
+        let paths = Api::ALL.map(Api::path).join(", ");
+        Refusal::new(
+            404,
+            "other_route",
+            format!("the router does not forward this path; send prompts to {paths}"),
+        )
+    };
+    router.pipeline.status.record_refusal(&refusal);
+    refusal
+}
+
+/// Lists all names of models and adapters.
+async fn models(State(router): State<Arc<Router>>) -> Json<Value> {
+    let engines = router.fleet().all();
+    let served = engines.iter().filter_map(|engine| engine.model.served.as_ref());
+    let told = served.flat_map(|served| served.names.iter().chain(&served.adapters));
+    let names: BTreeSet<_> =
+        engines.iter().filter_map(|engine| engine.model.indexed.as_ref()).chain(told).collect();
+    let card = |id| json!({"id": id, "object": "model", "owned_by": "kvindex-router"});
+    Json(json!({"object": "list", "data": Vec::from_iter(names.into_iter().map(card))}))
+}

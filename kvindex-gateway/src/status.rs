@@ -1,0 +1,338 @@
+//! Shows why requests went where: in the log, in headers, as metrics, and on a status page.
+
+use axum::extract::State;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{Html, IntoResponse};
+use axum::routing::get;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::Registry;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::budget::Budget;
+use crate::fleet::Backend;
+use crate::headers::HeaderList;
+use crate::pipeline::{ClientRequest, MatchedPrompt, Outcome, Pipeline, Route};
+use crate::refusal::Refusal;
+use crate::server::Server;
+
+/// Number of picks on the page.
+const LAST_PICKS: usize = 50;
+/// Budget of the admin port. It is separate, so that a full budget for requests does not affect probes.
+const ADMIN_BYTES: usize = 16 << 20;
+
+pub(crate) type CountsByLabel = Family<[(&'static str, &'static str); 1], Counter>;
+type CountsByOutcome = Family<[(&'static str, &'static str); 2], Counter>;
+
+/// One pick, as seen from the engine that computes the prompt. Lengths are in tokens.
+#[derive(Debug)]
+pub(crate) struct PickRecord {
+    at: Instant,
+    took: Duration,
+    endpoint: String,
+    worker: String,
+    decode: Option<String>,
+    reason: &'static str,
+    outcome: Outcome,
+    tokens: u64,
+    matched: u64,
+    best_match: u64,
+    queued: u64,
+}
+
+impl PickRecord {
+    pub(crate) fn new(request: &ClientRequest, prompt: &MatchedPrompt, route: &Route) -> Self {
+        Self {
+            at: Instant::now(),
+            took: request.arrived.elapsed(),
+            endpoint: route.prefill.engine.address.authority.clone(),
+            worker: route.prefill.engine.worker.clone(),
+            decode: route.decode.as_ref().map(|decode| decode.engine.address.authority.clone()),
+            reason: route.reason,
+            outcome: prompt.outcome,
+            tokens: prompt.tokens,
+            matched: route.prefill.cached,
+            best_match: route.best_match,
+            queued: route.prefill.queued,
+        }
+    }
+
+    /// Returns the response headers that explain the pick.
+    pub(crate) fn headers(&self) -> HeaderList {
+        let mut headers = vec![
+            ("x-kvindex-endpoint", self.endpoint.clone()),
+            ("x-kvindex-worker", self.worker.clone()),
+            ("x-kvindex-reason", self.reason.into()),
+            ("x-kvindex-outcome", self.outcome.name().into()),
+            ("x-kvindex-outcome-reason", self.outcome.reason().unwrap_or_default().into()),
+            ("x-kvindex-unknown", self.outcome.unknown().unwrap_or_default().into()),
+            ("x-kvindex-prompt-tokens", self.tokens.to_string()),
+            ("x-kvindex-matched-tokens", self.matched.to_string()),
+            ("x-kvindex-queued-tokens", self.queued.to_string()),
+        ];
+        headers.retain(|(_, value)| !value.is_empty());
+        headers
+    }
+
+    fn log(&self, request_id: Option<&str>) {
+        let Self {
+            ref endpoint, ref decode, reason, outcome, tokens, matched, best_match, queued, took, ..
+        } = *self;
+        let (outcome, why) = (outcome.name(), outcome.reason());
+        tracing::info!(
+            endpoint,
+            decode,
+            reason,
+            outcome,
+            why,
+            tokens,
+            matched,
+            best_match,
+            queued,
+            ?took,
+            request_id,
+            "picked"
+        );
+    }
+
+    fn row(&self) -> [String; 9] {
+        let outcome = self.outcome.name();
+        let outcome = self.outcome.reason().map_or(outcome.into(), |reason| format!("{outcome} ({reason})"));
+        [
+            format!("{} s ago", self.at.elapsed().as_secs()),
+            self.endpoint.clone(),
+            self.reason.replace('_', " "),
+            outcome.replace('_', " "),
+            self.tokens.to_string(),
+            self.matched.to_string(),
+            self.best_match.to_string(),
+            self.queued.to_string(),
+            format!("{:.1?}", self.took),
+        ]
+    }
+}
+
+/// The counters and the last picks of a picker or a router.
+#[derive(Debug)]
+pub(crate) struct GatewayStatus {
+    /// `picker` or `router`.
+    front: &'static str,
+    requests: CountsByOutcome,
+    prompt_tokens: CountsByOutcome,
+    matched_tokens: Counter,
+    picks: CountsByLabel,
+    blind: CountsByLabel,
+    refused: CountsByLabel,
+    served: CountsByLabel,
+    reports: Counter,
+    duration: Histogram,
+    pub(crate) open_streams: Gauge,
+    last_picks: Mutex<VecDeque<PickRecord>>,
+}
+
+impl GatewayStatus {
+    pub(crate) fn new(front: &'static str) -> Self {
+        let status = Self {
+            front,
+            requests: Family::default(),
+            prompt_tokens: Family::default(),
+            matched_tokens: Counter::default(),
+            picks: Family::default(),
+            blind: Family::default(),
+            refused: Family::default(),
+            served: Family::default(),
+            reports: Counter::default(),
+            duration: Histogram::new(exponential_buckets(0.000_125, 2.0, 15)),
+            open_streams: Gauge::default(),
+            last_picks: Mutex::default(),
+        };
+        // Alerts on an increase need these series from the start.
+        for reason in Outcome::BLIND_REASONS {
+            status.blind.get_or_create(&[("reason", reason)]).inc_by(0);
+        }
+        status.served.get_or_create(&[("by", "other")]).inc_by(0);
+        for counts in [&status.requests, &status.prompt_tokens] {
+            counts.get_or_create(&labels(Outcome::Matched)).inc_by(0);
+        }
+        status
+    }
+
+    pub(crate) fn record_pick(&self, pick: PickRecord, request: &ClientRequest) {
+        pick.log(request.id.as_deref());
+        self.requests.get_or_create(&labels(pick.outcome)).inc();
+        self.prompt_tokens.get_or_create(&labels(pick.outcome)).inc_by(pick.tokens);
+        self.picks.get_or_create(&[("reason", pick.reason)]).inc();
+        match pick.outcome {
+            Outcome::Blind(reason) => self.blind.get_or_create(&[("reason", reason)]).inc(),
+            _ => self.matched_tokens.inc_by(pick.matched),
+        };
+        self.duration.observe(pick.took.as_secs_f64());
+        let mut last_picks = self.last_picks.lock();
+        last_picks.push_front(pick);
+        last_picks.truncate(LAST_PICKS);
+    }
+
+    pub(crate) fn record_refusal(&self, refusal: &Refusal) {
+        tracing::info!(status = refusal.status, reason = refusal.reason, "refused");
+        self.count_refusal(refusal.reason);
+    }
+
+    pub(crate) fn count_refusal(&self, reason: &'static str) {
+        self.refused.get_or_create(&[("reason", reason)]).inc();
+    }
+
+    pub(crate) fn count_report(&self) {
+        self.reports.inc();
+    }
+
+    /// Counts a response of the `pick`, a `fallback`, an `other` or an `unreported` engine. Returns the new count.
+    pub(crate) fn count_served(&self, by: &'static str) -> u64 {
+        self.served.get_or_create(&[("by", by)]).inc() + 1
+    }
+
+    fn registry(&self) -> Registry {
+        let mut registry = Registry::with_prefix(format!("kvindex_{}", self.front));
+        for (name, help, counts) in [
+            ("requests", "Routed requests by how well their place in the caches was known", &self.requests),
+            (
+                "prompt_tokens",
+                "Prompt tokens of these requests; an estimate unless matched",
+                &self.prompt_tokens,
+            ),
+        ] {
+            registry.register(name, help, counts.clone());
+        }
+        for (name, help, counts) in [
+            ("picks", "Picks by their reason", &self.picks),
+            ("blind", "Picks for prompts without a reliable answer of the index", &self.blind),
+            ("refused", "Requests that were answered with an error", &self.refused),
+            ("served", "Responses by the endpoint that sent them", &self.served),
+        ] {
+            registry.register(name, help, counts.clone());
+        }
+        for (name, help, count) in [
+            ("matched_tokens", "Prompt tokens that matched at the picked endpoint", &self.matched_tokens),
+            ("reports", "Requests that asked the engine to report its cache hit", &self.reports),
+        ] {
+            registry.register(name, help, count.clone());
+        }
+        let help = "Time from the complete request to its pick";
+        registry.register("pick_duration_seconds", help, self.duration.clone());
+        if self.front == "picker" {
+            registry.register("open_streams", "Open streams from gateways", self.open_streams.clone());
+        }
+        registry
+    }
+}
+
+fn labels(outcome: Outcome) -> [(&'static str, &'static str); 2] {
+    [("outcome", outcome.name()), ("reason", outcome.reason().unwrap_or("none"))]
+}
+
+/// Returns the server of the admin port: the status page, the metrics, and `routes`.
+pub(crate) fn admin_server(pipeline: &Arc<Pipeline>, routes: axum::Router) -> Server {
+    let own = axum::Router::new().route("/", get(page)).route("/metrics", get(metrics));
+    Server {
+        routes: routes.merge(own.with_state(Arc::clone(pipeline))),
+        tls: None,
+        budget: Budget::new(ADMIN_BYTES),
+    }
+}
+
+/// Returns the metrics in the OpenMetrics text format.
+async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
+    let (mut registry, engines) = (pipeline.status.registry(), pipeline.fleet.all());
+    registry.register("ejections", "Times that an endpoint began to fail", pipeline.fleet.ejections.clone());
+    let sum = |of: fn(&Backend) -> u64| engines.iter().map(|engine| of(engine)).sum::<u64>();
+    let is_available = |engine: &Backend| ["ready", "on_trial"].contains(&engine.condition_name()).into();
+    for (name, help, value) in [
+        ("endpoints", "Ready endpoints", sum(|_| 1)),
+        ("available_endpoints", "Ready endpoints that are not ejected, asleep or drained", sum(is_available)),
+        (
+            "indexed_endpoints",
+            "Ready endpoints that are workers of the index",
+            sum(|it| (!it.worker.is_empty()).into()),
+        ),
+        (
+            "running_requests",
+            "Requests of this replica at ready endpoints",
+            sum(|it| it.state.own_requests()),
+        ),
+        (
+            "waiting_requests",
+            "Waiting requests that the endpoints report",
+            sum(|it| it.state.waiting_requests()),
+        ),
+        (
+            "held_bytes",
+            "Memory of connections and requests, up to --max-held",
+            pipeline.budget.held_bytes() as u64,
+        ),
+    ] {
+        registry.register(name, help, ConstGauge::new(value.cast_signed()));
+    }
+    let mut text = String::new();
+    // Writing to a string cannot fail.
+    let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
+    ([(CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
+}
+
+/// Returns the status page. It has no script, and reloads itself.
+async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
+    let mut engines = pipeline.fleet.all();
+    engines.sort_by(|one, other| one.address.authority.cmp(&other.address.authority));
+    let endpoint = |engine: &Arc<Backend>| {
+        [
+            engine.address.authority.clone(),
+            if engine.worker.is_empty() { "not in the index" } else { &engine.worker }.into(),
+            format!("{:?}", engine.role).to_lowercase(),
+            engine.condition_name().replace('_', " "),
+            engine.state.own_requests().to_string(),
+            engine.state.waiting_requests().to_string(),
+        ]
+    };
+    let endpoints = panel(
+        "Endpoints",
+        ["endpoint", "worker", "role", "condition", "requests of this replica", "waiting at the engine"],
+        engines.iter().map(endpoint),
+    );
+    let picks = panel(
+        "Last picks",
+        [
+            "when",
+            "endpoint",
+            "why",
+            "outcome",
+            "prompt tokens",
+            "matched",
+            "best match",
+            "queued tokens",
+            "took",
+        ],
+        pipeline.status.last_picks.lock().iter().map(PickRecord::row),
+    );
+    let (front, style) = (pipeline.status.front, kvindex_server::PAGE_STYLE);
+    Html(format!(
+        "<!doctype html><html lang=en data-theme=auto><meta charset=utf-8><meta http-equiv=refresh content=3>\
+         <title>kvindex {front}</title><style>{style}</style><header class=top><h1>kvindex {front}</h1></header>\
+         <main>{picks}{endpoints}</main>"
+    ))
+}
+
+fn panel<const N: usize>(
+    title: &str,
+    headings: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let cell = |text: String| format!("<td>{}", text.replace('&', "&amp;").replace('<', "&lt;"));
+    let rows: Vec<String> = rows.map(|row| row.map(cell).concat()).collect();
+    let (headings, rows) = (headings.join("<th>"), rows.join("<tr>"));
+    format!(
+        "<section class=panel><h2>{title}</h2><table><thead><tr><th>{headings}<tbody><tr>{rows}</table></section>"
+    )
+}

@@ -1,0 +1,98 @@
+//! Only engines that can serve a request get it.
+
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use std::sync::atomic::Ordering;
+
+use super::rig::{ENGINE, FRONTS, Front, Rig, prompt, until, with};
+use crate::testbed::gateway_options;
+
+const KEY: &str = "Bearer key";
+
+/// Returns the address of the engine that has served a prompt which only the first engine has cached.
+async fn served_by(rig: &Rig) -> String {
+    let reply = rig.post(KEY, &prompt(&"c".repeat(4800))).await;
+    assert_eq!(reply.status, 200, "{:?}", rig.front);
+    reply.header(ENGINE).to_owned()
+}
+
+async fn rig_with_cached_prompt(front: Front) -> Rig {
+    let rig = Rig::start(front, gateway_options()).await;
+    rig.announce(&rig.engines[0], 1, &"c".repeat(4800)).await;
+    rig
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failing_engine_costs_no_request_and_returns_after_a_probe() {
+    let run = async |front| {
+        let rig = rig_with_cached_prompt(front).await;
+        let (failing, other) = (&rig.engines[0], &rig.engines[1]);
+        failing.script.fails.store(true, Ordering::Relaxed);
+        // Another caller each time, so that the routed prompt does not count at the other engine.
+        for caller in ["a", "b", "c"] {
+            assert_eq!(rig.condition(failing), "ready", "{front:?}");
+            let reply = rig.post(caller, &prompt(&"c".repeat(4800))).await;
+            assert_eq!((reply.status, reply.header(ENGINE)), (200, &*other.address), "{front:?}");
+        }
+        assert_eq!([failing, other].map(|engine| rig.condition(engine)), ["errors", "ready"], "{front:?}");
+        failing.script.fails.store(false, Ordering::Relaxed);
+        until("a probe is answered", || rig.condition(failing) == "on_trial").await;
+        assert_eq!(served_by(&rig).await, failing.address);
+        until("the trial has passed", || rig.condition(failing) == "ready").await;
+    };
+    join_all(FRONTS.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn errors_of_clients_eject_nothing_and_those_of_all_engines_leave_one() {
+    for front in FRONTS {
+        let rig = Rig::start(front, gateway_options()).await;
+        for _ in 0..10 {
+            assert_eq!(rig.post(KEY, &with(prompt("a"), "answer", "invalid")).await.status, 400);
+        }
+        assert!(rig.engines.iter().all(|engine| rig.condition(engine) == "ready"), "{front:?}");
+        rig.engines.iter().for_each(|engine| engine.script.fails.store(true, Ordering::Relaxed));
+        for _ in 0..10 {
+            assert_eq!(rig.post(KEY, &prompt("a")).await.status, 500, "{front:?}: the engine's own error");
+        }
+        rig.engines.iter().for_each(|engine| engine.script.fails.store(false, Ordering::Relaxed));
+        assert_eq!(rig.post(KEY, &prompt("a")).await.status, 200, "{front:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sleeping_and_drained_engines_get_no_requests() {
+    let run = async |front| {
+        let rig = rig_with_cached_prompt(front).await;
+        let (holder, other) = (&rig.engines[0], &rig.engines[1]);
+        *holder.script.metrics.lock() = r#"vllm:engine_sleep_state{sleep_state="awake"} 0"#;
+        until("the engine sleeps", || rig.condition(holder) == "asleep").await;
+        assert_eq!(served_by(&rig).await, other.address);
+        rig.client.drain(other.address.clone()).await.unwrap();
+        until("the other is drained", || rig.condition(other) == "drained").await;
+        assert_eq!(rig.post(KEY, &prompt("a")).await.status, 503, "{front:?}");
+        *holder.script.metrics.lock() = "";
+        until("the engine is awake", || rig.condition(holder) == "ready").await;
+        assert_eq!(served_by(&rig).await, holder.address);
+    };
+    join_all(FRONTS.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_response_is_found_by_every_replica() {
+    for front in FRONTS {
+        let mut rig = Rig::start(front, gateway_options()).await;
+        let first = rig.post_to("/v1/responses", &[], &json!({"input": "a"})).await;
+        let id = serde_json::from_str::<Value>(&first.text()).unwrap()["id"].take();
+        for _ in 0..2 {
+            for input in 0..8 {
+                let next = json!({"input": input.to_string(), "previous_response_id": id});
+                assert_eq!(
+                    rig.post_to("/v1/responses", &[], &next).await.header(ENGINE),
+                    first.header(ENGINE)
+                );
+            }
+            rig.use_new_front().await;
+        }
+    }
+}
