@@ -48,7 +48,8 @@ fn check_selection(survey: &Survey, findings: &mut Findings) {
         .pod_selector
         .as_deref()
         .is_some_and(|terms| terms.split(',').all(|term| term.contains('!')));
-    let others = survey.pods.iter().filter(|pod| is_broad && pod.verdict.name() == "no_port").count();
+    let is_expected = |verdict: &str| verdict == "no_ranks" || is_broad && verdict == "no_port";
+    let others = survey.pods.iter().filter(|pod| is_expected(pod.verdict.name())).count();
     findings.push(match selection.no_engines_reason() {
         Some(why) => {
             let near = survey.nearest_text();

@@ -1,28 +1,22 @@
-//! Converts a pod's ports, labels and container state into a worker definition, or gives the reason why the pod is not
-//! an engine. The engine's command line supplies values that labels, named ports and settings omit.
-//!
-//! A worker id consists of the pod's namespace and name and a digest of pod UID, container, container start and port. A
-//! container that restarts in the same pod becomes a different worker, because its cache is empty.
+//! Converts a pod into a worker definition, or gives the reason why the pod is not an engine. Labels count first, then
+//! the engine's answer, then its command line. A follower takes its description and its address from its leader.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
-use kvindex_core::{GapPolicy, PodRef};
-use xxhash_rust::xxh3::xxh3_64;
+use kvindex_core::{EngineKind, GapPolicy, PodRef};
 
-use super::objects::{Container, ContainerRun, ObjectName, Pod, Port};
+use super::engine_pod::{EnginePod, host};
+use super::inquiries::{EngineFacts, KnownFacts};
+use super::leaders::Leaders;
+use super::objects::Pod;
 use super::roles;
+use super::streams::{PodRanks, RankPorts, ranks_of};
 use super::verdict::{PodReport, Verdict};
-use crate::config::DiscoveryConfig;
 use crate::net::Endpoint;
-use crate::workers::{RawWorker, WorkerDefinition};
+use crate::workers::{FieldError, RankRouting, RawStream, RawWorker, WorkerDefinition};
 
-/// Maximum bytes of the pod's name within a worker id. With a namespace of 63 bytes the id stays below 256 bytes.
-const MAX_POD_NAME: usize = 170;
 /// Maximum length of label keys copied to the worker; Kubernetes allows 317 bytes.
 const MAX_LABEL: usize = kvindex_core::limits::MAX_NAME_BYTES;
-/// Port of the routing sidecar in decode pods of llm-d and KServe.
-const SIDECAR_PORT: u16 = 8000;
 
 /// An engine discovered in a pod.
 #[derive(Debug, Clone, PartialEq)]
@@ -33,8 +27,10 @@ pub(crate) struct FoundEngine {
     pub ready: bool,
     /// Container start, pod creation and pod UID. If two engines claim one endpoint, the greater value wins.
     pub(super) recency: (i64, i64, String),
-    /// Endpoint of data-parallel rank 0 if that rank ran in this pod.
+    /// Endpoint of the pod's first rank, before [`Self::start_at_rank`].
     pub(super) base: Endpoint,
+    /// False if the pod's ranks are only assumed to start at 0.
+    pub(super) is_first_rank_known: bool,
 }
 
 impl FoundEngine {
@@ -70,173 +66,144 @@ impl FoundEngine {
     }
 }
 
+/// What discovery knows besides the pod itself.
+pub(super) struct PodContext<'a> {
+    pub(super) leaders: Leaders<'a>,
+    pub(super) facts: &'a KnownFacts,
+    pub(super) gap_policy: GapPolicy,
+}
+
+impl PodContext<'_> {
+    fn facts_of(&self, pod: &EnginePod<'_>) -> Option<&EngineFacts> {
+        self.facts.get(&pod.worker_id()?)
+    }
+}
+
 /// Returns the engine in a pod, or the reason why there is none.
-pub(super) fn engine_of(
-    pod: &Pod,
+pub(super) fn engine_of<'a>(
+    pod: &EnginePod<'a>,
+    context: &PodContext<'a>,
     report: &mut PodReport,
-    config: &DiscoveryConfig,
-    gap_policy: GapPolicy,
 ) -> Result<FoundEngine, Verdict> {
-    if pod.terminating {
-        return Err(Verdict::Gone { reason: "the pod is being deleted".into() });
-    }
-    if matches!(pod.phase.as_str(), "Succeeded" | "Failed") {
-        return Err(Verdict::Gone { reason: format!("the pod's phase is {}", pod.phase) });
-    }
-    let (container, port) = publisher(pod, config)?;
-    let Some(run) = &container.run else {
+    let facts = context.facts_of(pod).filter(|_| !pod.is_follower());
+    let PodRanks { ranks, is_first_known } = ranks_of(pod, facts)?;
+    let container = pod.container;
+    let (Some(run), Some(worker_id)) = (&container.run, pod.worker_id()) else {
         let why =
             if container.waiting_reason.is_empty() { "not started yet" } else { &container.waiting_reason };
         return Err(Verdict::NotYet {
             reason: format!("container {} is not running: {why}", container.name),
         });
     };
-    let Some(address) = address(pod, config, &mut report.notes) else {
-        return Err(Verdict::NotYet { reason: "the pod has no address yet".into() });
-    };
-    let raw = raw_worker(pod, container, (address, port, run), config, report)?;
-    let definition = raw
-        .check(gap_policy)
-        .map_err(|error| Verdict::Refused { reason: label_error(&error.field, &error.message, config) })?;
-    report.streams = definition.streams.iter().map(|stream| stream.endpoint.clone()).collect();
-    let since = (run.started, pod.created, pod.uid.clone());
-    let base = Endpoint::Tcp { host: host(address), port };
-    Ok(FoundEngine { definition, ready: pod.ready, recency: since, base })
-}
-
-/// Returns the container that publishes events, and its port.
-fn publisher<'a>(pod: &'a Pod, config: &DiscoveryConfig) -> Result<(&'a Container, u16), Verdict> {
-    let ports = &config.ports;
-    let named = |container: &'a Container| {
-        let port = container.ports.iter().find(|port| port.name == ports.publish)?;
-        Some((container, port.number))
-    };
-    if let Some(found) = pod.containers.iter().find_map(named) {
-        return Ok(found);
+    let ip = pod.ip().ok_or_else(|| Verdict::NotYet { reason: "the pod has no address yet".into() })?;
+    if !pod.config.family.contains(&ip) {
+        report
+            .notes
+            .push(format!("the pod has no address of the family set by server.ip_family; using {ip}"));
     }
-    let Some(number) = ports.publish_number else {
-        let with_flags = |container: &'a Container| Some((container, container.flags.as_ref()?.event_port));
-        if let Some((container, port)) = pod.containers.iter().find_map(with_flags) {
-            let reason = "--kv-events-config must enable events, with an endpoint such as tcp://*:5557";
-            return Ok((container, port.ok_or_else(|| Verdict::Refused { reason: reason.into() })?));
-        }
-        let declared: Vec<String> = pod.containers.iter().flat_map(|c| &c.ports).map(port_text).collect();
-        let declared = if declared.is_empty() { "none declared".into() } else { declared.join(", ") };
-        let reason = format!(
-            "no container has --kv-events-config, and no port is named {} ({declared}); enable KV events, or set \
-             discovery.port_name or discovery.port",
-            ports.publish
-        );
-        return Err(Verdict::NoPort { reason });
-    };
-    let declares = |container: &&Container| container.ports.iter().any(|port| port.number == number);
-    match (pod.containers.iter().find(declares), pod.containers.as_slice()) {
-        (Some(container), _) | (None, [container]) => Ok((container, number)),
-        (None, containers) => {
-            let reason = format!(
-                "none of the pod's {} containers declares port {number} (discovery.port); declare it in the engine's \
-                 container, so that its restarts are detected",
-                containers.len()
-            );
-            Err(Verdict::NoPort { reason })
-        }
-    }
-}
-
-fn port_text(port: &Port) -> String {
-    if port.name.is_empty() { port.number.to_string() } else { format!("{} {}", port.name, port.number) }
-}
-
-/// Returns the pod's first usable address of the preferred family, or else its first usable address.
-fn address(pod: &Pod, config: &DiscoveryConfig, notes: &mut Vec<String>) -> Option<IpAddr> {
-    let usable = |address: &&IpAddr| {
-        let link_local = match address {
-            IpAddr::V4(v4) => v4.is_link_local(),
-            IpAddr::V6(v6) => v6.is_unicast_link_local(),
-        };
-        !address.is_unspecified() && !link_local
-    };
-    let mut addresses = pod.addresses.iter().filter(usable);
-    let first = *addresses.clone().next()?;
-    let preferred = addresses.find(|address| config.family.contains(address)).copied();
-    if preferred.is_none() {
-        notes.push(format!("the pod has no address of the family set by server.ip_family; using {first}"));
-    }
-    Some(preferred.unwrap_or(first))
-}
-
-fn raw_worker(
-    pod: &Pod,
-    container: &Container,
-    (address, port, run): (IpAddr, u16, &ContainerRun),
-    config: &DiscoveryConfig,
-    report: &mut PodReport,
-) -> Result<RawWorker, Verdict> {
-    let keys = &config.labels;
-    let label_value =
-        |key: &str| pod.labels.get(key).or_else(|| pod.annotations.get(key)).map(String::as_str);
-    let refused = |reason: String| Verdict::Refused { reason };
-    let flags = container.flags.clone().unwrap_or_default();
-    let Some(model) = label_value(&keys.model).filter(|model| !model.is_empty()).or(flags.model.as_deref())
-    else {
-        return Err(refused(format!(
-            "there is no label or annotation {} with the model's name, and no literal --served-model-name",
-            keys.model
-        )));
-    };
-    let engine =
-        roles::engine(label_value(&keys.engine).or(flags.is_sglang.then_some("sglang"))).map_err(|text| {
-            refused(format!("{}={text}: unsupported engine, must be vllm or sglang", keys.engine))
-        })?;
-    let ranks =
-        match label_value(&keys.dp_size).map_or(Ok(flags.ranks.unwrap_or(1)), |text| text.trim().parse()) {
-            Ok(ranks) if ranks > 0 => ranks,
-            _ => {
-                let text = label_value(&keys.dp_size).unwrap_or_default();
-                return Err(refused(format!("{}={text}: must be a number of at least 1", keys.dp_size)));
-            }
-        };
-    let role = roles::role(label_value(&keys.role));
-    if !roles::is_known(&role) {
-        report.notes.push(format!("{}={role}: unknown role, passed on unchanged", keys.role));
-    }
-    let replay = replay_port(container, config).or(flags.replay_port);
-    if replay.is_none() {
+    report.notes.extend(pod.flags().into_iter().flat_map(|flags| flags.notes.iter().cloned()));
+    if ranks.iter().any(|ports| ports.replay.is_none()) {
+        let name = &pod.config.ports.replay;
         report.notes.push(format!(
-            "no replay_endpoint, and no port is named {}: lost event batches cannot be replayed",
-            config.ports.replay
+            "no replay_endpoint, and no port is named {name}: lost event batches cannot be replayed"
         ));
     }
-    let http = http_port(pod, container, config);
-    if http.is_none() {
-        report.notes.push(format!(
-            "no port is named {} (discovery.http_port_name): answers will not contain the worker's address",
-            config.ports.http
-        ));
-    }
-    let host = host(address);
-    report.ready = pod.ready;
-    report.role.clone_from(&role);
-    Ok(RawWorker {
-        worker_id: worker_id(pod, container, port, run),
-        model: model.to_owned(),
-        tenant: config.tenant.clone(),
-        engine: engine.to_owned(),
-        address: http.map(|port| format!("{host}:{port}")),
-        pod: Some(PodRef {
-            namespace: pod.name.namespace.clone(),
-            name: pod.name.name.clone(),
-            uid: pod.uid.clone(),
-        }),
+    let server = http_server(pod, &context.leaders, &mut report.notes);
+    let described = server.unwrap_or(*pod);
+    let raw = RawWorker {
+        worker_id,
+        address: server
+            .and_then(|server| server.http_address())
+            .map(|address| if address.is_https { address.to_string() } else { address.authority }),
         service: report.services.first().cloned(),
+        streams: ranks.iter().map(|ports| stream(&host(ip), ports)).collect(),
+        ..describe(pod, &described, context.facts_of(&described), &mut report.notes)?
+    };
+    let definition = raw.check(context.gap_policy).map_err(|error| refusal(&error, pod))?;
+    report.role = definition.spec.role.clone().unwrap_or_default();
+    report.streams = definition.streams.iter().map(|stream| stream.endpoint.clone()).collect();
+    let port = ranks.first().and_then(|ports| ports.publish.try_into().ok()).unwrap_or(0);
+    Ok(FoundEngine {
+        definition,
+        ready: pod.pod.ready,
+        recency: (run.started, pod.pod.created, pod.pod.uid.clone()),
+        base: Endpoint::Tcp { host: host(ip), port },
+        is_first_rank_known: is_first_known,
+    })
+}
+
+/// Returns the pod that serves the requests for `pod`'s ranks: `pod` itself, or its leader.
+fn http_server<'a>(
+    pod: &EnginePod<'a>,
+    leaders: &Leaders<'a>,
+    notes: &mut Vec<String>,
+) -> Option<EnginePod<'a>> {
+    let mut server = *pod;
+    if pod.is_follower() {
+        server = leaders.of(pod).map_err(|reason| notes.push(reason)).ok()?;
+        notes.push(format!("requests reach these ranks through {}", server.pod.name));
+    }
+    if server.http_address().is_none() {
+        let name = &pod.config.ports.http;
+        notes.push(format!(
+            "no port is named {name} (discovery.http_port_name): answers will not contain the worker's address"
+        ));
+    }
+    Some(server)
+}
+
+/// Returns a definition without id, address and streams. `server` serves the pod's requests and has told `facts`.
+fn describe(
+    pod: &EnginePod<'_>,
+    server: &EnginePod<'_>,
+    facts: Option<&EngineFacts>,
+    notes: &mut Vec<String>,
+) -> Result<RawWorker, Verdict> {
+    let (keys, facts) = (&pod.config.labels, facts.cloned().unwrap_or_default());
+    let label = |key: &str| pod.label(key).or_else(|| server.label(key));
+    let base_names = server.flags().or(pod.flags()).map(|flags| flags.names.clone()).unwrap_or_default();
+    let labelled_model = label(&keys.model).filter(|model| !model.is_empty());
+    let Some(model) = labelled_model.or(facts.model.as_deref()).or(base_names.first().map(String::as_str))
+    else {
+        let reason = format!(
+            "neither a label or annotation {}, nor the engine, nor --served-model-name gives the model's name",
+            keys.model
+        );
+        return Err(Verdict::Refused { reason });
+    };
+    let by_flags = pod.flags().is_some_and(|flags| flags.is_sglang).then_some(EngineKind::Sglang);
+    let engine = roles::engine(label(&keys.engine).or(facts.kind.or(by_flags).map(EngineKind::name)));
+    let engine = engine.map_err(|text| Verdict::Refused {
+        reason: format!("{}={text}: unsupported engine, must be vllm or sglang", keys.engine),
+    })?;
+    let role =
+        roles::role(label(&keys.role).or_else(|| roles::of_platforms(label)).or(facts.role.as_deref()));
+    if !roles::is_known(&role) {
+        notes.push(format!("{role} is an unknown role, passed on unchanged"));
+    }
+    let Pod { name, uid, .. } = pod.pod;
+    Ok(RawWorker {
+        model: model.to_owned(),
+        tenant: pod.config.tenant.clone(),
+        engine: engine.to_owned(),
+        engine_version: facts.version,
+        pod: Some(PodRef { namespace: name.namespace.clone(), name: name.name.clone(), uid: uid.clone() }),
         role: Some(role),
-        pd_group: label_value(&keys.group).map(str::to_owned),
-        labels: labels(pod),
-        endpoint: format!("tcp://{host}:{port}"),
-        replay_endpoint: replay.map_or_else(String::new, |port| format!("tcp://{host}:{port}")),
-        data_parallel_size: ranks,
+        pd_group: label(&keys.group).map(str::to_owned),
+        labels: labels(pod.pod),
+        base_names,
+        rank_routing: pod.layout().map_or(RankRouting::LocalHeader, |layout| layout.routing),
         ..RawWorker::default()
     })
+}
+
+fn stream(host: &str, ports: &RankPorts) -> RawStream {
+    RawStream {
+        dp_rank: ports.rank,
+        endpoint: format!("tcp://{host}:{}", ports.publish),
+        replay_endpoint: ports.replay.map_or_else(String::new, |port| format!("tcp://{host}:{port}")),
+        ..RawStream::default()
+    }
 }
 
 /// Returns the labels that queries can filter by: all but those that identify a rollout's revision and those with long
@@ -251,53 +218,19 @@ fn labels(pod: &Pod) -> BTreeMap<String, String> {
     kept.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
-fn replay_port(container: &Container, config: &DiscoveryConfig) -> Option<u16> {
-    let named = container.ports.iter().find(|port| port.name == config.ports.replay);
-    named.map(|port| port.number).or(config.ports.replay_number)
-}
-
-/// Returns the HTTP port of the engine's container, or else of any container: requests may go through a sidecar.
-fn http_port(pod: &Pod, container: &Container, config: &DiscoveryConfig) -> Option<u16> {
-    let all = container.ports.iter().chain(pod.containers.iter().flat_map(|container| &container.ports));
-    let named = all.into_iter().find(|port| port.name == config.ports.http).map(|port| port.number);
-    named.or_else(|| {
-        let own = container.flags.as_ref()?.http_port?;
-        let mut others =
-            pod.containers.iter().filter(|other| other.name != container.name).flat_map(|other| &other.ports);
-        let has_sidecar =
-            pod.labels.contains_key("llm-d.ai/role") && others.any(|port| port.number == SIDECAR_PORT);
-        Some(if has_sidecar { SIDECAR_PORT } else { own })
-    })
-}
-
-fn host(address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(v4) => v4.to_string(),
-        IpAddr::V6(v6) => format!("[{v6}]"),
-    }
-}
-
-/// Returns a readable id that differs for every start of the container.
-fn worker_id(pod: &Pod, container: &Container, port: u16, run: &ContainerRun) -> String {
-    let ContainerRun { started, restarts, id } = run;
-    let identity = format!("{}\0{}\0{id}\0{started}\0{restarts}\0{port}", pod.uid, container.name);
-    let digest = xxh3_64(identity.as_bytes()) >> 16;
-    let ObjectName { namespace, name } = &pod.name;
-    let cut = name.char_indices().map(|(at, _)| at).take_while(|at| *at <= MAX_POD_NAME).last().unwrap_or(0);
-    let name = if name.len() <= MAX_POD_NAME { name.as_str() } else { &name[..cut] };
-    format!("{namespace}.{name}.{digest:012x}")
-}
-
-/// Formats an error of a definition's field with the label or setting from which the field was read.
-fn label_error(field: &str, message: &str, config: &DiscoveryConfig) -> String {
-    let keys = &config.labels;
-    let label = match field {
-        "model" => &keys.model,
-        "role" => &keys.role,
-        "pd_group" => &keys.group,
-        "data_parallel_size" | "endpoint" | "replay_endpoint" => &keys.dp_size,
-        "tenant" => "discovery.tenant",
-        field => field,
+/// Returns the verdict for an error of a definition's field, with the label or setting from which the field was read.
+fn refusal(error: &FieldError, pod: &EnginePod<'_>) -> Verdict {
+    let keys = &pod.config.labels;
+    let label = match error.field.as_str() {
+        "model" => Some(&keys.model),
+        "role" => Some(&keys.role),
+        "pd_group" => Some(&keys.group),
+        field => field.starts_with("streams").then_some(&keys.dp_size),
     };
-    format!("{label}: {message}")
+    let source = match label.filter(|key| pod.label(key).is_some()) {
+        Some(key) => key.as_str(),
+        None if error.field == "tenant" => "discovery.tenant",
+        None => &error.field,
+    };
+    Verdict::Refused { reason: format!("{source}: {}", error.message) }
 }

@@ -2,9 +2,9 @@
 //!
 //! Engines number ranks across their deployment and publish rank r on the first port plus r. Of two pods with two ranks
 //! each, the second one therefore publishes on the first port plus 2 and plus 3, but its labels do not say that it is
-//! the second. Discovery first assumes rank 0. If that port is closed although the pod is ready, it probes the ports
-//! that ranks of the deployment can have. A result counts only if as many consecutive ports publish as the pod has
-//! ranks, and none of them belongs to another engine.
+//! the second. If neither its engine nor its command line tells, discovery first assumes rank 0. If that port is closed
+//! although the pod is ready, it probes the ports that ranks of the deployment can have. A result counts only if as many
+//! consecutive ports publish as the pod has ranks, and none of them belongs to another engine.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -80,7 +80,9 @@ impl DpRanks {
                 ready_since: now,
                 next_search: now,
             });
-            found.start_at_rank(engine.first);
+            if !found.is_first_rank_known {
+                found.start_at_rank(engine.first);
+            }
         }
     }
 
@@ -133,16 +135,18 @@ impl DpRanks {
                     engine.base.for_rank(*rank).map(|endpoint| owners.get(endpoint.to_string().as_str()));
                 owner.is_ok_and(|owner| owner.is_none_or(|owner| *owner == worker))
             };
+            // If the first rank is known, `base` is its endpoint, and only the state of this port is needed.
+            let is_known = engine.is_first_rank_known;
             let search = RankSearch {
                 base: engine.base.clone(),
-                first: state.first,
+                first: if is_known { 0 } else { state.first },
                 ranks: engine.ranks(),
-                candidates: (0..ranks).filter(is_free).collect(),
+                candidates: (0..ranks).filter(|rank| !is_known && is_free(rank)).collect(),
             };
-            let worker = worker.clone();
+            let (worker, assumed) = (worker.clone(), state.first);
             self.searches.spawn(async move {
                 let (first, port) = search.run().await;
-                (worker, first, port)
+                (worker, if is_known { assumed } else { first }, port)
             });
         }
     }

@@ -1,12 +1,15 @@
 //! Derives the workers to register from the observed objects, with a reason for every pod that is not an engine. This
-//! is a pure function: equal objects give equal workers on every node.
+//! is a pure function: equal objects and answers of engines give equal workers on every node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use kvindex_core::{GapPolicy, WorkerId};
+use kvindex_engines::EngineAddress;
 
-use super::definition::{FoundEngine, engine_of};
+use super::definition::{FoundEngine, PodContext, engine_of};
+use super::engine_pod::EnginePod;
+use super::inquiries::KnownFacts;
+use super::leaders::Leaders;
 use super::objects::{KubeObjects, ObjectName, Pod};
 use super::verdict::{PodReport, Selection, ServiceReport, Verdict};
 use crate::config::DiscoveryConfig;
@@ -18,21 +21,39 @@ pub(crate) struct Evaluation {
     pub engines: BTreeMap<WorkerId, FoundEngine>,
     /// Ids of the workers of all running engine pods, selected or not.
     pub running_workers: BTreeSet<WorkerId>,
+    /// HTTP addresses of the selected pods that can be asked what they serve, by the id that their workers have or get.
+    pub servers: BTreeMap<String, EngineAddress>,
     /// Verdicts on all pods, sorted by name.
     pub pods: Vec<PodReport>,
     /// Numbers of pods and Services that the selectors match.
     pub selection: Selection,
 }
 
-/// Evaluates all pods.
+/// Evaluates all pods. `facts` are the answers that their engines have given so far.
 #[must_use]
-pub(crate) fn evaluate(objects: &KubeObjects, config: &DiscoveryConfig, gap_policy: GapPolicy) -> Evaluation {
+pub(crate) fn evaluate(
+    objects: &KubeObjects,
+    facts: &KnownFacts,
+    config: &DiscoveryConfig,
+    gap_policy: GapPolicy,
+) -> Evaluation {
+    let engine_pods: Vec<_> = objects.pods.iter().map(|pod| EnginePod::find(pod, config)).collect();
+    let context =
+        PodContext { leaders: Leaders::new(engine_pods.iter().flatten().copied()), facts, gap_policy };
     let by_pod = services_by_pod(objects);
     let mut evaluated: Vec<(PodReport, Option<FoundEngine>)> = Vec::with_capacity(objects.pods.len());
-    let mut running_workers = BTreeSet::new();
-    for pod in &objects.pods {
-        let services = by_pod.get(pod.uid.as_str());
-        let (report, engine) = evaluate_pod(pod, services, config, gap_policy);
+    let (mut running_workers, mut servers) = (BTreeSet::new(), BTreeMap::new());
+    for (pod, engine_pod) in objects.pods.iter().zip(engine_pods) {
+        let mut report = selected_by(pod, by_pod.get(pod.uid.as_str()), config);
+        let found = engine_pod.clone().and_then(|engine_pod| engine_of(&engine_pod, &context, &mut report));
+        if report.is_selected() {
+            report.verdict = match &found {
+                Ok(engine) => Verdict::Engine { worker: engine.definition.spec.id.to_string() },
+                Err(verdict) => verdict.clone(),
+            };
+            servers.extend(engine_pod.ok().and_then(|engine_pod| server(&engine_pod, &mut report)));
+        }
+        let engine = found.ok();
         running_workers.extend(engine.as_ref().map(|engine| engine.definition.spec.id.clone()));
         let selected = report.is_selected();
         evaluated.push((report, engine.filter(|_| selected)));
@@ -45,7 +66,7 @@ pub(crate) fn evaluate(objects: &KubeObjects, config: &DiscoveryConfig, gap_poli
         engines.extend(engine.map(|engine| (engine.definition.spec.id.clone(), engine)));
     }
     pods.sort_by(|a, b| a.pod.cmp(&b.pod));
-    Evaluation { engines, running_workers, pods, selection }
+    Evaluation { engines, running_workers, servers, pods, selection }
 }
 
 /// Returns the selected Services that route to each pod, by pod UID.
@@ -66,32 +87,25 @@ fn services_by_pod(objects: &KubeObjects) -> BTreeMap<&str, BTreeSet<&ObjectName
     by_pod
 }
 
-fn evaluate_pod(
-    pod: &Arc<Pod>,
-    services: Option<&BTreeSet<&ObjectName>>,
-    config: &DiscoveryConfig,
-    gap_policy: GapPolicy,
-) -> (PodReport, Option<FoundEngine>) {
+/// Returns a report that says which selectors match the pod.
+fn selected_by(pod: &Pod, services: Option<&BTreeSet<&ObjectName>>, config: &DiscoveryConfig) -> PodReport {
     let mut report = PodReport::of(pod);
     report.services = services.into_iter().flatten().map(|service| service.name.clone()).collect();
     report.by_pod_selector = config.pod_selector.as_ref().is_some_and(|s| s.matches(&pod.labels));
     if !report.is_selected() {
         report.verdict = Verdict::NotSelected { failed: failed_terms(pod, config) };
     }
-    match engine_of(pod, &mut report, config, gap_policy) {
-        Ok(engine) => {
-            if report.is_selected() {
-                report.verdict = Verdict::Engine { worker: engine.definition.spec.id.to_string() };
-            }
-            (report, Some(engine))
-        }
-        Err(verdict) => {
-            if report.is_selected() {
-                report.verdict = verdict;
-            }
-            (report, None)
-        }
+    report
+}
+
+/// Returns the worker id and the address of a pod that can be asked what it serves.
+fn server(pod: &EnginePod<'_>, report: &mut PodReport) -> Option<(String, EngineAddress)> {
+    let has_no_ranks = pod.layout().is_some_and(|layout| layout.local == Some(0));
+    let address = pod.http_address().filter(|_| !pod.is_follower() && !has_no_ranks)?;
+    if matches!(report.verdict, Verdict::NoPort { .. } | Verdict::Refused { .. }) {
+        report.notes.push(format!("a node also asks the engine at {address} while the pod is ready"));
     }
+    pod.worker_id().filter(|_| pod.pod.ready).map(|worker| (worker, address))
 }
 
 fn failed_terms(pod: &Pod, config: &DiscoveryConfig) -> Vec<String> {

@@ -1,5 +1,7 @@
 //! Tests of which pods are engines, and why others are not.
 #![allow(clippy::unwrap_used)]
+use std::sync::Arc;
+
 use super::*;
 use crate::discovery::objects::{Container, ContainerRun, KubeService, Port, Slice};
 use crate::net::IpFamily;
@@ -22,6 +24,7 @@ pub(crate) fn pod(called: &str, address: &str) -> Pod {
     let labels = [("app", "vllm"), ("openfuyao.com/model", "qwen")];
     Pod {
         name: name(called),
+        host_name: called.into(),
         uid: format!("uid-{called}"),
         labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
         annotations: BTreeMap::new(),
@@ -35,6 +38,7 @@ pub(crate) fn pod(called: &str, address: &str) -> Pod {
             ports: vec![port("http", 8000), port("zmq-pub", 5557), port("zmq-replay", 5600)],
             run: Some(ContainerRun { started: 1010, restarts: 0, id: "containerd://1".into() }),
             waiting_reason: String::new(),
+            has_engine_image: false,
             flags: None,
         }],
     }
@@ -43,7 +47,7 @@ pub(crate) fn pod(called: &str, address: &str) -> Pod {
 pub(crate) fn engine(called: &str, role: &str) -> (WorkerId, FoundEngine) {
     let mut pod = pod(called, "10.0.0.1");
     pod.labels.insert("openfuyao.com/pdRole".into(), role.into());
-    let found = evaluate(&seen(vec![pod]), &settings(), GapPolicy::Purge);
+    let found = evaluate(&seen(vec![pod]), &KnownFacts::new(), &settings(), GapPolicy::Purge);
     found.engines.into_iter().next().unwrap()
 }
 
@@ -52,14 +56,14 @@ pub(crate) fn seen(pods: Vec<Pod>) -> KubeObjects {
 }
 
 fn found(pods: Vec<Pod>) -> Evaluation {
-    evaluate(&seen(pods), &settings(), GapPolicy::Purge)
+    evaluate(&seen(pods), &KnownFacts::new(), &settings(), GapPolicy::Purge)
 }
 
 /// Returns the verdict on one pod after changing the pod and the settings.
 fn verdict(change: impl FnOnce(&mut Pod, &mut DiscoveryConfig)) -> PodReport {
     let (mut pod, mut settings) = (pod("p", "10.0.0.1"), settings());
     change(&mut pod, &mut settings);
-    evaluate(&seen(vec![pod]), &settings, GapPolicy::Purge).pods.remove(0)
+    evaluate(&seen(vec![pod]), &KnownFacts::new(), &settings, GapPolicy::Purge).pods.remove(0)
 }
 
 fn only(found: &Evaluation) -> &WorkerDefinition {
@@ -247,7 +251,7 @@ fn preferred_ip_family_is_used_if_available() {
         (IpFamily::Ipv6, "tcp://[fd00::1]:5557"),
     ] {
         let settings = DiscoveryConfig { family, ..settings() };
-        let found = evaluate(&seen(vec![both.clone()]), &settings, GapPolicy::Purge);
+        let found = evaluate(&seen(vec![both.clone()]), &KnownFacts::new(), &settings, GapPolicy::Purge);
         assert_eq!(only(&found).streams[0].endpoint, endpoint);
     }
     let report = verdict(|_, settings| settings.family = IpFamily::Ipv6);
@@ -275,7 +279,7 @@ fn behind(services: Vec<(KubeService, Slice)>, pods: Vec<Pod>, settings: &Discov
         slices: slices.into_iter().map(Arc::new).collect(),
         ..seen(pods)
     };
-    evaluate(&seen, settings, GapPolicy::Purge)
+    evaluate(&seen, &KnownFacts::new(), settings, GapPolicy::Purge)
 }
 
 #[test]

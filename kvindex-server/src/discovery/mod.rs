@@ -1,16 +1,19 @@
 //! Finds the workers to register: `static_workers` in the configuration file, all other modules in Kubernetes.
 //!
-//! `kubernetes` reads objects from the API into the plain types of `objects`, `engines` derives the workers from them,
-//! `plan` compares these with the registered workers, and `reconciler` applies the difference. Only `kubernetes`
-//! depends on the API client, so the other modules are tested without it.
+//! `kubernetes` reads objects from the API into the plain types of `objects`, `inquiries` asks the engines in the pods,
+//! `engines` derives the workers from both, `plan` compares these with the registered workers, and `reconciler` applies
+//! the difference. Only `kubernetes` depends on the API client, so the other modules are tested without it.
 
 mod command_line;
 mod condition;
 mod definition;
 mod dp_ranks;
+mod engine_pod;
 mod engines;
 mod gauges;
+mod inquiries;
 mod kubernetes;
+mod leaders;
 mod nearest;
 mod objects;
 mod plan;
@@ -18,8 +21,10 @@ mod probe;
 mod reconciler;
 mod roles;
 mod service;
+mod shell;
 mod states;
 mod static_workers;
+mod streams;
 mod survey;
 mod verdict;
 mod view;

@@ -24,6 +24,8 @@ impl std::fmt::Display for ObjectName {
 pub(crate) struct Pod {
     /// StatefulSets reuse it for later pods.
     pub(crate) name: ObjectName,
+    /// The first part of the pod's DNS name.
+    pub(crate) host_name: String,
     /// Unique for all time.
     pub(crate) uid: String,
     pub(crate) labels: BTreeMap<String, String>,
@@ -44,18 +46,33 @@ pub(crate) struct Pod {
     pub(crate) containers: Vec<Container>,
 }
 
+impl Pod {
+    /// Returns the pod's index in its group of a LeaderWorkerSet. The leader has 0.
+    pub(crate) fn group_index(&self) -> Option<u32> {
+        self.labels.get("leaderworkerset.sigs.k8s.io/worker-index")?.parse().ok()
+    }
+}
+
 /// A container of a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Container {
     pub(crate) name: String,
     /// Declared TCP ports.
     pub(crate) ports: Vec<Port>,
-    /// `None` if the command line has no `--kv-events-config`.
+    /// Whether the image's name is that of an engine.
+    pub(crate) has_engine_image: bool,
+    /// `None` if the command line shows no engine.
     pub(crate) flags: Option<EngineFlags>,
     /// The current run; `None` if the container is not running.
     pub(crate) run: Option<ContainerRun>,
     /// Reason why the container is not running, such as `CrashLoopBackOff`.
     pub(crate) waiting_reason: String,
+}
+
+impl Container {
+    pub(crate) fn port_named(&self, name: &str) -> Option<u16> {
+        self.ports.iter().find(|port| port.name == name).map(|port| port.number)
+    }
 }
 
 /// One run of a container. It differs from the previous run in the same pod.

@@ -9,7 +9,7 @@ use kvindex_core::{GapPolicy, Registration};
 const CURRENT: WatchHealth = WatchHealth { pods: true, selection: true };
 
 fn found(pods: Vec<Pod>) -> Evaluation {
-    evaluate(&seen(pods), &settings(), GapPolicy::Purge)
+    evaluate(&seen(pods), &std::collections::BTreeMap::new(), &settings(), GapPolicy::Purge)
 }
 
 fn known(found: &Evaluation, origin: WorkerOrigin) -> Vec<RegisteredWorker> {

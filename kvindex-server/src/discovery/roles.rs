@@ -9,11 +9,30 @@ pub(crate) const DECODE: &str = "decode";
 /// Role of an engine that only runs prefill.
 pub(crate) const PREFILL: &str = "prefill";
 
+/// The role label of llm-d and KServe.
+pub(crate) const LLM_D_LABEL: &str = "llm-d.ai/role";
+/// Labels of AIBrix, Kthena and Dynamo. Their values are free, so only `prefill` and `decode` count.
+const FREE_LABELS: [&str; 3] =
+    ["role-name", "modelserving.volcano.sh/role", "nvidia.com/dynamo-sub-component-type"];
+
+/// Returns the value of the role label that a serving platform has set.
+pub(crate) fn of_platforms<'a>(label: impl Fn(&str) -> Option<&'a str>) -> Option<&'a str> {
+    let mut free = FREE_LABELS.into_iter().filter_map(&label);
+    label(LLM_D_LABEL).or_else(|| free.find(|value| [PREFILL, DECODE].contains(value)))
+}
+
 /// Returns the role for a label value. A missing label means `aggregate`, as do InferNex's and llm-d's words for it.
 pub(crate) fn role(label: Option<&str>) -> String {
     let text = label.unwrap_or("").trim().to_ascii_lowercase();
     match text.as_str() {
-        "" | "aggregated" | "aggregate" | "aggreagted" | "both" | "prefill-decode" => AGGREGATE.into(),
+        ""
+        | "aggregated"
+        | "aggregate"
+        | "aggreagted"
+        | "both"
+        | "prefill-decode"
+        | "encode-prefill-decode" => AGGREGATE.into(),
+        "encode-prefill" => PREFILL.into(),
         _ => text,
     }
 }

@@ -15,6 +15,7 @@ use super::definition::FoundEngine;
 use super::dp_ranks::DpRanks;
 use super::engines::{Evaluation, evaluate};
 use super::gauges::DiscoveryMetrics;
+use super::inquiries::Inquiries;
 use super::kubernetes::{self, KubeClient, KubeWatches};
 use super::plan::plan;
 use super::reconciler::{Changeset, ChangesetResult, Reconciler};
@@ -44,6 +45,7 @@ pub(crate) struct Discovery {
     conditions: Conditions,
     states: EngineStates,
     dp_ranks: DpRanks,
+    inquiries: Inquiries,
     /// Workers from other sources that have the id of a discovered engine, as far as they have been logged.
     foreign: BTreeSet<WorkerId>,
     /// Last settings that found engines on this node. Other settings do not unregister all workers at once if they find
@@ -74,6 +76,7 @@ pub(crate) fn start(
         conditions: Conditions::default(),
         states: EngineStates::default(),
         dp_ranks: DpRanks::default(),
+        inquiries: Inquiries::default(),
         foreign: BTreeSet::new(),
         last_good_config: None,
         synced_since: None,
@@ -136,6 +139,7 @@ impl Discovery {
         self.conditions.clear();
         self.states.clear();
         self.dp_ranks.clear();
+        self.inquiries = Inquiries::default();
         self.foreign.clear();
         self.gauges.clear();
     }
@@ -154,6 +158,7 @@ impl Discovery {
             }
             tokio::select! {
                 () = watches.changed() => tokio::time::sleep(DEBOUNCE).await,
+                () = self.inquiries.changed(&self.config) => tokio::time::sleep(DEBOUNCE).await,
                 () = self.dp_ranks.changed(self.config.timers.min_search_interval) => {}
                 () = tokio::time::sleep(self.config.timers.reconcile) => {}
             }
@@ -178,9 +183,11 @@ impl Discovery {
         self.log_failures(&watches.failures());
         self.gauges.set_failing(failing);
         if let Some(objects) = objects {
-            let mut found = evaluate(&objects, &self.config, self.gap_policy);
-            drop(objects);
             let known = self.reconciler.known_workers();
+            let facts = self.inquiries.facts(&known, &self.config);
+            let mut found = evaluate(&objects, facts, &self.config, self.gap_policy);
+            drop(objects);
+            self.inquiries.ask(&found.servers, &axum::http::HeaderMap::new(), now);
             self.dp_ranks.assign(&mut found.engines, &known, now);
             if !found.engines.is_empty() {
                 self.last_good_config = Some(self.config.clone());

@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::condition::DiscoveryFailure;
 use super::engines::evaluate;
+use super::inquiries::KnownFacts;
 use super::kubernetes::{self, Labels};
 use super::nearest::{NearTerm, nearest};
 use super::verdict::{PodReport, Selection};
@@ -59,7 +60,7 @@ impl From<DiscoveryFailure> for SurveyError {
 pub async fn survey(config: &DiscoveryConfig) -> Result<Survey, SurveyError> {
     let connection = kubernetes::connect(config).await?;
     let (objects, services) = kubernetes::list_all(&connection, config).await?;
-    let found = evaluate(&objects, config, GapPolicy::default());
+    let found = evaluate(&objects, &KnownFacts::new(), config, GapPolicy::default());
     let pods: Vec<&Labels> = objects.pods.iter().map(|pod| &pod.labels).collect();
     Ok(Survey {
         server: connection.server.clone(),

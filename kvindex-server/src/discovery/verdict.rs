@@ -45,6 +45,11 @@ pub enum Verdict {
         /// Declared ports, and the setting to change.
         reason: String,
     },
+    /// The pod is a part of an engine that has no cache of its own. That is no error.
+    NoRanks {
+        /// The part that the pod runs.
+        reason: String,
+    },
     /// The pod is selected but not running yet.
     NotYet {
         /// What the pod is waiting for.
@@ -55,7 +60,7 @@ pub enum Verdict {
         /// Deletion, or the phase in which the pod ended.
         reason: String,
     },
-    /// The pod's labels or ports contain an invalid value.
+    /// The pod's labels, ports or command line contain an invalid value.
     Refused {
         /// The invalid value, and what is accepted.
         reason: String,
@@ -101,6 +106,7 @@ impl Verdict {
             Self::Engine { .. } => "engine",
             Self::NotSelected { .. } => "not_selected",
             Self::NoPort { .. } => "no_port",
+            Self::NoRanks { .. } => "no_ranks",
             Self::NotYet { .. } => "not_yet",
             Self::Gone { .. } => "gone",
             Self::Refused { .. } => "refused",
@@ -108,7 +114,8 @@ impl Verdict {
     }
 
     /// Names of all verdicts on selected pods.
-    pub const SELECTED_NAMES: [&'static str; 5] = ["engine", "no_port", "not_yet", "gone", "refused"];
+    pub const SELECTED_NAMES: [&'static str; 6] =
+        ["engine", "no_port", "no_ranks", "not_yet", "gone", "refused"];
 
     /// Returns the reason as text; for an engine, the worker's id.
     #[must_use]
@@ -117,6 +124,7 @@ impl Verdict {
             Self::Engine { worker } => worker.clone(),
             Self::NotSelected { failed } => failed.join("; "),
             Self::NoPort { reason }
+            | Self::NoRanks { reason }
             | Self::NotYet { reason }
             | Self::Gone { reason }
             | Self::Refused { reason } => reason.clone(),

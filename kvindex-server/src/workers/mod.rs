@@ -4,6 +4,7 @@
 mod from_engine;
 mod hash_profile;
 mod kv_groups;
+mod rank_routing;
 mod sources;
 
 use serde::{Deserialize, Serialize};
@@ -11,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::{
-    ClearPolicy, CopyPolicy, DEFAULT_TENANT, DpRank, EngineKind, GapPolicy, HiddenIdentity, PodRef, WorkerId,
-    WorkerSpec,
+    BlockStored, ClearPolicy, CopyPolicy, DEFAULT_TENANT, DpRank, EngineKind, GapPolicy, HiddenIdentity,
+    PodRef, WorkerId, WorkerSpec,
 };
 
 use crate::net::{Host, HostPort};
@@ -20,6 +21,7 @@ pub use from_engine::EngineField;
 pub(crate) use from_engine::events_flag;
 pub use hash_profile::RawHashProfile;
 pub use kv_groups::RawGroup;
+pub use rank_routing::RankRouting;
 
 /// Label with the block size in tokens, from registrations made for other indexers. A definition has no field for it,
 /// because the worker's events contain it.
@@ -58,6 +60,9 @@ pub struct RawWorker {
     /// See [`WorkerDefinition::by_tenant`]. Only the API sets it.
     #[serde(skip)]
     pub by_tenant: bool,
+    /// See [`WorkerDefinition::rank_routing`]. It is not written, but follows from the engine's settings.
+    #[serde(skip)]
+    pub rank_routing: RankRouting,
     pub tenant: String,
     pub engine: String,
     pub engine_version: Option<String>,
@@ -118,6 +123,9 @@ pub struct WorkerDefinition {
     /// Whether a caller that is limited to some tenants has registered the worker.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub by_tenant: bool,
+    /// How a request reaches one of the worker's ranks.
+    #[serde(default, skip_serializing_if = "RankRouting::is_default")]
+    pub rank_routing: RankRouting,
 }
 
 /// Event source of one data-parallel rank.
@@ -186,6 +194,7 @@ impl RawWorker {
             base_names,
             from_engine,
             by_tenant,
+            rank_routing: self.rank_routing,
         };
         if !definition.needs_engine() {
             definition.check_hash_profile()?;
@@ -300,13 +309,17 @@ impl WorkerDefinition {
     /// Returns true if blocks stored under this definition stay valid under `other`.
     #[must_use]
     pub fn keeps_blocks_of(&self, other: &Self) -> bool {
+        let are_versions_known = self.spec.engine_version.is_some() && other.spec.engine_version.is_some();
         let identity = |definition: &Self| {
             let spec = &definition.spec;
             (
                 spec.model.clone(),
                 spec.tenant.clone(),
                 spec.engine,
-                spec.engine_version.clone(),
+                // A version that becomes known matters only if it changes what the engine's hashes cover.
+                spec.engine_version.clone().filter(|_| are_versions_known),
+                spec.profile()
+                    .hash_scheme(&BlockStored { carries_extra_keys: true, ..BlockStored::default() }),
                 (spec.copies, spec.cleared, spec.groups.clone()),
                 definition.streams.clone(),
             )

@@ -54,3 +54,13 @@ fn differences_name_both_values() {
     let sglang = RawWorker { engine: "sglang".into(), ..raw() }.check(GapPolicy::Purge).unwrap();
     assert!(!first.keeps_blocks_of(&sglang));
 }
+
+#[test]
+fn version_that_becomes_known_keeps_the_blocks_unless_it_changes_their_hashes() {
+    let with = |version: &str| {
+        RawWorker { engine_version: Some(version.into()), ..raw() }.check(GapPolicy::Purge).unwrap()
+    };
+    assert!(with("").keeps_blocks_of(&with("0.35.0")));
+    assert!(!with("").keeps_blocks_of(&with("0.17.0")));
+    assert!(!with("0.34.0").keeps_blocks_of(&with("0.35.0")));
+}

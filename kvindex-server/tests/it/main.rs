@@ -38,6 +38,7 @@ mod compat_rig;
 mod compat_sglang;
 mod compat_workers;
 mod discovery_cluster;
+mod discovery_engines;
 mod discovery_faults;
 mod discovery_pods;
 mod discovery_ranks;

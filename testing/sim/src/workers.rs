@@ -4,7 +4,7 @@
 use kvindex_core::replication::{ShardId, shard_of};
 use kvindex_core::{GapPolicy, StreamId, WorkerId, WorkerSpec};
 use kvindex_server::node::Node;
-use kvindex_server::{StreamSource, WorkerDefinition};
+use kvindex_server::{RankRouting, StreamSource, WorkerDefinition};
 use std::collections::BTreeMap;
 
 use crate::engine::EnginePlan;
@@ -50,6 +50,7 @@ fn without_streams(spec: WorkerSpec) -> WorkerDefinition {
         base_names: Vec::new(),
         from_engine: std::collections::BTreeSet::new(),
         by_tenant: false,
+        rank_routing: RankRouting::default(),
     }
 }
 

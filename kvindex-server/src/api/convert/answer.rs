@@ -328,7 +328,6 @@ fn group(group: &kvindex_core::GroupSpec) -> v1::KvCacheGroup {
 
 /// Converts a registered worker.
 pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
-    let WorkerDefinition { spec, gap_policy, hash_profile, https, .. } = listed.definition;
     let stream = |stream: crate::node::ListedStream| v1::WorkerStream {
         dp_rank: stream.dp_rank.0,
         endpoint: stream.source.as_ref().map(|source| source.endpoint.clone()),
@@ -338,9 +337,11 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         blocks: stream.blocks as u64,
         accepts_reports: stream.accepts_reports,
         hash_check: stream.hash_check.name().into(),
-        address: None,
-        rank_header: None,
+        address: listed.definition.rank_address(stream.dp_rank),
+        rank_header: listed.definition.rank_header(stream.dp_rank),
     };
+    let streams = listed.streams.into_iter().map(stream).collect();
+    let WorkerDefinition { spec, gap_policy, hash_profile, https, .. } = listed.definition;
     v1::Worker {
         worker_id: spec.id.as_str().to_owned(),
         engine: spec.engine.name().into(),
@@ -380,7 +381,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         role: spec.role,
         pd_group: spec.pd_group,
         labels: spec.labels,
-        streams: listed.streams.into_iter().map(stream).collect(),
+        streams,
         https,
         drained: listed.drained,
         served: listed.report.as_deref().and_then(served),

@@ -3,7 +3,7 @@
 use kvindex_core::PodRef;
 use kvindex_proto::v1;
 
-use crate::workers::{RawGroup, RawHashProfile};
+use crate::workers::{RankRouting, RawGroup, RawHashProfile};
 use crate::workers::{RawStream, RawWorker};
 
 /// Converts a register request to a worker definition that is not validated yet.
@@ -25,6 +25,7 @@ pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
         model: request.model,
         base_names: Vec::new(),
         by_tenant: false,
+        rank_routing: RankRouting::default(),
         tenant: request.tenant,
         engine: request.engine,
         engine_version: request.engine_version,

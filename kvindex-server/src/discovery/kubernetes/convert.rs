@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use crate::config::LabelKeys;
 use crate::discovery::command_line::EngineFlags;
 use crate::discovery::objects::{Container, ContainerRun, KubeService, ObjectName, Pod, Port, Slice};
+use crate::discovery::shell::Variables;
 
 /// Label with the name of the Service that owns an EndpointSlice.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -40,8 +41,9 @@ pub(super) fn pod(pod: core::Pod, keys: &LabelKeys) -> Pod {
         .into_iter()
         .filter_map(|key| Some((key.clone(), metadata.annotations.as_ref()?.get(key)?.clone())))
         .collect();
-    Pod {
+    let mut converted = Pod {
         name: name(&metadata),
+        host_name: spec.hostname.clone().or_else(|| metadata.name.clone()).unwrap_or_default(),
         ready: is_true("Ready"),
         uid: metadata.uid.unwrap_or_default(),
         labels: metadata.labels.unwrap_or_default(),
@@ -49,13 +51,20 @@ pub(super) fn pod(pod: core::Pod, keys: &LabelKeys) -> Pod {
         addresses: unique,
         terminating: metadata.deletion_timestamp.is_some(),
         created: seconds(metadata.creation_timestamp.as_ref()),
-        containers: containers(&spec, &status),
-        phase: status.phase.unwrap_or_default(),
-    }
+        containers: Vec::new(),
+        phase: status.phase.clone().unwrap_or_default(),
+    };
+    converted.containers = containers(&converted, &metadata.annotations.unwrap_or_default(), &spec, &status);
+    converted
 }
 
 /// Returns the containers that run at the same time: the pod's containers, then the sidecars among its init containers.
-fn containers(spec: &core::PodSpec, status: &core::PodStatus) -> Vec<Container> {
+fn containers(
+    pod: &Pod,
+    annotations: &BTreeMap<String, String>,
+    spec: &core::PodSpec,
+    status: &core::PodStatus,
+) -> Vec<Container> {
     let own = spec.containers.iter().map(|container| (container, &status.container_statuses));
     let restarted = |container: &&core::Container| container.restart_policy.as_deref() == Some("Always");
     let sidecars = spec.init_containers.iter().flatten().filter(restarted);
@@ -66,7 +75,8 @@ fn containers(spec: &core::PodSpec, status: &core::PodStatus) -> Vec<Container> 
             Container {
                 name: container.name.clone(),
                 ports: container.ports.iter().flatten().filter_map(port).collect(),
-                flags: flags(container),
+                has_engine_image: container.image.as_deref().is_some_and(is_engine_image),
+                flags: flags(container, pod, annotations),
                 run: status.and_then(current_run),
                 waiting_reason: status.and_then(waiting_reason).unwrap_or_default(),
             }
@@ -74,12 +84,43 @@ fn containers(spec: &core::PodSpec, status: &core::PodStatus) -> Vec<Container> 
         .collect()
 }
 
-fn flags(container: &core::Container) -> Option<EngineFlags> {
-    let arguments: Vec<&str> =
-        container.command.iter().chain(&container.args).flatten().map(String::as_str).collect();
-    let env =
-        container.env.iter().flatten().filter_map(|var| Some((var.name.as_str(), var.value.as_deref()?)));
-    EngineFlags::parse(&arguments, &env.collect())
+fn is_engine_image(image: &str) -> bool {
+    let name = image.rsplit('/').next().unwrap_or_default();
+    (name.contains("vllm") || name.contains("sglang")) && !name.contains("router")
+}
+
+fn flags(
+    container: &core::Container,
+    pod: &Pod,
+    annotations: &BTreeMap<String, String>,
+) -> Option<EngineFlags> {
+    let mut variables = Variables::default();
+    variables.set("HOSTNAME", Some(pod.host_name.clone()));
+    for variable in container.env.iter().flatten() {
+        let value = match &variable.value_from {
+            Some(source) => {
+                source.field_ref.as_ref().and_then(|field| pod_field(&field.field_path, pod, annotations))
+            }
+            None => Some(variables.substitute(variable.value.as_deref().unwrap_or_default())),
+        };
+        variables.set(&variable.name, value);
+    }
+    let arguments = container.command.iter().chain(&container.args).flatten();
+    let arguments = arguments.map(|argument| variables.substitute(argument)).collect();
+    EngineFlags::parse(arguments, variables, pod.group_index())
+}
+
+/// Returns the value of a `fieldRef`; `None` if it is unknown.
+fn pod_field(path: &str, pod: &Pod, annotations: &BTreeMap<String, String>) -> Option<String> {
+    let (field, key) = path.strip_suffix("']").and_then(|path| path.split_once("['")).unwrap_or((path, ""));
+    match field {
+        "metadata.name" => Some(pod.name.name.clone()),
+        "metadata.namespace" => Some(pod.name.namespace.clone()),
+        "metadata.labels" => Some(pod.labels.get(key).cloned().unwrap_or_default()),
+        "metadata.annotations" => Some(annotations.get(key).cloned().unwrap_or_default()),
+        "status.podIP" => pod.addresses.first().map(ToString::to_string),
+        _ => None,
+    }
 }
 
 fn port(port: &core::ContainerPort) -> Option<Port> {

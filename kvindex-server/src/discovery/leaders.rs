@@ -1,0 +1,106 @@
+//! Finds the leader of a follower: the pod whose HTTP server passes requests to the follower's ranks.
+//!
+//! A wrong leader would send requests to another engine's cache. So a sign counts only if it fits exactly one pod.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::engine_pod::EnginePod;
+use super::shell::UNKNOWN;
+
+/// Labels that are equal within a group of a LeaderWorkerSet.
+const GROUP_LABELS: [&str; 2] =
+    ["leaderworkerset.sigs.k8s.io/name", "leaderworkerset.sigs.k8s.io/group-index"];
+
+/// Something that a leader and its followers have in common.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum LeaderSign<'a> {
+    /// The values of [`GROUP_LABELS`].
+    Group(&'a str, &'a str),
+    Address(IpAddr),
+    /// The first part of the leader's DNS name.
+    HostName(&'a str),
+    /// The coordinator on both command lines, such as the name of a Service.
+    Coordinator(&'a str),
+    /// The model's names and the number of ranks.
+    Engine(&'a [String], Option<u32>),
+}
+
+/// The pods that may be leaders, by namespace and sign.
+#[derive(Debug, Default)]
+pub(super) struct Leaders<'a>(BTreeMap<(&'a str, LeaderSign<'a>), Vec<EnginePod<'a>>>);
+
+impl<'a> Leaders<'a> {
+    pub(super) fn new(pods: impl Iterator<Item = EnginePod<'a>>) -> Self {
+        let mut leaders = Self::default();
+        for pod in pods.filter(|pod| !pod.is_follower()) {
+            for sign in leader_signs(&pod) {
+                leaders.0.entry((&pod.pod.name.namespace, sign)).or_default().push(pod);
+            }
+        }
+        leaders
+    }
+
+    /// Returns the follower's leader, or a sentence that says why there is none.
+    pub(super) fn of(&self, follower: &EnginePod<'a>) -> Result<EnginePod<'a>, String> {
+        let namespace = follower.pod.name.namespace.as_str();
+        let mut found =
+            follower_signs(follower).into_iter().filter_map(|sign| self.0.get(&(namespace, sign)));
+        let cause = match found.next().map(Vec::as_slice) {
+            Some([leader]) => return Ok(*leader),
+            Some(several) => {
+                format!("{} pods may be its leader; give it the leader's IP or host name", several.len())
+            }
+            None => "its leader was not found; the selector must match the leader too".into(),
+        };
+        Err(format!("no request can reach the ranks of this follower: {cause}"))
+    }
+}
+
+fn group<'a>(pod: &EnginePod<'a>) -> Option<LeaderSign<'a>> {
+    let [name, index] = GROUP_LABELS.map(|key| pod.label(key));
+    Some(LeaderSign::Group(name?, index?))
+}
+
+fn coordinator<'a>(pod: &EnginePod<'a>) -> Option<&'a str> {
+    pod.layout()?.coordinator.as_deref()
+}
+
+fn engine<'a>(pod: &EnginePod<'a>) -> Option<LeaderSign<'a>> {
+    let flags = pod.flags()?;
+    Some(LeaderSign::Engine(&flags.names, flags.ranks.total))
+}
+
+fn leader_signs<'a>(leader: &EnginePod<'a>) -> Vec<LeaderSign<'a>> {
+    let mut signs = vec![LeaderSign::HostName(&leader.pod.host_name)];
+    signs.extend(group(leader).filter(|_| leader.pod.group_index() == Some(0)));
+    // With the host's network, pods that run no engine have the same address.
+    if let Some(layout) = leader.layout() {
+        signs.extend(leader.pod.addresses.iter().copied().map(LeaderSign::Address));
+        signs.extend(coordinator(leader).map(LeaderSign::Coordinator));
+        let has_followers = layout.local.is_some_and(|local| local < layout.total.unwrap_or(1));
+        signs.extend(engine(leader).filter(|_| has_followers));
+    }
+    signs
+}
+
+/// Returns the signs to try, in order. A follower that names its leader gets no other one while that pod is missing.
+fn follower_signs<'a>(follower: &EnginePod<'a>) -> Vec<LeaderSign<'a>> {
+    if let Some(group) = group(follower) {
+        return vec![group];
+    }
+    let named = coordinator(follower).unwrap_or_default();
+    if let Ok(address) = named.parse() {
+        return vec![LeaderSign::Address(address), LeaderSign::Coordinator(named)];
+    }
+    let host_name = named.split('.').next().unwrap_or_default();
+    if host_name.is_empty() || host_name.contains(UNKNOWN) {
+        return engine(follower).into_iter().collect();
+    }
+    let mut signs = vec![LeaderSign::HostName(host_name), LeaderSign::Coordinator(named)];
+    // A name that ends with an ordinal is a pod's. Any other may be a Service's, which the leader need not name.
+    if !host_name.ends_with("-0") {
+        signs.extend(engine(follower));
+    }
+    signs
+}
