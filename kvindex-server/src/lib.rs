@@ -33,5 +33,6 @@ pub use file_watcher::FileWatcher;
 pub use tasks::TaskFailure;
 pub use ui::PAGE_STYLE;
 pub use workers::{
-    EngineField, FieldError, RankRouting, RawGroup, RawHashProfile, RawStream, RawWorker, StreamSource, WorkerDefinition,
+    EngineField, FieldError, RankRouting, RawGroup, RawHashProfile, RawStream, RawWorker, StreamSource,
+    WorkerDefinition,
 };

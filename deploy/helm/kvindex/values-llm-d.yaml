@@ -3,8 +3,6 @@
 config:
   discovery:
     pod_selector: llm-d.ai/role
-    # Only with separate prefill engines, because llm-d also labels aggregated engines as decode:
-    # label_role: llm-d.ai/role
 networkPolicy:
   enginePorts:
     - {from: 5556, to: 5620}

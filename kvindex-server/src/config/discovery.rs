@@ -64,7 +64,7 @@ pub struct DiscoveryTimers {
     /// Shortest pause before a watch is restarted.
     pub min_backoff: Duration,
     /// Shortest pause between two searches for a pod's ranks. It grows to a quarter of the time since the pod became
-    /// ready. Also the first pause after an engine has failed to describe itself.
+    /// ready.
     pub min_search_interval: Duration,
 }
 

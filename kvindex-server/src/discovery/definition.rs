@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use kvindex_core::{EngineKind, GapPolicy, PodRef};
 
 use super::engine_pod::{EnginePod, host};
-use super::inquiries::{EngineFacts, KnownFacts};
+use super::facts::{EngineFacts, KnownFacts};
 use super::leaders::Leaders;
 use super::objects::Pod;
-use super::roles;
+use super::roles::{self, Prefills};
 use super::streams::{PodRanks, RankPorts, ranks_of};
 use super::verdict::{PodReport, Verdict};
 use crate::net::Endpoint;
@@ -69,6 +69,7 @@ impl FoundEngine {
 /// What discovery knows besides the pod itself.
 pub(super) struct PodContext<'a> {
     pub(super) leaders: Leaders<'a>,
+    pub(super) prefills: Prefills<'a>,
     pub(super) facts: &'a KnownFacts,
     pub(super) gap_policy: GapPolicy,
 }
@@ -112,12 +113,10 @@ pub(super) fn engine_of<'a>(
     let described = server.unwrap_or(*pod);
     let raw = RawWorker {
         worker_id,
-        address: server
-            .and_then(|server| server.http_address())
-            .map(|address| if address.is_https { address.to_string() } else { address.authority }),
+        address: server.and_then(|server| server.http_address()),
         service: report.services.first().cloned(),
         streams: ranks.iter().map(|ports| stream(&host(ip), ports)).collect(),
-        ..describe(pod, &described, context.facts_of(&described), &mut report.notes)?
+        ..describe(pod, &described, context, &mut report.notes)?
     };
     let definition = raw.check(context.gap_policy).map_err(|error| refusal(&error, pod))?;
     report.role = definition.spec.role.clone().unwrap_or_default();
@@ -152,21 +151,21 @@ fn http_server<'a>(
     Some(server)
 }
 
-/// Returns a definition without id, address and streams. `server` serves the pod's requests and has told `facts`.
+/// Returns a definition without id, address and streams. `server` serves the pod's requests.
 fn describe(
     pod: &EnginePod<'_>,
     server: &EnginePod<'_>,
-    facts: Option<&EngineFacts>,
+    context: &PodContext<'_>,
     notes: &mut Vec<String>,
 ) -> Result<RawWorker, Verdict> {
-    let (keys, facts) = (&pod.config.labels, facts.cloned().unwrap_or_default());
+    let (keys, facts) = (&pod.config.labels, context.facts_of(server).cloned().unwrap_or_default());
     let label = |key: &str| pod.label(key).or_else(|| server.label(key));
     let base_names = server.flags().or(pod.flags()).map(|flags| flags.names.clone()).unwrap_or_default();
     let labelled_model = label(&keys.model).filter(|model| !model.is_empty());
     let Some(model) = labelled_model.or(facts.model.as_deref()).or(base_names.first().map(String::as_str))
     else {
         let reason = format!(
-            "neither a label or annotation {}, nor the engine, nor --served-model-name gives the model's name",
+            "there is no label or annotation {} with the model's name, and neither the engine nor its flags give one",
             keys.model
         );
         return Err(Verdict::Refused { reason });
@@ -176,8 +175,8 @@ fn describe(
     let engine = engine.map_err(|text| Verdict::Refused {
         reason: format!("{}={text}: unsupported engine, must be vllm or sglang", keys.engine),
     })?;
-    let role =
-        roles::role(label(&keys.role).or_else(|| roles::of_platforms(label)).or(facts.role.as_deref()));
+    let by_platform = roles::of_platforms(label, context.prefills.has_one_for(server));
+    let role = roles::role(label(&keys.role).or(by_platform).or(facts.role.as_deref()));
     if !roles::is_known(&role) {
         notes.push(format!("{role} is an unknown role, passed on unchanged"));
     }

@@ -5,7 +5,6 @@
 
 use std::net::IpAddr;
 
-use kvindex_engines::EngineAddress;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::command_line::{EngineFlags, RankLayout};
@@ -84,12 +83,10 @@ impl<'a> EnginePod<'a> {
         addresses.find(|address| self.config.family.contains(address)).or(first).copied()
     }
 
-    /// Returns the address at which the pod serves requests.
-    pub(super) fn http_address(&self) -> Option<EngineAddress> {
-        Some(EngineAddress {
-            authority: format!("{}:{}", host(self.ip()?), self.http_port()?),
-            is_https: self.flags().is_some_and(|flags| flags.is_https),
-        })
+    /// Returns the address at which the pod serves requests: `host:port` or `https://host:port`.
+    pub(super) fn http_address(&self) -> Option<String> {
+        let scheme = if self.flags().is_some_and(|flags| flags.is_https) { "https://" } else { "" };
+        Some(format!("{scheme}{}:{}", host(self.ip()?), self.http_port()?))
     }
 
     /// Returns the HTTP port of the engine's container, or else of any container: requests may go through a sidecar.

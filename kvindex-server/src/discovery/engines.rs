@@ -4,15 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::{GapPolicy, WorkerId};
-use kvindex_engines::EngineAddress;
 
 use super::definition::{FoundEngine, PodContext, engine_of};
 use super::engine_pod::EnginePod;
-use super::inquiries::KnownFacts;
+use super::facts::KnownFacts;
 use super::leaders::Leaders;
 use super::objects::{KubeObjects, ObjectName, Pod};
+use super::roles::Prefills;
 use super::verdict::{PodReport, Selection, ServiceReport, Verdict};
 use crate::config::DiscoveryConfig;
+use crate::workers::{RawWorker, WorkerDefinition};
 
 /// Result of evaluating the observed objects.
 #[derive(Debug, Clone, PartialEq)]
@@ -21,8 +22,8 @@ pub(crate) struct Evaluation {
     pub engines: BTreeMap<WorkerId, FoundEngine>,
     /// Ids of the workers of all running engine pods, selected or not.
     pub running_workers: BTreeSet<WorkerId>,
-    /// HTTP addresses of the selected pods that can be asked what they serve, by the id that their workers have or get.
-    pub servers: BTreeMap<String, EngineAddress>,
+    /// The selected pods whose engines can be asked what they serve, as workers with only an id and an address.
+    pub candidates: BTreeMap<WorkerId, WorkerDefinition>,
     /// Verdicts on all pods, sorted by name.
     pub pods: Vec<PodReport>,
     /// Numbers of pods and Services that the selectors match.
@@ -38,11 +39,12 @@ pub(crate) fn evaluate(
     gap_policy: GapPolicy,
 ) -> Evaluation {
     let engine_pods: Vec<_> = objects.pods.iter().map(|pod| EnginePod::find(pod, config)).collect();
+    let found = || engine_pods.iter().flatten().copied();
     let context =
-        PodContext { leaders: Leaders::new(engine_pods.iter().flatten().copied()), facts, gap_policy };
+        PodContext { leaders: Leaders::new(found()), prefills: Prefills::new(found()), facts, gap_policy };
     let by_pod = services_by_pod(objects);
     let mut evaluated: Vec<(PodReport, Option<FoundEngine>)> = Vec::with_capacity(objects.pods.len());
-    let (mut running_workers, mut servers) = (BTreeSet::new(), BTreeMap::new());
+    let (mut running_workers, mut candidates) = (BTreeSet::new(), BTreeMap::new());
     for (pod, engine_pod) in objects.pods.iter().zip(engine_pods) {
         let mut report = selected_by(pod, by_pod.get(pod.uid.as_str()), config);
         let found = engine_pod.clone().and_then(|engine_pod| engine_of(&engine_pod, &context, &mut report));
@@ -51,7 +53,8 @@ pub(crate) fn evaluate(
                 Ok(engine) => Verdict::Engine { worker: engine.definition.spec.id.to_string() },
                 Err(verdict) => verdict.clone(),
             };
-            servers.extend(engine_pod.ok().and_then(|engine_pod| server(&engine_pod, &mut report)));
+            let candidate = engine_pod.ok().and_then(|engine_pod| candidate(&engine_pod, &mut report));
+            candidates.extend(candidate.map(|worker| (worker.spec.id.clone(), worker)));
         }
         let engine = found.ok();
         running_workers.extend(engine.as_ref().map(|engine| engine.definition.spec.id.clone()));
@@ -66,7 +69,7 @@ pub(crate) fn evaluate(
         engines.extend(engine.map(|engine| (engine.definition.spec.id.clone(), engine)));
     }
     pods.sort_by(|a, b| a.pod.cmp(&b.pod));
-    Evaluation { engines, running_workers, servers, pods, selection }
+    Evaluation { engines, running_workers, candidates, pods, selection }
 }
 
 /// Returns the selected Services that route to each pod, by pod UID.
@@ -98,14 +101,17 @@ fn selected_by(pod: &Pod, services: Option<&BTreeSet<&ObjectName>>, config: &Dis
     report
 }
 
-/// Returns the worker id and the address of a pod that can be asked what it serves.
-fn server(pod: &EnginePod<'_>, report: &mut PodReport) -> Option<(String, EngineAddress)> {
+/// Returns a worker with only an id and an address, if the pod's engine can be asked what it serves.
+fn candidate(pod: &EnginePod<'_>, report: &mut PodReport) -> Option<WorkerDefinition> {
     let has_no_ranks = pod.layout().is_some_and(|layout| layout.local == Some(0));
     let address = pod.http_address().filter(|_| !pod.is_follower() && !has_no_ranks)?;
     if matches!(report.verdict, Verdict::NoPort { .. } | Verdict::Refused { .. }) {
-        report.notes.push(format!("a node also asks the engine at {address} while the pod is ready"));
+        report.notes.push(format!("a node also asks the engine at {address}"));
     }
-    pod.worker_id().filter(|_| pod.pod.ready).map(|worker| (worker, address))
+    let (worker_id, tenant) = (pod.worker_id()?, pod.config.tenant.clone());
+    let raw = RawWorker { worker_id, tenant, address: Some(address), ..RawWorker::default() };
+    // Discovery completes the worker, not the poller.
+    Some(WorkerDefinition { from_engine: BTreeSet::new(), ..raw.check(GapPolicy::default()).ok()? })
 }
 
 fn failed_terms(pod: &Pod, config: &DiscoveryConfig) -> Vec<String> {

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::discovery::facts::EngineFacts;
 use crate::discovery::objects::{Container, ContainerRun, KubeService, Port, Slice};
+use crate::discovery::streams::RankPorts;
 use crate::net::IpFamily;
 use crate::workers::WorkerDefinition;
 
@@ -380,4 +382,27 @@ fn shared_address_belongs_to_the_newest_pod() {
     two_ranks.labels.insert("openfuyao.com/dpSize".into(), "2".into());
     new.containers[0].ports[1].number = 5558;
     assert!(only(&found(vec![two_ranks, new])).spec.id.as_str().starts_with("ns.new."));
+}
+
+/// After a restart, a node must not take a worker back to its command line while the engine does not answer.
+#[test]
+fn registered_worker_stands_in_for_the_answer_of_its_engine() {
+    let mut pod = pod("p", "10.0.0.1");
+    pod.labels.remove("openfuyao.com/model");
+    pod.containers[0].ports.truncate(1);
+    pod.containers[0].has_engine_image = true;
+    let with = |facts: KnownFacts| evaluate(&seen(vec![pod.clone()]), &facts, &settings(), GapPolicy::Purge);
+    let unasked = with(KnownFacts::new());
+    assert!(unasked.engines.is_empty());
+    let id = unasked.candidates.keys().next().unwrap().to_string();
+    let answer = EngineFacts {
+        kind: Some(kvindex_core::EngineKind::Sglang),
+        version: Some("0.5.23".into()),
+        model: Some("told".into()),
+        role: Some("prefill".into()),
+        ranks: Some([2, 3].map(|rank| RankPorts { rank, publish: 7000 * rank, replay: Some(rank) }).into()),
+    };
+    let told = with([(id.clone(), answer.clone())].into());
+    assert_eq!(EngineFacts::of_worker(only(&told)), Some(answer));
+    assert_eq!(EngineFacts::of_worker(&engine("p", "prefill").1.definition), None, "it was never asked");
 }

@@ -1,6 +1,6 @@
 //! Finds the workers to register: `static_workers` in the configuration file, all other modules in Kubernetes.
 //!
-//! `kubernetes` reads objects from the API into the plain types of `objects`, `inquiries` asks the engines in the pods,
+//! `kubernetes` reads objects from the API into the plain types of `objects`, `facts` has the answers of their engines,
 //! `engines` derives the workers from both, `plan` compares these with the registered workers, and `reconciler` applies
 //! the difference. Only `kubernetes` depends on the API client, so the other modules are tested without it.
 
@@ -10,8 +10,8 @@ mod definition;
 mod dp_ranks;
 mod engine_pod;
 mod engines;
+mod facts;
 mod gauges;
-mod inquiries;
 mod kubernetes;
 mod leaders;
 mod nearest;

@@ -1,6 +1,10 @@
 //! Parses role and engine labels in the spellings that existing deployments use.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use kvindex_core::EngineKind;
+
+use super::engine_pod::EnginePod;
 
 /// Role of an engine that runs both prefill and decode.
 pub(crate) const AGGREGATE: &str = "aggregate";
@@ -15,10 +19,40 @@ pub(crate) const LLM_D_LABEL: &str = "llm-d.ai/role";
 const FREE_LABELS: [&str; 3] =
     ["role-name", "modelserving.volcano.sh/role", "nvidia.com/dynamo-sub-component-type"];
 
-/// Returns the value of the role label that a serving platform has set.
-pub(crate) fn of_platforms<'a>(label: impl Fn(&str) -> Option<&'a str>) -> Option<&'a str> {
+/// Returns the value of the role label that a serving platform has set. llm-d also labels engines that run both stages
+/// as `decode`, so this value counts only beside a prefill pod.
+pub(super) fn of_platforms<'a>(
+    label: impl Fn(&str) -> Option<&'a str>,
+    has_prefill: bool,
+) -> Option<&'a str> {
     let mut free = FREE_LABELS.into_iter().filter_map(&label);
-    label(LLM_D_LABEL).or_else(|| free.find(|value| [PREFILL, DECODE].contains(value)))
+    let llm_d = label(LLM_D_LABEL).filter(|value| *value != DECODE || has_prefill);
+    llm_d.or_else(|| free.find(|value| [PREFILL, DECODE].contains(value)))
+}
+
+/// Namespace and model of the pods that llm-d labels as prefill pods. A model is `None` if its name is unknown.
+#[derive(Debug)]
+pub(super) struct Prefills<'a>(BTreeMap<&'a str, BTreeSet<Option<&'a str>>>);
+
+impl<'a> Prefills<'a> {
+    pub(super) fn new(pods: impl Iterator<Item = EnginePod<'a>>) -> Self {
+        let mut models: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for pod in pods.filter(|pod| role(pod.label(LLM_D_LABEL)) == PREFILL) {
+            models.entry(pod.pod.name.namespace.as_str()).or_default().insert(model_by_flags(&pod));
+        }
+        Self(models)
+    }
+
+    /// Returns whether the pod's namespace has a prefill pod that may serve the same model.
+    pub(super) fn has_one_for(&self, pod: &EnginePod<'_>) -> bool {
+        let Some(models) = self.0.get(pod.pod.name.namespace.as_str()) else { return false };
+        model_by_flags(pod)
+            .is_none_or(|name| models.iter().any(|model| model.is_none_or(|model| model == name)))
+    }
+}
+
+fn model_by_flags<'a>(pod: &EnginePod<'a>) -> Option<&'a str> {
+    pod.flags()?.names.first().map(String::as_str)
 }
 
 /// Returns the role for a label value. A missing label means `aggregate`, as do InferNex's and llm-d's words for it.

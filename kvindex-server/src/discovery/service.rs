@@ -3,7 +3,7 @@
 //! In a cluster only the leader of shard 0 runs discovery. It starts with a complete list that the API server reads
 //! from its quorum, so it never acts on older data than the previous leader did.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,8 +14,8 @@ use super::condition::{Condition, Conditions, DiscoveryFailure};
 use super::definition::FoundEngine;
 use super::dp_ranks::DpRanks;
 use super::engines::{Evaluation, evaluate};
+use super::facts::known_facts;
 use super::gauges::DiscoveryMetrics;
-use super::inquiries::Inquiries;
 use super::kubernetes::{self, KubeClient, KubeWatches};
 use super::plan::plan;
 use super::reconciler::{Changeset, ChangesetResult, Reconciler};
@@ -45,7 +45,6 @@ pub(crate) struct Discovery {
     conditions: Conditions,
     states: EngineStates,
     dp_ranks: DpRanks,
-    inquiries: Inquiries,
     /// Workers from other sources that have the id of a discovered engine, as far as they have been logged.
     foreign: BTreeSet<WorkerId>,
     /// Last settings that found engines on this node. Other settings do not unregister all workers at once if they find
@@ -76,7 +75,6 @@ pub(crate) fn start(
         conditions: Conditions::default(),
         states: EngineStates::default(),
         dp_ranks: DpRanks::default(),
-        inquiries: Inquiries::default(),
         foreign: BTreeSet::new(),
         last_good_config: None,
         synced_since: None,
@@ -139,7 +137,7 @@ impl Discovery {
         self.conditions.clear();
         self.states.clear();
         self.dp_ranks.clear();
-        self.inquiries = Inquiries::default();
+        self.reconciler.node().set_candidates(BTreeMap::new());
         self.foreign.clear();
         self.gauges.clear();
     }
@@ -158,7 +156,6 @@ impl Discovery {
             }
             tokio::select! {
                 () = watches.changed() => tokio::time::sleep(DEBOUNCE).await,
-                () = self.inquiries.changed(&self.config) => tokio::time::sleep(DEBOUNCE).await,
                 () = self.dp_ranks.changed(self.config.timers.min_search_interval) => {}
                 () = tokio::time::sleep(self.config.timers.reconcile) => {}
             }
@@ -184,10 +181,10 @@ impl Discovery {
         self.gauges.set_failing(failing);
         if let Some(objects) = objects {
             let known = self.reconciler.known_workers();
-            let facts = self.inquiries.facts(&known, &self.config);
-            let mut found = evaluate(&objects, facts, &self.config, self.gap_policy);
+            let facts = known_facts(self.reconciler.node(), &known);
+            let mut found = evaluate(&objects, &facts, &self.config, self.gap_policy);
             drop(objects);
-            self.inquiries.ask(&found.servers, &axum::http::HeaderMap::new(), now);
+            self.reconciler.node().set_candidates(std::mem::take(&mut found.candidates));
             self.dp_ranks.assign(&mut found.engines, &known, now);
             if !found.engines.is_empty() {
                 self.last_good_config = Some(self.config.clone());

@@ -4,7 +4,7 @@
 use kvindex_core::limits::MAX_DP_RANKS;
 
 use super::engine_pod::{EnginePod, no_port};
-use super::inquiries::EngineFacts;
+use super::facts::EngineFacts;
 use super::verdict::Verdict;
 
 /// The event ports of one rank. They are wider than a port, so that the check of the definition sees an overflow.

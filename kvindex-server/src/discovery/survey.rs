@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::condition::DiscoveryFailure;
 use super::engines::evaluate;
-use super::inquiries::KnownFacts;
+use super::facts::KnownFacts;
 use super::kubernetes::{self, Labels};
 use super::nearest::{NearTerm, nearest};
 use super::verdict::{PodReport, Selection};

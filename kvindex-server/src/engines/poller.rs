@@ -2,7 +2,8 @@
 //! to its account.
 //!
 //! One task has a future for each worker. Names and adapters are asked often, with one request. All other facts change
-//! only with a restart, so they are asked after a sign of one, and otherwise rarely.
+//! only with a restart, so they are asked after a sign of one, and otherwise rarely. The candidates of discovery are
+//! asked in the same way.
 
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, abortable};
@@ -57,15 +58,19 @@ impl Poller {
         let (mut polled, mut polls) = (Polled::new(), FuturesUnordered::new());
         loop {
             self.stop_outdated(&mut polled);
-            self.node.for_each_worker(|worker| {
-                if let Some(address) =
-                    worker.engine_address().filter(|_| !polled.contains_key(&worker.spec.id))
-                {
-                    let (poll, handle) = abortable(self.poll_forever(worker.clone(), address));
-                    polled.insert(worker.spec.id.clone(), (worker.clone(), handle));
-                    polls.push(poll);
-                }
-            });
+            {
+                let mut start = |worker: &WorkerDefinition| {
+                    if let Some(address) =
+                        worker.engine_address().filter(|_| !polled.contains_key(&worker.spec.id))
+                    {
+                        let (poll, handle) = abortable(self.poll_forever(worker.clone(), address));
+                        polled.insert(worker.spec.id.clone(), (worker.clone(), handle));
+                        polls.push(poll);
+                    }
+                };
+                self.node.for_each_worker(&mut start);
+                self.node.candidates().values().for_each(start);
+            }
             let changed = async {
                 self.node.workers_changed().await;
                 sleep(CHANGE_DELAY).await;
@@ -85,6 +90,7 @@ impl Poller {
     fn stop_outdated(&self, polled: &mut Polled) {
         polled.retain(|id, (before, handle)| {
             let now = self.node.registered_worker(id).map(|known| known.definition);
+            let now = now.or_else(|| self.node.candidates().get(id).cloned());
             if now.as_ref() == Some(before) {
                 return true;
             }
@@ -149,17 +155,24 @@ impl WorkerPoll<'_> {
     /// Asks for the names, and for a full description if one is due. Returns false if the engine lists no names.
     async fn run(&mut self) -> bool {
         let Poller { engines, .. } = self.poller;
-        let models =
-            match list_models(&engines.client, &self.address, &engines.headers_for(&self.worker)).await {
-                Ok(models) => models.served(&self.worker.base_names),
-                Err(error) => {
-                    // The last names are kept: they are the best guess for an engine that is busy or restarts.
-                    self.described_at = None;
-                    self.report.problems = vec![self.failure(&error)];
-                    self.publish();
-                    return false;
+        let models = match list_models(&engines.client, &self.address, &engines.headers_for(&self.worker))
+            .await
+        {
+            Ok(models) => models.served(&self.worker.base_names),
+            Err(error) => {
+                // The last names are kept: they are the best guess for an engine that is busy or restarts.
+                self.described_at = None;
+                let problem = self.failure(&error);
+                // No list of workers shows a candidate's problems.
+                if self.worker.needs_engine() && !self.report.problems.contains(&problem) {
+                    let (worker, advice) = (&self.worker.spec.id, &problem.remedy);
+                    tracing::info!(%worker, %error, advice, "a pod's engine did not describe itself; retrying");
                 }
-            };
+                self.report.problems = vec![problem];
+                self.publish();
+                return false;
+            }
+        };
         let is_due = self.needs_description(&models);
         self.report.models = Some(models);
         self.publish();
@@ -188,8 +201,8 @@ impl WorkerPoll<'_> {
                 return;
             }
         };
-        (self.report.block_size, self.report.cache_tokens) = (told.block_size, told.cache_tokens);
         self.report.problems = problems::find(worker, &told, node.is_connected(worker));
+        self.report.description = Some(Arc::new(told.clone()));
         let updated = match worker.completed(&told) {
             Ok(completed) if completed == *worker => {
                 self.is_unsettled = false;

@@ -2,21 +2,20 @@
 //! itself, so none of this is replicated or saved.
 
 use kvindex_core::{WorkerId, WorkerSpec};
-use kvindex_engines::ServedModels;
+use kvindex_engines::{EngineDescription, ServedModels};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::Node;
+use crate::workers::WorkerDefinition;
 
 /// The last account of one worker's engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EngineReport {
     /// `None` until the engine has listed its names.
     pub models: Option<ServedModels>,
-    /// Tokens per block.
-    pub block_size: Option<u32>,
-    /// Capacity of one rank's device cache in tokens.
-    pub cache_tokens: Option<u64>,
+    /// The last full description.
+    pub description: Option<Arc<EngineDescription>>,
     /// Missing engine flags, differences to the definition, or why the engine cannot be asked.
     pub problems: Vec<EngineProblem>,
 }
@@ -51,7 +50,13 @@ struct StoredReport {
 
 impl StoredReport {
     fn second_names(&self) -> impl Iterator<Item = &String> {
-        self.report.models.iter().flat_map(|models| &models.names).filter(|name| ***name != *self.model)
+        // A candidate has no model yet.
+        self.report
+            .models
+            .iter()
+            .filter(|_| !self.model.is_empty())
+            .flat_map(|models| &models.names)
+            .filter(|name| ***name != *self.model)
     }
 }
 
@@ -63,6 +68,7 @@ pub(super) struct EngineReports {
     workers: HashMap<WorkerId, StoredReport>,
     /// By tenant.
     second_names: HashMap<String, SecondNames>,
+    candidates: Arc<BTreeMap<WorkerId, WorkerDefinition>>,
 }
 
 impl EngineReports {
@@ -97,6 +103,20 @@ impl Node {
     #[must_use]
     pub fn engine_report(&self, worker: &WorkerId) -> Option<Arc<EngineReport>> {
         self.reports.read().workers.get(worker).map(|stored| Arc::clone(&stored.report))
+    }
+
+    /// Returns the workers whose engines are asked even if they are not registered. Discovery may need an engine's
+    /// answer to register it.
+    pub(crate) fn candidates(&self) -> Arc<BTreeMap<WorkerId, WorkerDefinition>> {
+        Arc::clone(&self.reports.read().candidates)
+    }
+
+    /// Replaces the [candidates](Self::candidates).
+    pub(crate) fn set_candidates(&self, candidates: BTreeMap<WorkerId, WorkerDefinition>) {
+        if *self.candidates() != candidates {
+            self.reports.write().candidates = Arc::new(candidates);
+            self.registry_changed.notify_one();
+        }
     }
 
     /// Stores a report. Queries wait only if it has changed.

@@ -8,7 +8,7 @@ use kvindex_engines::{EngineAddress, EngineDescription, EventSource};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-use super::{FieldError, RawStream, RawWorker, StreamSource, WorkerDefinition, sources};
+use super::{FieldError, RankRouting, RawStream, RawWorker, StreamSource, WorkerDefinition, sources};
 
 /// A field of a definition that its engine can tell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -74,7 +74,13 @@ impl WorkerDefinition {
                 {
                     completed.streams.clear();
                 }
-                EngineField::Streams => completed.streams = told_streams(told, &engine)?,
+                EngineField::Streams => {
+                    completed.streams = told_streams(told, &engine)?;
+                    let is_local =
+                        told.events.iter().flatten().any(|source| source.rank_header != source.rank);
+                    completed.rank_routing =
+                        if is_local { RankRouting::LocalHeader } else { RankRouting::GlobalHeader };
+                }
             }
         }
         completed.check_hash_profile()?;

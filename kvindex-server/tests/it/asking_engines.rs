@@ -83,7 +83,7 @@ async fn address_is_enough_and_new_adapters_appear() {
         assert_eq!((&*answer.outcome, &answer.worker_id), (outcome, &engine.address));
     }
     assert_eq!(summary(&server.running), "llama 0.34.0 :1");
-    until_reported(&server, &engine.address, |report| report.block_size.is_some()).await;
+    until_reported(&server, &engine.address, |report| report.description.is_some()).await;
     engine.set("/v1/models", json!({"data": [{"id": "llama"}, {"id": "sql", "parent": "llama"}]}));
     until_reported(&server, &engine.address, |report| report.models.as_ref().unwrap().adapters == ["sql"])
         .await;
@@ -102,6 +102,16 @@ async fn told_fields_follow_a_restart_on_all_nodes_and_written_ones_stay() {
     engine.set("/v1/models", json!({"data": [{"id": "qwen"}]}));
     rig.wait("it follows", |rig| (0..3).all(|slot| summary(rig.running(slot)) == "mine 0.35.0 :2:3")).await;
     rig.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_with_some_of_the_ranks_gets_its_own_rank_headers() {
+    let (engine, mut server) = (HttpEngine::start().await, Server::start().await);
+    engine.set("/kv_event_sources", json!({"2": {"endpoint": "tcp://*:2"}, "3": {"endpoint": "tcp://*:3"}}));
+    server.register_as(engine.request()).await;
+    let streams = listed(&mut server).await.streams;
+    let headers: Vec<_> = streams.iter().map(|stream| (stream.dp_rank, stream.rank_header)).collect();
+    assert_eq!(headers, [(2, Some(0)), (3, Some(1))]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,7 +156,7 @@ async fn written_definition_stays_and_its_differences_are_listed() {
     let (address, engine_version) = (Some(engine.address.clone()), Some("0.20.0".into()));
     let endpoint = "tcp://127.0.0.1:2".into();
     server.register_as(v1::RegisterRequest { address, engine_version, endpoint, ..worker("a") }).await;
-    until_reported(&server, "a", |report| report.block_size.is_some()).await;
+    until_reported(&server, "a", |report| report.description.is_some()).await;
     let problems = format!("{:?}", listed(&mut server).await.problems);
     for part in
         ["--disable-log-stats", "--enable-scale-out", "has 0.34.0", "no replay endpoint", "on port 1,"]

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use axum::http::{StatusCode, Uri};
 use kvindex_proto::v1;
-use kvindex_server::config::{Config, Setting};
 use serde_json::{Value, json};
 
 use crate::api_server::{Server, config};
@@ -17,7 +16,7 @@ use crate::patience::PATIENCE;
 
 const EVENTS: &str = r#"--kv-events-config '{"enable_kv_cache_events":true,"publisher":"zmq"}'"#;
 
-/// Returns a pod at 127.0.1.`host` that runs a script. It is not ready, so its HTTP port is not asked.
+/// Returns a pod at 127.0.1.`host` that runs a script. Nothing listens there.
 fn pod(host: u8, script: &str) -> Value {
     json!({
         "metadata": {"labels": {"app": "vllm"}},
@@ -39,16 +38,13 @@ fn in_group(mut pod: Value, group: u32, index: u32) -> Value {
     pod
 }
 
-async fn start(pods: &[(&str, Value)]) -> (Kube, Server, Config) {
+async fn start(pods: &[(&str, Value)]) -> (Kube, Server) {
     let kube = Kube::start().await;
     for (name, pod) in pods {
         kube.fake.run(&key(name), pod);
     }
-    let config = config(|config| {
-        config.discovery = kube.settings();
-        config.discovery.resync = Duration::from_secs(1);
-    });
-    (kube, Server::with(config.clone()).await, config)
+    let server = Server::with(config(|config| config.discovery = kube.settings())).await;
+    (kube, server)
 }
 
 /// Returns the listed workers by pod, once there are `count`.
@@ -91,7 +87,7 @@ async fn every_rank_has_the_address_and_the_header_that_reach_it() {
         ("rust", rust),
         ("shifted", shifted),
     ];
-    let (_kube, mut server, _) = start(&pods).await;
+    let (_kube, mut server) = start(&pods).await;
     let workers = workers(&mut server, pods.len()).await;
     assert_eq!(routes(&workers["hybrid"]), ["2 1:5559 1:8000 0", "3 1:5560 1:8000 1"]);
     assert_eq!(routes(&workers["ports"]), ["2 2:5559 2:8000 0", "3 2:5560 2:8001 0"]);
@@ -125,7 +121,7 @@ async fn followers_are_reached_through_their_own_leaders() {
         ("shard", in_group(pod(10, &sharded), 2, 1)),
         ("ray", in_group(pod(11, "ray start --block"), 3, 1)),
     ];
-    let (kube, mut server, _) = start(&pods).await;
+    let (kube, mut server) = start(&pods).await;
     let found = workers(&mut server, 8).await;
     assert_eq!(routes(&found["a"]), ["0 1:5557 1:8000 0"]);
     assert_eq!(routes(&found["a-1"]), ["1 2:5558 1:8000 1"]);
@@ -156,19 +152,23 @@ async fn roles_of_platforms_and_https_are_recognized() {
         pod["metadata"]["labels"][label] = json!(value);
         pod
     };
+    let mut alone = pod(6, &format!("vllm serve other {EVENTS}"));
+    alone["metadata"]["labels"]["llm-d.ai/role"] = json!("decode");
     let pods = [
         ("a", labelled(1, "llm-d.ai/role", "decode")),
         ("b", labelled(2, "llm-d.ai/role", "encode-prefill")),
         ("c", labelled(3, "role-name", "prefill")),
         ("d", labelled(4, "role-name", "leader")),
+        ("alone", alone),
         ("tls", pod(5, &format!("vllm serve m --ssl-certfile /c --ssl-keyfile /k {EVENTS}"))),
     ];
-    let (_kube, mut server, _) = start(&pods).await;
+    let (_kube, mut server) = start(&pods).await;
     let workers = workers(&mut server, pods.len()).await;
     assert_eq!(
         ["a", "b", "c", "d"].map(|pod| workers[pod].role()),
         ["decode", "prefill", "prefill", "aggregate"]
     );
+    assert_eq!(workers["alone"].role(), "aggregate", "its model has no prefill pod");
     assert_eq!((workers["a"].https, workers["tls"].https), (false, true));
     assert_eq!(workers["tls"].address(), "127.0.1.5:8000");
     server.running.shutdown().await.unwrap();
@@ -178,7 +178,7 @@ async fn roles_of_platforms_and_https_are_recognized() {
 #[derive(Default)]
 struct DescribedEngine {
     is_failing: AtomicBool,
-    /// Requests for the event sources.
+    /// Requests for the list of models.
     inquiries: AtomicU32,
 }
 
@@ -196,14 +196,12 @@ impl DescribedEngine {
     fn answer(&self, path: &str, events: u16) -> (StatusCode, String) {
         let source =
             |host: &str, port: u16| json!({"publisher": "zmq", "endpoint": format!("tcp://{host}:{port}")});
+        self.inquiries.fetch_add((path == "/v1/models").into(), Ordering::SeqCst);
         let body = match path {
+            _ if self.is_failing.load(Ordering::SeqCst) => return (StatusCode::BAD_GATEWAY, String::new()),
             "/v1/models" => json!({"data": [{"id": "told", "owned_by": "vllm", "parent": null}]}),
             "/version" => json!({"version": "0.35.0"}),
             "/kv_event_sources" => {
-                self.inquiries.fetch_add(1, Ordering::SeqCst);
-                if self.is_failing.load(Ordering::SeqCst) {
-                    return (StatusCode::INTERNAL_SERVER_ERROR, String::new());
-                }
                 json!({"2": source("*", events), "3": source("127.0.0.1", events + 1), "4": source("elsewhere", 1)})
             }
             _ => return (StatusCode::NOT_FOUND, String::new()),
@@ -236,7 +234,7 @@ async fn engine_tells_what_its_command_line_hides_and_failed_calls_change_nothin
         ("hanging", ready_pod("vllm serve --config /a.yaml", hanging.local_addr().unwrap().port())),
         ("hidden", ready_pod("vllm serve --config /b.yaml", engine.serve(events).await)),
     ];
-    let (_kube, mut server, mut config) = start(&pods).await;
+    let (_kube, mut server) = start(&pods).await;
     let worker = workers(&mut server, 1).await.remove("hidden").unwrap();
     assert_eq!((worker.model.as_str(), worker.engine_version()), ("told", "0.35.0"));
     let route = |rank: u16| format!("{} 127.0.0.1:{} {} {rank}", rank + 2, events + rank, worker.address());
@@ -244,13 +242,6 @@ async fn engine_tells_what_its_command_line_hides_and_failed_calls_change_nothin
 
     let registered = discovered(&server.running);
     engine.is_failing.store(true, Ordering::SeqCst);
-    engine.until_asked_twice_more().await;
-    assert_eq!(discovered(&server.running), registered);
-    // Restart discovery, as on another node that has never heard the engine.
-    config.discovery.resync = Duration::from_secs(2);
-    let setting = Setting { key: "discovery.resync", value: "2s".into(), origin: "test".into() };
-    assert_eq!(server.running.live_config().apply(&config, &[setting]).applied.len(), 1);
-    engine.until_asked_twice_more().await;
     engine.until_asked_twice_more().await;
     assert_eq!(discovered(&server.running), registered);
     assert_eq!(other.inquiries.load(Ordering::SeqCst), 0, "nothing shows an engine in this pod");

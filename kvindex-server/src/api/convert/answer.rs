@@ -394,8 +394,8 @@ fn served(report: &EngineReport) -> Option<v1::Served> {
     Some(v1::Served {
         names: models.names,
         adapters: models.adapters,
-        block_size: report.block_size.unwrap_or(0),
-        cache_tokens: report.cache_tokens.unwrap_or(0),
+        block_size: report.description.as_ref().and_then(|told| told.block_size).unwrap_or(0),
+        cache_tokens: report.description.as_ref().and_then(|told| told.cache_tokens).unwrap_or(0),
     })
 }
 
