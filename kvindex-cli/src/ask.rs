@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use crate::args::{Output, ServerArgs};
 use crate::connect::with_client;
-use crate::prompt::{FilterArgs, PromptArgs};
+use crate::prompt::{FilterArgs, PromptArgs, QueryPrompt, WithEstimate};
 use crate::{failure, output, tables};
 
 /// Show how much of a prompt each worker has cached.
@@ -30,6 +30,7 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
     let request = v1::MatchRequest {
         will_report: false,
         total_tokens: 0,
+        skip_hits: true,
         prompt: None,
         labels: args.filter.labels(),
         candidates: args.filter.candidates,
@@ -43,16 +44,16 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
         report_applied: false,
         pool: true,
     };
-    let answer = with_client(&args.server, async |client| {
-        let prompt = Some(args.prompt.message(&client, &args.server).await?);
-        Ok(client.match_prompt(v1::MatchRequest { prompt, ..request }).await)
+    let (answer, estimate) = with_client(&args.server, async |client| {
+        let QueryPrompt { prompt, estimate } = args.prompt.message(&client, &args.server).await?;
+        Ok((client.match_prompt(v1::MatchRequest { prompt: Some(prompt), ..request }).await, estimate))
     })?;
     let response = match answer {
         Answer::Known(response) => response,
         Answer::Unknown { reason } => return Err(failure::from_unknown(&args.server.server, &reason)),
     };
     match format {
-        Output::Json => output::json_line(&response)?,
+        Output::Json => output::json_line(&WithEstimate { response: &response, estimate })?,
         Output::Table if response.no_match.is_some() => {}
         Output::Table => output::line(&tables::matches(&response))?,
     }

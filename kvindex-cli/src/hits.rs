@@ -66,7 +66,7 @@ fn percent(share: f64) -> String {
 
 fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
     let mut parts = vec![format!(
-        "{}, last {minutes} min: {} tokens queried, {} computed; {} queries sampled",
+        "{}, last {minutes} min: {} prompt tokens, {} computed; {} queries sampled",
         model_name(hits),
         hits.prompt_tokens,
         hits.computed_tokens,
@@ -98,10 +98,30 @@ fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
             percent(point.perfect_hit_rate),
         ]);
     }
-    parts.extend([bins, breaks, curve].iter().filter(|table| !table.is_empty()).map(lines));
+    parts.extend([requests(hits), bins, breaks, curve].iter().filter(|table| !table.is_empty()).map(lines));
     parts.push(wrap(&hits.summary, width));
     parts.extend(hits.findings.iter().filter(|found| !found.alarm).map(|found| finding("cause", found)));
     parts.join("\n\n")
+}
+
+/// Returns the requests by how much of them was queried; an empty table if all were matched.
+fn requests(hits: &v1::ModelHits) -> comfy_table::Table {
+    let mut groups = table(&["requests", ">number", ">share", ">share of tokens"]);
+    if hits.requests.iter().all(|group| group.kind == "matched") {
+        return groups;
+    }
+    let all: f64 = hits.requests.iter().map(|group| group.requests as f64).sum();
+    for v1::RequestGroup { kind, reason, requests, tokens } in &hits.requests {
+        let name = if reason.is_empty() { kind.clone() } else { format!("{kind}: {reason}") };
+        let of_tokens = *tokens as f64 / hits.prompt_tokens.max(1) as f64;
+        groups.add_row([
+            cell(name),
+            cell(requests),
+            cell(percent(*requests as f64 / all)),
+            cell(percent(of_tokens)),
+        ]);
+    }
+    groups
 }
 
 /// Breaks a text into lines, but not before a percent sign.

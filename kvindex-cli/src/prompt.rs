@@ -1,16 +1,20 @@
 //! Flags of `match` and `explain` that define the prompt and select workers.
 
 use anyhow::Context;
+use clap::builder::PossibleValuesParser;
 use clap::{ArgGroup, Args};
 use kvindex_client::v1::{self, PromptItem};
 use kvindex_client::{CallError, Client, PromptHashes, PromptTokens};
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_PROMPT_TOKENS};
+use kvindex_engines::Api;
 use kvindex_server::config::PoolConfig;
 use kvindex_server::tokenizer::{MAX_TEXT_BYTES, TextTokenizer};
-use serde_json::Value;
+use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;
+use tokio::sync::OnceCell;
+use tonic::Code;
 
 use crate::args::ServerArgs;
 use crate::failure::{self, Failure};
@@ -38,11 +42,16 @@ pub(crate) struct PromptArgs {
     /// File with the prompt as text; - for standard input
     #[arg(long, value_name = "PATH")]
     text_file: Option<String>,
-    /// File with a chat or completions request as JSON; - for standard input
+    /// File with the JSON body of a request for an engine; - for standard input
     ///
-    /// Only its `prompt`, or its `messages` and `tools`, are used. An engine applies the chat template.
+    /// Chat, completions, Responses, Messages or a generate call. An engine renders it. Its model, adapter and cache
+    /// salt apply, unless a flag replaces them.
     #[arg(long, value_name = "PATH")]
     request: Option<String>,
+    /// API of the request; needed only for Messages without `system`, which look like a chat
+    #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(Api::ALL.map(Api::name)),
+        conflicts_with_all = ["tokens", "tokens_file", "text", "text_file", "sequence_hashes", "engine_hashes"])]
+    api: Option<String>,
     /// The model's tokenizer.json, to tokenize text without an engine
     #[arg(long, value_name = "PATH", env = "KVINDEX_TOKENIZER")]
     tokenizer: Option<PathBuf>,
@@ -52,7 +61,7 @@ pub(crate) struct PromptArgs {
     /// Prompt as the engine's own block hashes, decimal or 0x…; requires --block-size
     #[arg(long, value_name = "HASHES", requires = "block_size")]
     engine_hashes: Option<String>,
-    /// Model name; optional if the workers serve only one
+    /// Model name; optional if the request has one, or the workers serve only one
     #[arg(long)]
     model: Option<String>,
     /// Tenant of the workers [default: default]
@@ -113,45 +122,61 @@ impl FilterArgs {
 pub(crate) enum PromptInput {
     Tokens(Vec<u32>),
     Text(String),
-    /// A chat completions request as JSON.
-    Chat(String),
+    /// The JSON body of a request for an engine.
+    Request(String),
     SequenceHashes(Vec<u64>),
     EngineHashes(Vec<u64>),
 }
 
 impl PromptInput {
-    /// Parses an array of token IDs, a string, or a request with `prompt` or `messages`.
+    /// Parses an array of token IDs, a string, or a request. Only the node looks into a request.
     pub(crate) fn from_json(json: &str) -> anyhow::Result<Self> {
-        let mut value: Value =
-            serde_json::from_str(json).map_err(|error| failure::usage(format!("not valid JSON: {error}")))?;
-        if value.get("messages").is_some() {
-            return Ok(Self::Chat(json.into()));
-        }
-        match value.get_mut("prompt").map(Value::take).unwrap_or(value) {
-            Value::String(text) => Ok(Self::Text(text)),
-            ids => serde_json::from_value(ids).map(Self::Tokens).map_err(|_| {
-                failure::usage(
-                    "must be an array of token IDs, a string, or a request with `prompt` or `messages`",
-                )
-            }),
-        }
+        let parsed = match json.trim_start().chars().next() {
+            Some('{') => Ok(Self::Request(json.into())),
+            Some('"') => serde_json::from_str(json).map(Self::Text),
+            _ => serde_json::from_str(json).map(Self::Tokens),
+        };
+        parsed.map_err(|error| {
+            failure::usage(format!("must be a request, a string or an array of token IDs: {error}"))
+        })
     }
+}
+
+/// The prompt for a query.
+pub(crate) struct QueryPrompt {
+    pub(crate) prompt: v1::Prompt,
+    /// The reason, if it stands only for a part of the request.
+    pub(crate) estimate: Option<String>,
+}
+
+/// The JSON output for a [`QueryPrompt`].
+#[derive(Serialize)]
+pub(crate) struct WithEstimate<'a, T> {
+    #[serde(flatten)]
+    pub(crate) response: &'a T,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) estimate: Option<String>,
 }
 
 /// Converts prompts to request messages.
 pub(crate) struct PromptConverter<'a> {
     args: &'a PromptArgs,
-    model: String,
+    /// The tenant's only model, once a prompt has needed it.
+    only_model: OnceCell<String>,
     tokenizer: Option<TextTokenizer>,
     client: &'a Client,
     server: &'a str,
 }
 
 impl PromptArgs {
-    /// Returns the prompt as a request message.
-    pub(crate) async fn message(&self, client: &Client, server: &ServerArgs) -> anyhow::Result<v1::Prompt> {
+    /// Returns the prompt for a query. Prints a warning if it stands only for a part of the request.
+    pub(crate) async fn message(&self, client: &Client, server: &ServerArgs) -> anyhow::Result<QueryPrompt> {
         let input = self.input()?;
-        self.converter(client, server).await?.message(input).await
+        let converted = self.converter(client, server)?.message(input).await?;
+        if let Some(reason) = &converted.estimate {
+            eprintln!("warning: this is an estimate: {reason}");
+        }
+        Ok(converted)
     }
 
     /// Returns the token IDs of a prompt for a pool's model.
@@ -168,10 +193,16 @@ impl PromptArgs {
             ));
         }
         let args = Self { model: Some(pool.model.clone()), tenant: Some(pool.tenant.clone()), ..self };
-        Ok(kvindex_core::Tokens::LeBytes(&args.message(client, server).await?.token_ids_le).to_vec())
+        let prompt = args.message(client, server).await?.prompt;
+        if prompt.cache_salt.is_some() {
+            return Err(failure::usage(
+                "--request: the check does not support cache_salt; use a request without it",
+            ));
+        }
+        Ok(kvindex_core::Tokens::LeBytes(&prompt.token_ids_le).to_vec())
     }
 
-    pub(crate) async fn converter<'a>(
+    pub(crate) fn converter<'a>(
         &'a self,
         client: &'a Client,
         server: &'a ServerArgs,
@@ -182,11 +213,13 @@ impl PromptArgs {
         let tokenizer =
             self.tokenizer.as_deref().filter(|_| !has_numbers).map(TextTokenizer::open).transpose();
         let tokenizer = tokenizer.map_err(|error| failure::usage(format!("--tokenizer: {error}")))?;
-        let model = match &self.model {
-            Some(model) => model.clone(),
-            None => self.only_model(client, &server.server).await?,
-        };
-        Ok(PromptConverter { args: self, model, tokenizer, client, server: &server.server })
+        Ok(PromptConverter {
+            args: self,
+            only_model: OnceCell::new(),
+            tokenizer,
+            client,
+            server: &server.server,
+        })
     }
 
     async fn only_model(&self, client: &Client, server: &str) -> anyhow::Result<String> {
@@ -227,45 +260,61 @@ impl PromptArgs {
 }
 
 impl PromptConverter<'_> {
-    pub(crate) async fn message(&self, input: PromptInput) -> anyhow::Result<v1::Prompt> {
-        let (args, model, block_size) = (self.args, self.model.as_str(), self.args.block_size.unwrap_or(0));
-        let of_tokens = |ids: Vec<u32>| PromptTokens::new(model, &ids).message().clone();
-        let prompt = match input {
-            PromptInput::Tokens(ids) => of_tokens(ids),
-            PromptInput::Text(text) => of_tokens(match &self.tokenizer {
-                Some(local) => local.token_ids(&text).map_err(|error| failure::usage(error.to_string()))?,
-                None => self.tokenize(text, String::new()).await?,
-            }),
-            PromptInput::Chat(chat) => of_tokens(self.tokenize(String::new(), chat).await?),
-            PromptInput::SequenceHashes(hashes) => {
-                PromptHashes::sequence(model, block_size, hashes).message().clone()
+    pub(crate) async fn message(&self, input: PromptInput) -> anyhow::Result<QueryPrompt> {
+        let (args, block_size) = (self.args, self.args.block_size.unwrap_or(0));
+        let exact = |prompt: &v1::Prompt| QueryPrompt { prompt: prompt.clone(), estimate: None };
+        let QueryPrompt { prompt, estimate } = match (input, &self.tokenizer) {
+            (PromptInput::Tokens(ids), _) => exact(PromptTokens::new(self.model().await?, &ids).message()),
+            (PromptInput::Text(text), Some(local)) => {
+                let ids = local.token_ids(&text).map_err(|error| failure::usage(error.to_string()))?;
+                exact(PromptTokens::new(self.model().await?, &ids).message())
             }
-            PromptInput::EngineHashes(hashes) => {
-                PromptHashes::engine(model, block_size, hashes).message().clone()
+            (PromptInput::Text(text), None) => self.tokenize(text, String::new()).await?,
+            (PromptInput::Request(request), _) => self.tokenize(String::new(), request).await?,
+            (PromptInput::SequenceHashes(hashes), _) => {
+                exact(PromptHashes::sequence(self.model().await?, block_size, hashes).message())
+            }
+            (PromptInput::EngineHashes(hashes), _) => {
+                exact(PromptHashes::engine(self.model().await?, block_size, hashes).message())
             }
         };
-        Ok(v1::Prompt {
+        let prompt = v1::Prompt {
             tenant: args.tenant.clone().unwrap_or_default(),
-            lora_name: args.lora.clone(),
-            cache_salt: args.salt.clone(),
+            lora_name: args.lora.clone().or(prompt.lora_name),
+            cache_salt: args.salt.clone().or(prompt.cache_salt),
             items: args.items.clone(),
             block_size,
             ..prompt
-        })
+        };
+        Ok(QueryPrompt { prompt, estimate })
     }
 
-    async fn tokenize(&self, text: String, chat: String) -> anyhow::Result<Vec<u32>> {
-        let (model, tenant) = (self.model.clone(), self.args.tenant.clone().unwrap_or_default());
-        self.client.tokenize(v1::TokenizeRequest { model, tenant, text, chat }).await.map_err(|error| {
-            match error {
-                CallError::Refused { code: tonic::Code::NotFound, message } => {
-                    Failure::NoMatch(message).into()
-                }
-                CallError::Refused { code: tonic::Code::FailedPrecondition, message } => {
-                    anyhow::anyhow!("{message}, or --text with --tokenizer")
-                }
-                error => failure::from_call(self.server, error),
+    /// Returns the model of a prompt that the node does not render.
+    async fn model(&self) -> anyhow::Result<&str> {
+        if let Some(model) = &self.args.model {
+            return Ok(model);
+        }
+        Ok(self.only_model.get_or_try_init(|| self.args.only_model(self.client, self.server)).await?)
+    }
+
+    async fn tokenize(&self, text: String, request: String) -> anyhow::Result<QueryPrompt> {
+        let remedy = if text.is_empty() { "" } else { "\nwith --tokenizer, text needs no engine" };
+        let flags = [&self.args.model, &self.args.tenant, &self.args.api];
+        let [model, tenant, api] = flags.map(|flag| flag.clone().unwrap_or_default());
+        let response = self.client.tokenize(v1::TokenizeRequest { model, tenant, text, request, api }).await;
+        let response = response.map_err(|error| match error {
+            CallError::Refused { code: Code::NotFound, message } => Failure::NoMatch(message).into(),
+            CallError::Refused { code: Code::InvalidArgument, message } => failure::usage(message),
+            CallError::Refused { code: Code::FailedPrecondition, message } => {
+                anyhow::anyhow!("{message}{remedy}")
             }
+            error => failure::from_call(self.server, error),
+        })?;
+        let rendered = response.prompt.context("the node has returned no prompt")?;
+        let packed = PromptTokens::new(&rendered.model, &rendered.token_ids).message().token_ids_le.clone();
+        Ok(QueryPrompt {
+            prompt: v1::Prompt { token_ids: Vec::new(), token_ids_le: packed, ..rendered },
+            estimate: Some(response.estimate).filter(|reason| !reason.is_empty()),
         })
     }
 }

@@ -51,17 +51,17 @@ impl Client {
         self.admin(Retry::Always, call).await
     }
 
-    /// Converts text to token ids, with the tokenizer of one of the model's engines. Too slow for routing.
+    /// Converts a request or a text to the prompt for a query, with one of the model's engines. Too slow for routing.
     ///
     /// # Errors
-    /// If no node is reachable, the model is unknown, or its engines do not tokenize the text.
-    pub async fn tokenize(&self, request: v1::TokenizeRequest) -> Result<Vec<u32>, CallError> {
+    /// If no node is reachable, the model is unknown, or its engines do not render the request.
+    pub async fn tokenize(&self, request: v1::TokenizeRequest) -> Result<v1::TokenizeResponse, CallError> {
         let max_bytes = self.config.max_answer_bytes;
         let call = |channel| {
             let request = request.clone();
             async move { crate::calls::query_client(channel, max_bytes).tokenize(request).await }
         };
-        Ok(self.admin(Retry::Always, call).await?.token_ids)
+        self.admin(Retry::Always, call).await
     }
 
     /// Returns the registered workers with their event streams.

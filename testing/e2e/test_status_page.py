@@ -153,6 +153,14 @@ def test_explain_takes_token_ids_text_and_hashes(page):
     assert ", vllm-" in result, "equal workers are grouped"
 
 
+def test_explain_takes_a_request_and_marks_an_estimate(page):
+    request = {"model": "simulated", "prompt": [STORY]}
+    result = explain(page, "", json.dumps(request), "request")
+    assert f"48 of {len(STORY)} tokens" in result and "estimate" not in result
+    assert "This is an estimate" in explain(page, "", json.dumps(request | {"prompt": [STORY, "b"]}), "request")
+    assert f"0 of {len(STORY)} tokens" in explain(page, "", json.dumps(request | {"cache_salt": "s"}), "request")
+
+
 def test_a_hot_prefix_can_be_explained(page):
     page.wait_for("#hot-rows", "chat")
     page.click("#hot-rows button")
@@ -212,7 +220,9 @@ def test_a_prompt_that_the_engine_renders_differently_causes_a_notice(page, flee
         node.call("/v1/publish", {"worker_id": "support-0", "generation": 1, "seq": number, "events": [event]})
         for worker in found["workers"]:
             node.call("/v1/report_route", {"sample_id": worker["sample_id"], "worker_id": "support-0", "served": True})
+    node.call("/v1/report_route", {"unmatched": "multimodal", "worker_id": "support-0", "prompt_tokens": 400})
     page.wait_for("#notices", "from token 48 on")
+    page.wait_for("#hit-models", "unmatched (multimodal): 3")
     page.wait_for("#hit-models", "cached at the chosen worker")
     assert page.count("#hit-models figure rect.bin-never_seen") > 0
     screenshot("ui-hits", "#hits", 1200)

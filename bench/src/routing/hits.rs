@@ -6,7 +6,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use kvindex_core::{DEFAULT_TENANT, DpRank, Query};
-use kvindex_server::hits::{Bin, HitCounts, ModelHits, RETENTION_MS, RouteReport, StoredPrefix, findings};
+use kvindex_server::hits::{
+    Bin, HitCounts, ModelHits, QueryContext, RETENTION_MS, RouteReport, StoredPrefix, findings,
+};
 
 use super::engine::{Engine, EngineEvent, Speed};
 use super::index_feed::{IndexFeed, MODEL, NodeStatistics, prompt_of};
@@ -84,11 +86,12 @@ impl HitObserver {
             let tokens = prompt_of(request);
             let query = Query::tokens(MODEL, &tokens);
             let matches = feed.find(&query);
+            let context = QueryContext { will_report: true, total_tokens: 0 };
             for (node, sample) in &mut samples {
                 let (hits, now_ms) = (&feed.nodes[*node].hits, feed.nodes[*node].clock_ms(now));
                 *sample = hits
-                    .sample(&query)
-                    .and_then(|weight| hits.record(weight, &query, &matches, true, now_ms));
+                    .sample(&query, context)
+                    .and_then(|weight| hits.record(weight, &query, &matches, context, now_ms));
                 hits.run_checks(now_ms, |query, _| {
                     Some(StoredPrefix { tokens: feed.find(query).first()?.matched_tokens, is_live: true })
                 });
@@ -135,6 +138,7 @@ impl HitObserver {
                 dp_rank: DpRank(0),
                 served: cached_tokens.is_some(),
                 cached_tokens,
+                prompt_tokens: None,
             };
             feed.nodes[node].hits.report(report, worker, feed.nodes[node].clock_ms(now));
         }

@@ -47,6 +47,19 @@ impl Api {
         }
     }
 
+    /// Returns the API's name in flags and calls.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Chat => "chat",
+            Self::Completions => "completions",
+            Self::Responses => "responses",
+            Self::Messages => "messages",
+            Self::VllmGenerate => "vllm_generate",
+            Self::SglangGenerate => "sglang_generate",
+        }
+    }
+
     /// Returns the API of a path. Only the path's end counts, because a gateway may remove a prefix later.
     #[must_use]
     pub fn of_path(path: &str) -> Option<Self> {

@@ -40,7 +40,7 @@ pub use client::{EngineAddress, EngineCall, EngineClient, EngineError};
 pub use describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList, describe, list_models};
 pub use event_sources::{EventSocket, EventSource};
 pub use memory::{BlockHashing, KnownBeginning, PromptMemory};
-pub use metrics::EngineMetrics;
+pub use metrics::{EngineMetrics, PromptCounters};
 pub use models::{EngineModel, ModelSelection, ServedModels, UnknownModel, select_model};
 pub use outline::{Outline, PrefixKey};
 pub use prompt::{HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest};

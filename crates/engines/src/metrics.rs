@@ -26,6 +26,15 @@ const SLEEP_STATE: &str = "vllm:engine_sleep_state";
 /// More requests than any engine holds. Keeps costs from overflowing.
 const MAX_REQUESTS: f64 = 100_000.0;
 
+/// Prompt tokens since an engine's start, as in the `usage` of its responses.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PromptCounters {
+    /// All prompt tokens.
+    pub tokens: u64,
+    /// The part that the engine found in any of its caches, or received.
+    pub cached: u64,
+}
+
 /// The state of an engine with all its data-parallel ranks. A value is `None` if the engine does not report it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EngineMetrics {
@@ -37,6 +46,8 @@ pub struct EngineMetrics {
     pub is_asleep: bool,
     /// A value that differs between two pages if the engine has computed anything in between.
     pub progress: Option<u64>,
+    /// The prompt tokens of all its requests.
+    pub prompts: Option<PromptCounters>,
 }
 
 impl EngineMetrics {
@@ -62,6 +73,7 @@ impl EngineMetrics {
             running: requests(&RUNNING),
             is_asleep: named(&[SLEEP_STATE]).any(sleeps),
             progress: progress.reduce(u64::wrapping_add),
+            prompts: prompt_counters(&samples),
         }
     }
 }
@@ -90,6 +102,28 @@ impl CacheConfig {
             caches_prefixes: first.label("enable_prefix_caching").map(|word| word != "False"),
         }
     }
+}
+
+/// Sources: vLLM's `v1/metrics/loggers.py` and SGLang's `observability/metrics_collector.py`. Both count a request
+/// once, so all series of a counter add up.
+fn prompt_counters(samples: &[Sample<'_>]) -> Option<PromptCounters> {
+    let sum = |name: &str| {
+        let series = samples.iter().filter(|sample| sample.name == name);
+        series.map(|sample| sample.value() as u64).reduce(u64::saturating_add)
+    };
+    let (tokens, cached) = if let Some(cached) = sum("vllm:prompt_tokens_cached_total") {
+        (sum("vllm:prompt_tokens_total")?, cached)
+    } else if let Some(local) = sum("vllm:prefix_cache_hits_total") {
+        // Older releases count only lookups.
+        let external = sum("vllm:external_prefix_cache_hits_total").unwrap_or(0);
+        (sum("vllm:prefix_cache_queries_total")?, local.saturating_add(external))
+    } else if samples.iter().any(|sample| sample.name.starts_with("sglang:")) {
+        // A counter appears with its first increase.
+        (sum("sglang:prompt_tokens_total").unwrap_or(0), sum("sglang:cached_tokens_total").unwrap_or(0))
+    } else {
+        return None;
+    };
+    Some(PromptCounters { tokens, cached })
 }
 
 /// Adds up the data-parallel ranks. The other series of a rank repeat its value, as tensor-parallel ranks do, or are
@@ -150,6 +184,35 @@ mod tests {
             assert_eq!(EngineMetrics::parse(page).waiting, Some(3), "{page}");
         }
         assert_eq!(EngineMetrics::parse("<html>"), EngineMetrics::default());
+    }
+
+    #[test]
+    fn prompt_counters_of_each_engine_are_read() {
+        for (page, expected) in [
+            (
+                "vllm:prompt_tokens_total{engine=\"0\"} 60.0\nvllm:prompt_tokens_total{engine=\"1\"} 4e1\n\
+                 vllm:prompt_tokens_cached_total 30\nvllm:prompt_tokens_cached_created 1.7e9\n\
+                 vllm:prefix_cache_queries_total 150\nvllm:prefix_cache_hits_total 70",
+                Some((100, 30)),
+            ),
+            (
+                "vllm:prefix_cache_queries_total 100\nvllm:prefix_cache_hits_total 20\n\
+                 vllm:external_prefix_cache_queries_total 80\nvllm:external_prefix_cache_hits_total 10",
+                Some((100, 30)),
+            ),
+            (
+                "sglang:prompt_tokens_total{is_streaming=\"true\"} 50\n\
+                 sglang:prompt_tokens_total{is_streaming=\"false\"} 50\n\
+                 sglang:cached_tokens_total{cache_source=\"device\"} 20\n\
+                 sglang:cached_tokens_total{cache_source=\"host\"} 10",
+                Some((100, 30)),
+            ),
+            ("sglang:num_queue_reqs 0", Some((0, 0))),
+            ("vllm:prompt_tokens_total 100", None),
+        ] {
+            let read = EngineMetrics::parse(page).prompts;
+            assert_eq!(read.map(|counters| (counters.tokens, counters.cached)), expected, "{page}");
+        }
     }
 
     #[test]

@@ -8,11 +8,14 @@ use crate::api::Api;
 use crate::body::RequestBody;
 use crate::json::{first_items, item_at};
 use crate::outline::{MediaPosition, Outline};
+use crate::render::unless_truncated;
 
 /// Maximum size of a request that is rendered, without its media: two million tokens.
 pub const MAX_RENDERED_BYTES: usize = 8 << 20;
 /// SGLang's fields that separate an engine's cache, besides `model` and `cache_salt`. A query cannot name them.
 pub const HIDDEN_FIELDS: [&str; 2] = ["extra_key", "lora_path"];
+/// The media of SGLang's native call. Its text has placeholders for them, at which a match ends.
+const MEDIA_FIELDS: [&str; 3] = ["image_data", "audio_data", "video_data"];
 
 /// Why a request has no token ids for a query.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -120,7 +123,8 @@ impl PromptRequest {
         } else {
             plain_source(body, field, first, kind)
         };
-        let partial = outline.media.map(|_| PartialPrompt::BeforeMedia);
+        let has_media = outline.media.is_some() || MEDIA_FIELDS.iter().any(|name| body.raw(name).is_some());
+        let partial = has_media.then_some(PartialPrompt::BeforeMedia);
         Ok(Self {
             api,
             source: source.unwrap_or_else(IdSource::Missing),
@@ -143,6 +147,16 @@ impl PromptRequest {
     pub fn estimated_tokens(&self, rendered: Option<u64>) -> u64 {
         let unknown = self.outline.rendered_end().estimated_tokens();
         self.outline.end.estimated_tokens() - unknown + rendered.unwrap_or(unknown) + self.other_tokens
+    }
+
+    /// Returns the result of [`Renderer::token_ids`](crate::Renderer::token_ids) if it needs no engine.
+    #[must_use]
+    pub fn ids_without_engine(&self) -> Option<Result<Bytes, PromptError>> {
+        match &self.source {
+            IdSource::Given(ids) => Some(unless_truncated(ids.clone(), self)),
+            IdSource::Missing(error) => Some(Err(error.clone())),
+            IdSource::Render(_) => None,
+        }
     }
 
     /// Returns the size of the body that an engine must render; `None` if no engine is called.
@@ -199,9 +213,8 @@ fn plain_source(
         return ids.map(|ids: Vec<u32>| IdSource::Given(pack(&ids))).ok_or(PromptError::NoPrompt);
     }
     let mut body = body.clone();
-    // SGLang's media. The text has placeholders for them, at which a match ends. Messages would be rendered in place
-    // of the text.
-    for unused in [field, "image_data", "audio_data", "video_data", "messages"] {
+    // Messages would be rendered in place of the text.
+    for unused in [field, "messages"].into_iter().chain(MEDIA_FIELDS) {
         body.remove(unused);
     }
     body.set("prompt", prompt.to_owned());
@@ -289,7 +302,11 @@ mod tests {
             (Api::Completions, r#"{"prompt": "a", "cache_salt": ["a"]}"#, "hidden_identity"),
             (Api::VllmGenerate, r#"{"token_ids": [1]}"#, "[1]"),
             (Api::SglangGenerate, r#"{"input_ids": [[1]]}"#, "[1]"),
-            (Api::SglangGenerate, r#"{"text": "a", "image_data": "http://a"}"#, r#"{"prompt":"a"}"#),
+            (
+                Api::SglangGenerate,
+                r#"{"text": "a", "image_data": "http://a"}"#,
+                r#"{"prompt":"a"} before_media"#,
+            ),
         ] {
             assert_eq!(read(api, body), expected, "{body}");
         }

@@ -93,7 +93,7 @@ fn is_missing_route(status: StatusCode, body: &[u8]) -> bool {
 }
 
 /// Refuses ids that the engine will cut. Which end it keeps depends on its tokenizer.
-fn unless_truncated(ids: Bytes, request: &PromptRequest) -> Result<Bytes, PromptError> {
+pub(crate) fn unless_truncated(ids: Bytes, request: &PromptRequest) -> Result<Bytes, PromptError> {
     if request.max_tokens.is_some_and(|max| ids.len() / 4 > max) {
         Err(PromptError::Truncated)
     } else {

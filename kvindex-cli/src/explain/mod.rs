@@ -14,7 +14,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use crate::args::{Output, ServerArgs};
 use crate::connect::with_client;
 use crate::paint::OutputStyle;
-use crate::prompt::{self, FilterArgs, PromptArgs, PromptInput};
+use crate::prompt::{self, FilterArgs, PromptArgs, PromptInput, QueryPrompt, WithEstimate};
 use crate::{failure, output, tables};
 use summary::Summary;
 
@@ -28,8 +28,7 @@ pub(crate) struct ExplainArgs {
     prompt: PromptArgs,
     /// File with one prompt per line, to print a summary of all
     ///
-    /// Each line is JSON: an array of token IDs, a string, or a completions or chat completions request. - for standard
-    /// input.
+    /// Each line is JSON: an array of token IDs, a string, or a request as for --request. - for standard input.
     #[arg(long, value_name = "PATH", group = "by", conflicts_with = "table")]
     prompts: Option<String>,
     #[command(flatten)]
@@ -42,11 +41,12 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
     if let Some(path) = &args.prompts {
         return with_client(&args.server, async |client| summarize(args, path, &client, format).await);
     }
-    let response = with_client(&args.server, async |client| {
-        explain(args, &client, args.prompt.message(&client, &args.server).await?).await
+    let (response, estimate) = with_client(&args.server, async |client| {
+        let QueryPrompt { prompt, estimate } = args.prompt.message(&client, &args.server).await?;
+        Ok((explain(args, &client, prompt).await?, estimate))
     })?;
     match format {
-        Output::Json => output::json_line(&response)?,
+        Output::Json => output::json_line(&WithEstimate { response: &response, estimate })?,
         // The workers' reasons show whether another adapter has the prompt.
         Output::Table if response.no_match.as_ref().is_some_and(|why| why.reason != "unknown_adapter") => {}
         Output::Table if args.table => output::line(&tables::explanations(&response))?,
@@ -66,14 +66,17 @@ async fn summarize(
     format: Output,
 ) -> anyhow::Result<ExitCode> {
     let lines = prompt::open("--prompts", path)?.lines();
-    let converter = args.prompt.converter(client, &args.server).await?;
+    let converter = args.prompt.converter(client, &args.server)?;
     let (mut summary, mut no_match) = (Summary::default(), None);
     for (number, line) in (1u64..).zip(lines) {
         let place = || format!("--prompts: {path}, line {number}");
         let line = line.with_context(place)?;
         if !line.trim().is_empty() {
             let input = PromptInput::from_json(&line).with_context(place)?;
-            let prompt = converter.message(input).await.with_context(place)?;
+            let QueryPrompt { prompt, estimate } = converter.message(input).await.with_context(place)?;
+            if let Some(reason) = estimate {
+                eprintln!("warning: line {number} is an estimate: {reason}");
+            }
             let response = explain(args, client, prompt.clone()).await.with_context(place)?;
             summary.add(number, &prompt.token_ids_le, &response);
             no_match = response.no_match;

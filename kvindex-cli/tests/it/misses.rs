@@ -59,7 +59,7 @@ fn summary_counts_each_token_once() {
     assert_eq!(summary(&node.server, &prompts), expected);
     let (code, _, err) =
         run_with_input(&["explain", "--prompts", "-", "--server", &node.server], "[1]\n{}\n");
-    assert!(code == 2 && err.contains("line 2: must be an array of token IDs"), "{err}");
+    assert!(code == 2 && err.contains("line 2: request: has no prompt"), "{err}");
 }
 
 #[test]
@@ -83,6 +83,24 @@ async fn an_engine_tokenizes_text_and_chats() {
     // The text has no chat template, so it misses.
     let found = summary(&testbed.index_url().unwrap(), &format!("{chat}\n\"{text}\"\n").repeat(4));
     assert_eq!((&found["tokens"], &found["cached_tokens"]), (&json!(4 * (72 + 50)), &json!(4 * 64)));
+}
+
+#[test]
+fn a_request_gives_its_salt_and_its_first_prompt_and_is_no_traffic() {
+    let node = filled(&[]);
+    let matched = |fields: &str, flags: &[&str]| {
+        let arguments = ["match", "--request", "-", "--output", "json", "--server", &node.server];
+        let request = format!(r#"{{"prompt": [[{}], [7]]{fields}}}"#, tokens(2));
+        let (_, out, err) = run_with_input(&[&arguments, flags].concat(), &request);
+        let found: Value = serde_json::from_str(&out).unwrap();
+        assert!(err.contains("this is an estimate") && found["estimate"].is_string(), "{err} {out}");
+        found["workers"][0]["matched_tokens"].clone()
+    };
+    assert_eq!(matched("", &[]), 32);
+    assert_eq!(matched(r#", "cache_salt": "s""#, &[]), 0);
+    assert_eq!(matched(r#", "model": "name-at-a-gateway""#, &["--model", "llama"]), 32);
+    node.ok(&["explain", "--tokens", &tokens(2)]);
+    assert_eq!(node.json(&["hits"])["models"][0]["prompt_tokens"], 0);
 }
 
 /// Clears a worker of `node`, and checks that only its earlier blocks are gone.

@@ -172,7 +172,10 @@ impl Api {
     ) -> Result<(MatchAnswer, Option<PoolLookup>), ApiError> {
         // Read before the index is queried, so the answer is at least as fresh.
         let freshness = self.freshness(caller, request.report_applied);
-        let options = FindOptions { group_rollup: validated.group_rollup, will_report: request.will_report };
+        let options = FindOptions {
+            group_rollup: validated.group_rollup,
+            counted: super::hits::query_context(request),
+        };
         let found = self.with_memory(caller, *cost, || self.node.find(&validated.query(), options))??;
         self.reserve_rows(caller, found.rows().map(|row| &**row.worker))?;
         let sample_id = found.sample.map_or(0, |sample| self.sample_id(sample));

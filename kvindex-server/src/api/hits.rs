@@ -1,5 +1,6 @@
 //! The calls `ReportRoute` and `Hits`.
 
+use kvindex_core::limits::MAX_PROMPT_TOKENS;
 use kvindex_core::replication::NodeId;
 use kvindex_core::{DpRank, WorkerId};
 use kvindex_proto::v1;
@@ -8,11 +9,51 @@ use super::Api;
 use super::arrived::Arrived;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
-use crate::hits::{self, Bin, HitCounts, ModelTimeline, RETENTION_MS, RouteReport, Timeline};
+use crate::hits::{
+    self, Bin, HitCounts, ModelTimeline, QueryContext, QueryExtent, RETENTION_MS, RouteReport, Timeline,
+    UnmatchedRequest,
+};
 
 const DEFAULT_MINUTES: u32 = 15;
 /// Share of the prompts from which a prefix break is listed.
 const MIN_BREAK_SHARE: f64 = 0.05;
+/// Maximum length of the reason why a request had no query.
+const MAX_REASON_BYTES: usize = 32;
+
+/// Returns what the statistics need to know about a query; `None` if they leave it out.
+pub(super) fn query_context(request: &v1::MatchRequest) -> Option<QueryContext> {
+    let context =
+        QueryContext { will_report: request.will_report, total_tokens: capped(request.total_tokens) };
+    (!request.skip_hits).then_some(context)
+}
+
+/// Limits the length of a request, so that one wrong estimate cannot outweigh all other requests.
+fn capped(tokens: u64) -> u64 {
+    tokens.min(MAX_PROMPT_TOKENS as u64)
+}
+
+/// Checks a report. Returns its request if that had no query, and `None` if it has a sample.
+fn unmatched_request(report: &v1::ReportRouteRequest) -> Result<Option<UnmatchedRequest>, ApiError> {
+    let reason = &report.unmatched;
+    match (report.sample_id, reason.is_empty()) {
+        (1.., true) => return Ok(None),
+        (0, false) => {}
+        _ => {
+            return Err(ApiError::invalid("sample_id", "give either the sample_id of a match, or unmatched"));
+        }
+    }
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
+    if reason.len() > MAX_REASON_BYTES || !reason.bytes().all(is_allowed) {
+        let rule = format!(
+            "must be one word of at most {MAX_REASON_BYTES} lower-case letters, digits and underscores"
+        );
+        return Err(ApiError::invalid("unmatched", rule));
+    }
+    let Some(prompt_tokens) = report.prompt_tokens.map(capped) else {
+        return Err(ApiError::invalid("prompt_tokens", "is required with unmatched; an estimate is enough"));
+    };
+    Ok(Some(UnmatchedRequest { reason: reason.clone(), prompt_tokens, cached_tokens: report.cached_tokens }))
+}
 
 impl Api {
     /// Returns this node's id; 1 for a single node.
@@ -34,26 +75,37 @@ impl Api {
         request: v1::ReportRouteRequest,
     ) -> Result<v1::ReportRouteResponse, ApiError> {
         caller.require(Right::Read)?;
-        let v1::ReportRouteRequest { sample_id, worker_id, dp_rank, served, cached_tokens, .. } = request;
-        if sample_id == 0 {
-            return Err(ApiError::invalid("sample_id", "is required; report only matches that have one"));
-        }
+        let unmatched = unmatched_request(&request)?;
+        let v1::ReportRouteRequest {
+            sample_id,
+            worker_id,
+            dp_rank,
+            served,
+            cached_tokens,
+            prompt_tokens,
+            ..
+        } = request;
         let worker =
             WorkerId::new(worker_id).map_err(|error| ApiError::invalid("worker_id", error.to_string()))?;
         // Another tenant's worker is ignored like an unknown one.
-        if self.node.tenant_of(&worker).is_some_and(|tenant| caller.can_access(&tenant)) {
-            let served = served || cached_tokens.is_some();
-            let report = RouteReport {
-                sample: sample_id as u32,
-                worker,
-                dp_rank: DpRank(dp_rank),
-                served,
-                cached_tokens,
-            };
-            match self.cluster.as_ref().filter(|_| sample_id >> 32 != self.node_id()) {
-                Some(cluster) => cluster.forward_report(NodeId(sample_id >> 32), report).await,
-                None => self.node.report_route(report),
-            }
+        if !self.node.tenant_of(&worker).is_some_and(|tenant| caller.can_access(&tenant)) {
+            return Ok(v1::ReportRouteResponse {});
+        }
+        if let Some(unmatched) = unmatched {
+            self.node.report_unmatched(&worker, &unmatched);
+            return Ok(v1::ReportRouteResponse {});
+        }
+        let report = RouteReport {
+            sample: sample_id as u32,
+            worker,
+            dp_rank: DpRank(dp_rank),
+            served: served || cached_tokens.is_some(),
+            cached_tokens,
+            prompt_tokens: prompt_tokens.map(capped),
+        };
+        match self.cluster.as_ref().filter(|_| sample_id >> 32 != self.node_id()) {
+            Some(cluster) => cluster.forward_report(NodeId(sample_id >> 32), report).await,
+            None => self.node.report_route(report),
         }
         Ok(v1::ReportRouteResponse {})
     }
@@ -141,7 +193,7 @@ fn model_hits(ModelTimeline { tenant, model, timeline }: ModelTimeline) -> v1::M
         hit_rate: total.hit_rate(),
         prompt_tokens: total.prompt_tokens(),
         bins: Bin::ALL.map(bin).into(),
-        periods: timeline.periods().filter(|(_, counts)| counts.samples > 0.0).map(period).collect(),
+        periods: timeline.periods().filter(|(_, counts)| counts.prompt_tokens() > 0).map(period).collect(),
         curve: total.curve().into_iter().map(point).collect(),
         breaks: total
             .breaks
@@ -154,5 +206,25 @@ fn model_hits(ModelTimeline { tenant, model, timeline }: ModelTimeline) -> v1::M
         recomputed_tokens: total.computed.recomputed as u64,
         samples: total.samples as u64,
         checks: total.checks as u64,
+        requests: total
+            .requests
+            .iter()
+            .map(|(extent, sum)| request_group(extent, sum.requests, sum.tokens))
+            .collect(),
+        engines: total.engines.hit_rate().map(|hit_rate| v1::EngineHits {
+            prompt_tokens: total.engines.all as u64,
+            cached_tokens: total.engines.cached as u64,
+            hit_rate,
+        }),
+    }
+}
+
+fn request_group(extent: &QueryExtent, requests: f64, tokens: f64) -> v1::RequestGroup {
+    let (kind, reason) = extent.names();
+    v1::RequestGroup {
+        kind: kind.into(),
+        reason: reason.into(),
+        requests: requests.round() as u64,
+        tokens: tokens.round() as u64,
     }
 }

@@ -124,14 +124,14 @@ pub(super) async fn explain(
     api.explain(&caller, &request, arrived).await.map(Json)
 }
 
-/// Converts text to token ids, with the tokenizer of one of the model's engines.
+/// Converts a request or a text to the prompt for a query, with one of the model's engines.
 #[utoipa::path(post, path = "/v1/tokenize", request_body = v1::TokenizeRequest, responses(
     (status = 401, description = "The token is missing, unknown or expired", body = ErrorBody),
     (status = 403, description = "The token lacks a right or a tenant", body = ErrorBody),
     (status = 429, description = "Over a rate limit or overloaded; see the retry-after header", body = ErrorBody),
-    (status = 200, description = "The token ids", body = v1::TokenizeResponse),
+    (status = 200, description = "The prompt", body = v1::TokenizeResponse),
     (status = 404, description = "Unknown model", body = ErrorBody),
-    (status = 412, description = "No engine tokenized the text", body = ErrorBody)))]
+    (status = 412, description = "No engine rendered the request", body = ErrorBody)))]
 pub(super) async fn tokenize(
     State(api): State<Arc<Api>>,
     Extension(caller): Extension<Caller>,

@@ -24,6 +24,8 @@ mod trace;
 mod wire_scanner;
 
 use kvindex_core::WorkerId;
+use kvindex_engines::EngineAddress;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -59,6 +61,8 @@ pub(crate) struct Api {
     process_id: String,
     pools: Pools,
     engines: Arc<Engines>,
+    /// The render service of each model that has one.
+    render_services: BTreeMap<String, EngineAddress>,
     access: Arc<Access>,
     /// Limits the number of queries running at the same time.
     admission: AdmissionQueue,
@@ -98,6 +102,7 @@ impl Api {
             process_id: format!("{:016x}", fastrand::u64(..)),
             access,
             engines,
+            render_services: config.render_services.clone(),
             admission: AdmissionQueue::new(config.access.slots()),
             scrape: tokio::sync::Mutex::default(),
             descriptions: convert::DescriptionCache::default(),

@@ -1,25 +1,47 @@
-//! Converts text to token ids with an engine's `POST /tokenize`, for the command line and the status page. The format is
-//! vLLM's: <https://docs.vllm.ai/en/latest/serving/openai_compatible_server.html#tokenizer-api>.
+//! The call `Tokenize`, for the command line and the status page: converts a request to the prompt for a query, in the
+//! same steps as the picker.
 
-use axum::body::{Body, Bytes};
-use axum::http::{Request, header};
+use axum::http::HeaderMap;
+use bytes::Bytes;
+use kvindex_core::{Tokens, WorkerId};
+use kvindex_engines::{
+    Api as EngineApi, EngineAddress, EngineModel, ModelSelection, PartialPrompt, PromptError, PromptRequest,
+    RequestBody, select_model,
+};
 use kvindex_proto::v1;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Api;
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Resource, Right};
-use crate::net::HttpClient;
 
-/// Maximum bytes of a text or chat.
-const MAX_INPUT_BYTES: usize = 1 << 20;
-/// Maximum bytes of an engine's response: a million token ids.
-const MAX_RESPONSE_BYTES: usize = 8 << 20;
-/// Time limit for one engine, and number of engines tried. Both attempts fit into a client's default timeout.
+/// Maximum size of a request that an engine renders: a million tokens.
+const MAX_RENDERED_BYTES: usize = 4 << 20;
+/// Time limit for one engine, and number of engines tried. Both attempts fit into a client's default timeout, unless
+/// the prompt is long.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ATTEMPTS: usize = 2;
+/// Further time for each byte. An idle engine needs less than half of it.
+const MICROS_PER_BYTE: u64 = 2;
+/// Number of models that an error lists.
+const MAX_LISTED_MODELS: usize = 10;
+
+/// Fields that an engine must not get with the node's API key, each with the reason.
+const REFUSED_FIELDS: [(&str, &str); 3] = [
+    ("chat_template", "the engine would run it with the node's API key"),
+    ("prompt_embeds", "embeddings have no token ids"),
+    ("previous_response_id", "the earlier turns must be part of the input"),
+];
+
+/// A worker that may render a request.
+struct RenderingEngine {
+    worker: WorkerId,
+    model: EngineModel,
+    /// Its address, and the headers for calls to it.
+    target: Option<(EngineAddress, HeaderMap)>,
+}
 
 impl Api {
     pub(super) async fn tokenize(
@@ -30,109 +52,197 @@ impl Api {
         let tenant = caller.tenant(Right::Read, &request.tenant)?;
         self.take(caller, Resource::TokenizeCalls, 1)?;
         caller.budget().continue_long().await;
-        self.charge_tenant(caller, tenant, 1)?;
-        let body = Bytes::from(engine_request(request)?.to_string());
-        let mut failure = None;
-        for address in self.engine_addresses(tenant, &request.model)?.iter().take(MAX_ATTEMPTS) {
-            let reason = match tokio::time::timeout(ENGINE_TIMEOUT, call_engine(address, body.clone())).await
-            {
-                Ok(Ok(token_ids)) => return Ok(v1::TokenizeResponse { token_ids }),
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("no response within {} s", ENGINE_TIMEOUT.as_secs()),
-            };
-            failure = Some(format!("POST http://{address}/tokenize failed: {reason}"));
+        let mebibytes = (request.text.len() + request.request.len()).min(MAX_RENDERED_BYTES) >> 20;
+        self.charge_tenant(caller, tenant, 1 + mebibytes)?;
+
+        let (api, mut body) = read_body(request)?;
+        let name = body.model();
+        let ModelSelection { engines, model, adapter } = self.select_engines(tenant, name.as_deref())?;
+        let (Some(model), Some(first)) = (model, engines.first()) else {
+            return Err(self.model_error(tenant, name.as_deref()));
+        };
+        // A malformed name stays, and is refused below.
+        if adapter.is_none() && (name.is_some() || body.raw("model").is_none()) {
+            body.set(
+                "model",
+                json!(served_name(&first.model, name.as_deref().unwrap_or(&model))).to_string(),
+            );
         }
-        let cause =
-            failure.as_deref().unwrap_or("no worker of this model has an HTTP address to tokenize the text");
-        // Not `Unavailable`, which would make clients avoid this node.
-        Err(ApiError::new(ApiErrorKind::Precondition, format!("{cause}; use token ids instead")))
+        let prompt =
+            PromptRequest::read(api, &body, first.model.kind).map_err(|error| invalid_prompt(&error))?;
+        let ids = match prompt.ids_without_engine() {
+            Some(ids) => ids.map_err(|error| invalid_prompt(&error))?,
+            None => self.render(tenant, name.as_deref(), &model, &prompt, &engines).await?,
+        };
+        self.take(caller, Resource::AnswerBytes, ids.len())?;
+        Ok(v1::TokenizeResponse {
+            estimate: prompt.partial.map_or("", estimate_reason).into(),
+            prompt: Some(v1::Prompt {
+                model,
+                tenant: tenant.into(),
+                lora_name: adapter,
+                cache_salt: prompt.cache_salt,
+                token_ids: Tokens::LeBytes(&ids).to_vec(),
+                ..v1::Prompt::default()
+            }),
+        })
     }
 
-    /// Returns the addresses of a model's workers, in random order.
-    fn engine_addresses(&self, tenant: &str, model: &str) -> Result<Vec<String>, ApiError> {
-        if let Some(unknown) = self.node.unknown_model(tenant, model) {
-            return Err(ApiError::for_field(ApiErrorKind::NotFound, "model", unknown.to_string()));
-        }
-        let mut addresses = Vec::new();
+    /// Returns the tenant's workers that serve a name, in random order.
+    fn select_engines(
+        &self,
+        tenant: &str,
+        name: Option<&str>,
+    ) -> Result<ModelSelection<RenderingEngine>, ApiError> {
+        let mut engines = Vec::new();
         self.node.for_each_worker(|worker| {
-            if worker.spec.tenant == tenant && worker.spec.model == model {
-                addresses.extend(worker.address());
+            if worker.spec.tenant == tenant {
+                let model = EngineModel {
+                    indexed: Some(worker.spec.model.clone()),
+                    kind: worker.spec.engine,
+                    served: None,
+                };
+                let target =
+                    worker.engine_address().map(|address| (address, self.engines.headers_for(worker)));
+                engines.push(RenderingEngine { worker: worker.spec.id.clone(), model, target });
             }
         });
-        fastrand::shuffle(&mut addresses);
-        Ok(addresses.iter().map(ToString::to_string).collect())
-    }
-}
-
-/// Returns the body for the engine. It contains only text: an engine would download images and run templates.
-fn engine_request(request: &v1::TokenizeRequest) -> Result<Value, ApiError> {
-    let (field, input) = match (request.text.as_str(), request.chat.as_str()) {
-        (text, "") if !text.is_empty() => ("text", text),
-        ("", chat) if !chat.is_empty() => ("chat", chat),
-        _ => return Err(ApiError::new(ApiErrorKind::Invalid, "give either text or chat")),
-    };
-    if input.len() > MAX_INPUT_BYTES {
-        return Err(ApiError::over_limit(field, "bytes", input.len(), MAX_INPUT_BYTES));
-    }
-    if request.chat.is_empty() {
-        return Ok(json!({"model": request.model, "prompt": input}));
-    }
-    #[derive(Deserialize)]
-    struct Chat {
-        messages: Vec<Value>,
-        tools: Option<Value>,
-    }
-    let Chat { messages, tools } =
-        serde_json::from_str(input).map_err(|error| ApiError::invalid(field, error.to_string()))?;
-    let is_text_part = |part: &Value| *part == json!({"type": "text", "text": part["text"].as_str()});
-    let is_text = |message: &Value| match &message["content"] {
-        Value::Array(parts) => parts.iter().all(is_text_part),
-        content => content.is_string() || content.is_null(),
-    };
-    if !messages.iter().all(is_text) {
-        return Err(ApiError::invalid(field, "must contain only text; for images, use token ids with items"));
-    }
-    Ok(json!({"model": request.model, "messages": messages, "tools": tools}))
-}
-
-/// Calls one engine. Errors never contain its response, because the address may belong to another service.
-async fn call_engine(address: &str, body: Bytes) -> Result<Vec<u32>, axum::BoxError> {
-    #[derive(Deserialize)]
-    struct Tokenized {
-        tokens: Vec<u32>,
-    }
-    let request = Request::post(format!("http://{address}/tokenize"))
-        .header(header::CONTENT_TYPE, "application/json")
-        .body(Body::from(body))?;
-    let (status, bytes) = HttpClient::new().send(request, MAX_RESPONSE_BYTES).await?;
-    if !status.is_success() {
-        return Err(format!("status {status}").into());
-    }
-    Ok(serde_json::from_slice::<Tokenized>(&bytes).map_err(|_| "the response has no token ids")?.tokens)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_text_reaches_the_engine() {
-        let sent = |chat: Value| {
-            engine_request(&v1::TokenizeRequest {
-                model: "m".into(),
-                chat: chat.to_string(),
-                ..Default::default()
-            })
-            .ok()
-        };
-        let messages = json!([{"content": "a"}, {"content": [{"type": "text", "text": "b"}]}]);
-        let chat = json!({"model": "other", "messages": messages, "chat_template": "{{ 1 }}"});
-        assert_eq!(sent(chat), Some(json!({"model": "m", "messages": messages, "tools": null})));
-        for part in
-            [json!({"image_url": "http://a"}), json!({"type": "text", "text": "", "image_url": "http://a"})]
-        {
-            assert_eq!(sent(json!({"messages": [{"content": [part]}]})), None);
-            assert_eq!(sent(json!({"messages": [{"content": part}]})), None);
+        for engine in &mut engines {
+            engine.model.served =
+                self.node.engine_report(&engine.worker).and_then(|report| report.models.clone());
         }
+        fastrand::shuffle(&mut engines);
+        // Engines that have answered the node come first.
+        engines.sort_by_key(|engine| engine.model.served.is_none());
+        select_model(engines, name, |engine| &engine.model).map_err(|_| self.model_error(tenant, name))
+    }
+
+    /// Returns the error for a name that selects no model, or several.
+    fn model_error(&self, tenant: &str, name: Option<&str>) -> ApiError {
+        let mut models = BTreeSet::new();
+        self.node.for_each_worker(|worker| {
+            if worker.spec.tenant == tenant && !models.contains(&worker.spec.model) {
+                models.insert(worker.spec.model.clone());
+            }
+        });
+        let known = Vec::from_iter(models.into_iter().take(MAX_LISTED_MODELS)).join(", ");
+        let (kind, message) = match name {
+            _ if known.is_empty() => {
+                (ApiErrorKind::NotFound, "no workers are registered for this tenant".into())
+            }
+            Some(name) => {
+                (ApiErrorKind::NotFound, format!("no worker serves {name:?}; known models: {known}"))
+            }
+            None => (ApiErrorKind::Invalid, format!("is required; known models: {known}")),
+        };
+        ApiError::for_field(kind, "model", message)
+    }
+
+    /// Returns the token ids from the model's render service, or else from one of its engines.
+    async fn render(
+        &self,
+        tenant: &str,
+        name: Option<&str>,
+        model: &str,
+        prompt: &PromptRequest,
+        engines: &[RenderingEngine],
+    ) -> Result<Bytes, ApiError> {
+        let bytes = prompt.bytes_to_render().unwrap_or(0);
+        if bytes > MAX_RENDERED_BYTES {
+            return Err(ApiError::over_limit("request", "bytes of text", bytes, MAX_RENDERED_BYTES));
+        }
+        let timeout = ENGINE_TIMEOUT + Duration::from_micros(MICROS_PER_BYTE * bytes as u64);
+        let targets: Vec<_> = match self.render_services.get(model) {
+            Some(service) => vec![(service.clone(), self.engines.operator_headers())],
+            None => engines.iter().filter_map(|engine| engine.target.clone()).take(MAX_ATTEMPTS).collect(),
+        };
+        let mut failure =
+            "no worker of this model has an HTTP address; register one, or use token ids".to_owned();
+        for (address, headers) in targets {
+            let ids =
+                tokio::time::timeout(timeout, self.engines.renderer.token_ids(prompt, &address, &headers))
+                    .await;
+            let timed_out =
+                |_| Err(PromptError::Failed(format!("no response within {} s", timeout.as_secs())));
+            let error = match ids.unwrap_or_else(timed_out) {
+                Ok(ids) => return Ok(ids),
+                Err(PromptError::Rejected(404)) if name.is_some_and(|name| name != model) => {
+                    return Err(self.model_error(tenant, name));
+                }
+                Err(error) => error,
+            };
+            failure = format!("{address}: {error}{}", remedy(&error));
+            if !matches!(error, PromptError::Failed(_)) {
+                break;
+            }
+        }
+        // Not `Unavailable`, which would make clients avoid this node.
+        Err(ApiError::new(ApiErrorKind::Precondition, failure))
+    }
+}
+
+/// Returns the API and the body of the request to render.
+fn read_body(request: &v1::TokenizeRequest) -> Result<(EngineApi, RequestBody), ApiError> {
+    let json = match (request.text.as_str(), request.request.as_str()) {
+        (text, "") if !text.is_empty() => json!({"prompt": text}).to_string(),
+        ("", json) if !json.is_empty() => json.to_owned(),
+        _ => return Err(ApiError::new(ApiErrorKind::Invalid, "give either text or request")),
+    };
+    let mut body = RequestBody::parse(&json.into()).map_err(|error| ApiError::invalid("request", error))?;
+    check_fields(&body)?;
+    if let Some(arguments) = body.raw("chat_template_kwargs") {
+        // Engines take a template from here too.
+        let invalid = |error| ApiError::invalid("request.chat_template_kwargs", error);
+        check_fields(&RequestBody::parse(arguments).map_err(invalid)?)?;
+    }
+    if !request.model.is_empty() {
+        body.set("model", json!(request.model).to_string());
+    }
+    let api = if request.api.is_empty() {
+        let fields = "has no prompt; expected messages, prompt, input, text, token_ids or input_ids";
+        EngineApi::of_body(&body).ok_or_else(|| ApiError::invalid("request", fields))?
+    } else {
+        let names = || format!("must be one of {}", EngineApi::ALL.map(EngineApi::name).join(", "));
+        let named = EngineApi::ALL.into_iter().find(|api| api.name() == request.api);
+        named.ok_or_else(|| ApiError::invalid("api", names()))?
+    };
+    Ok((api, body))
+}
+
+fn check_fields(body: &RequestBody) -> Result<(), ApiError> {
+    match REFUSED_FIELDS.iter().find(|(field, _)| body.raw(field).is_some()) {
+        Some((field, reason)) => Err(ApiError::invalid("request", format!("remove {field}: {reason}"))),
+        None => Ok(()),
+    }
+}
+
+/// Returns a name of the base model that the engine accepts. The name in the index may be none of them.
+fn served_name<'a>(model: &'a EngineModel, name: &'a str) -> &'a str {
+    let names = model.served.as_ref().map_or(&[][..], |served| &served.names);
+    names.iter().find(|served| *served == name).or(names.first()).map_or(name, String::as_str)
+}
+
+fn invalid_prompt(error: &PromptError) -> ApiError {
+    ApiError::invalid("request", error.to_string())
+}
+
+/// Returns what to do about an engine's error, beyond what its own text says.
+fn remedy(error: &PromptError) -> &'static str {
+    match error {
+        PromptError::NoRenderRoute | PromptError::Truncated => {
+            ", or name a render service in server.render_services"
+        }
+        PromptError::Rejected(401 | 403) => "; the node needs the engine's API key in server.engine_key_file",
+        PromptError::Rejected(_) => "; send the request to the engine to see its error",
+        _ => "; check the worker's address, or use token ids",
+    }
+}
+
+fn estimate_reason(part: PartialPrompt) -> &'static str {
+    match part {
+        PartialPrompt::BeforeMedia => {
+            "only the text before the request's first image or other media is matched"
+        }
+        PartialPrompt::FirstOfBatch => "only the first of the request's prompts is matched",
     }
 }

@@ -1,6 +1,8 @@
 //! Forms in which values are written: numbers, sizes, durations, addresses, paths and words. The file, variables and
 //! flags use the same ones.
 
+use kvindex_engines::EngineAddress;
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -244,6 +246,32 @@ impl ValueSyntax<SocketAddr> for Listen {
 
     fn print(&self, value: &SocketAddr) -> String {
         value.to_string()
+    }
+}
+
+/// An HTTP address for each of some models, separated by commas.
+pub(super) struct ModelAddresses;
+
+impl ValueSyntax<BTreeMap<String, EngineAddress>> for ModelAddresses {
+    const PLACEHOLDER: &'static str = "LIST";
+
+    fn parse(&self, text: &str) -> Result<BTreeMap<String, EngineAddress>, String> {
+        let mut addresses = BTreeMap::new();
+        for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+            let Some((model, address)) = entry.rsplit_once('=').filter(|(model, _)| !model.is_empty()) else {
+                return Err(format!("{entry} must be MODEL=HOST:PORT"));
+            };
+            let address =
+                EngineAddress::parse(address).map_err(|rule| format!("the address of {model} {rule}"))?;
+            if addresses.insert(model.to_owned(), address).is_some() {
+                return Err(format!("{model} has two addresses"));
+            }
+        }
+        Ok(addresses)
+    }
+
+    fn print(&self, addresses: &BTreeMap<String, EngineAddress>) -> String {
+        Vec::from_iter(addresses.iter().map(|(model, address)| format!("{model}={address}"))).join(",")
     }
 }
 

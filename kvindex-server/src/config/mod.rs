@@ -20,19 +20,20 @@ pub mod selector;
 mod server;
 mod tls;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use kvindex_core::limits::IndexLimits;
+use kvindex_engines::EngineAddress;
 
 use crate::workers::{RawWorker, WorkerDefinition};
 pub use cluster::{ClusterConfig, DEFAULT_SHARDS};
 pub use dialects::{DialectsConfig, L3Source, MooncakeJson, TokenizerFile};
 pub use discovery::{DiscoveryConfig, DiscoveryTimers, LabelKeys, PortSettings};
-use forms::{FilePath, Listen, Optional, Time};
+use forms::{FilePath, Listen, ModelAddresses, Optional, Time};
 pub use ingest::IngestConfig;
 pub use keys::{Flags, Key};
 use keys::{Section, Shown, section};
@@ -60,6 +61,9 @@ section! {
         /// File with the API key of the engines (their --api-key), for the node's own calls to them. Changes of the file
         /// apply within seconds.
         pub engine_key_file: Option<PathBuf> = "server.engine_key_file", "", Optional("", FilePath);
+        /// Services that render requests for Tokenize in place of a model's engines, such as llama=render:8000, separated
+        /// by commas. They get the engines' API key.
+        pub render_services: BTreeMap<String, EngineAddress> = "server.render_services", "", ModelAddresses;
         /// Receiving events from engines.
         pub ingest: IngestConfig;
         /// Limits on requests.

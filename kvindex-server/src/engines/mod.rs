@@ -6,7 +6,7 @@ mod problems;
 
 use arc_swap::ArcSwap;
 use axum::http::{HeaderMap, HeaderValue, header};
-use kvindex_engines::{DescribeError, EngineClient, describe};
+use kvindex_engines::{DescribeError, EngineClient, Renderer, describe};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -27,6 +27,7 @@ pub struct EngineKeyError {
 #[derive(Debug)]
 pub struct Engines {
     client: EngineClient,
+    pub(crate) renderer: Renderer,
     key_file: Option<PathBuf>,
     /// The header with the key; empty without one.
     credentials: ArcSwap<HeaderMap>,
@@ -39,8 +40,10 @@ impl Engines {
     /// Returns an error if the file cannot be read, or does not contain one line of text.
     pub fn open(key_file: Option<&Path>) -> Result<Self, EngineKeyError> {
         let credentials = key_file.map(read_key).transpose()?.unwrap_or_default();
+        let client = EngineClient::default();
         Ok(Self {
-            client: EngineClient::default(),
+            renderer: Renderer::new(client.clone()),
+            client,
             key_file: key_file.map(Path::to_owned),
             credentials: ArcSwap::from_pointee(credentials),
         })
@@ -64,7 +67,12 @@ impl Engines {
 
     /// Returns the headers for a call to a worker's engine. An address that a tenant has chosen gets no key.
     pub(crate) fn headers_for(&self, worker: &WorkerDefinition) -> HeaderMap {
-        if worker.by_tenant { HeaderMap::new() } else { HeaderMap::clone(&self.credentials.load()) }
+        if worker.by_tenant { HeaderMap::new() } else { self.operator_headers() }
+    }
+
+    /// Returns the headers for a call to an address that the operator has chosen.
+    pub(crate) fn operator_headers(&self) -> HeaderMap {
+        HeaderMap::clone(&self.credentials.load())
     }
 
     /// Fills the fields that a definition leaves to its engine. A definition that does not need the engine is returned

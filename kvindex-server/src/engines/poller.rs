@@ -3,19 +3,22 @@
 //!
 //! One task has a future for each worker. Names and adapters are asked often, with one request. All other facts change
 //! only with a restart, so they are asked after a sign of one, and otherwise rarely. The candidates of discovery are
-//! asked in the same way.
+//! asked in the same way. The counters of prompt tokens are read for the hit statistics.
 
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::Role;
-use kvindex_engines::{DescribeError, EngineAddress, ServedModels, describe, list_models};
+use kvindex_engines::{
+    DESCRIBE_TIMEOUT, DescribeError, EngineAddress, EngineCall, EngineMetrics, ServedModels, describe,
+    list_models,
+};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Engines, problems, remedy};
 use crate::cluster::Cluster;
@@ -28,6 +31,8 @@ const NAMES_INTERVAL: Duration = Duration::from_secs(3);
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(60);
 /// The same after a failure, and while a stream is not connected.
 const DESCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Least time between two readings of an engine's counters. Its page of metrics is large.
+const COUNTERS_INTERVAL: Duration = Duration::from_secs(8);
 /// Number of engines that are asked at the same time. As many again may be asked whose last poll has failed, so that
 /// engines which hang do not delay the others.
 const MAX_CONCURRENT_POLLS: usize = 32;
@@ -105,8 +110,15 @@ impl Poller {
 
     async fn poll_forever(&self, worker: WorkerDefinition, address: EngineAddress) {
         let report = self.node.engine_report(&worker.spec.id).as_deref().cloned().unwrap_or_default();
-        let mut poll =
-            WorkerPoll { poller: self, worker, address, report, described_at: None, is_unsettled: false };
+        let mut poll = WorkerPoll {
+            poller: self,
+            worker,
+            address,
+            report,
+            described_at: None,
+            counted_at: None,
+            is_unsettled: false,
+        };
         let mut has_failed = false;
         loop {
             let slots = if has_failed { &self.slots_after_failure } else { &self.slots };
@@ -149,6 +161,8 @@ struct WorkerPoll<'a> {
     described_at: Option<Instant>,
     /// Whether that attempt has failed, or has found that the definition must change.
     is_unsettled: bool,
+    /// Time of the last reading of the counters.
+    counted_at: Option<Instant>,
 }
 
 impl WorkerPoll<'_> {
@@ -173,6 +187,10 @@ impl WorkerPoll<'_> {
                 return false;
             }
         };
+        // Before the names are published, so that all requests which routers then send are after the first reading.
+        if self.counted_at.is_none_or(|at| at.elapsed() >= COUNTERS_INTERVAL) {
+            self.read_counters().await;
+        }
         let is_due = self.needs_description(&models);
         self.report.models = Some(models);
         self.publish();
@@ -181,6 +199,28 @@ impl WorkerPoll<'_> {
             self.publish();
         }
         true
+    }
+
+    /// Passes the engine's counters to the hit statistics. After a failure, the next reading has the missed tokens.
+    async fn read_counters(&mut self) {
+        let (Poller { engines, node, .. }, worker) = (self.poller, &self.worker);
+        self.counted_at = Some(Instant::now());
+        // A rank with a port of its own also has its own counters.
+        let of_ranks = worker.streams.iter().filter_map(|stream| worker.rank_address(stream.dp_rank));
+        let of_ranks = of_ranks.map(|authority| EngineAddress { authority, is_https: worker.https });
+        let addresses = Vec::from_iter(of_ranks.chain([self.address.clone()]));
+        let call = EngineCall::get(EngineMetrics::PATH).with_headers(engines.headers_for(worker));
+        let read_all = async {
+            for address in &addresses {
+                if let Ok((_, page)) =
+                    engines.client.fetch(address, call.clone(), EngineMetrics::MAX_BYTES).await
+                    && let Some(counters) = EngineMetrics::parse(&String::from_utf8_lossy(&page)).prompts
+                {
+                    node.record_prompt_counters(&worker.spec.id, address, counters);
+                }
+            }
+        };
+        let _ = timeout(DESCRIBE_TIMEOUT, read_all).await;
     }
 
     fn needs_description(&self, models: &ServedModels) -> bool {

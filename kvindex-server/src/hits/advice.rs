@@ -15,6 +15,10 @@ const MIN_FAILED_CHECKS: f64 = 5.0;
 const MIN_MISMATCHED_SHARE: f64 = 0.05;
 /// Lower, because one stream of many may fail.
 const MIN_STALE_SHARE: f64 = 0.01;
+/// Difference from the engines' hit rate that sampling does not explain.
+const MAX_DIFFERENCE: f64 = 0.03;
+/// Share of the tokens that rounds to 1 %.
+const MIN_SHOWN_SHARE: f64 = 0.005;
 
 /// A cause of lost hits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,14 +40,23 @@ fn percent(share: f64) -> String {
 /// Returns the hit rate and the possible gains in a few sentences.
 #[must_use]
 pub fn summary(counts: &HitCounts) -> String {
+    let unknown = counts.share(Bin::Unknown);
     let mut text = match counts.hit_rate() {
-        _ if counts.samples == 0.0 => "No router has queried this model.".to_owned(),
+        _ if counts.prompt_tokens() == 0 => "No router has queried this model.".to_owned(),
+        Some(rate) if unknown >= MIN_SHOWN_SHARE => format!(
+            "The hit rate is at least {}; for {} of the tokens there was no query and no cached_tokens.",
+            percent(rate),
+            percent(unknown)
+        ),
         Some(rate) => format!("The hit rate is {}.", percent(rate)),
         None => format!(
             "The hit rate is at most {}; the router does not report which workers it chooses.",
             percent(counts.cached_share())
         ),
     };
+    if let Some(rate) = counts.engines.hit_rate() {
+        text += &format!(" The engines count a hit rate of {}.", percent(rate));
+    }
     if counts.samples > 0.0 && counts.samples < MIN_SAMPLES {
         text += " There are too few queries to name causes.";
     } else if !alarms(counts).is_empty() {
@@ -81,6 +94,8 @@ fn recomputed_share(counts: &HitCounts) -> Option<f64> {
 #[must_use]
 pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     let mut all = alarms(counts);
+    all.extend(difference_from_engines(counts));
+    all.extend(unmatched_requests(counts));
     let mut add = |cause, message, remedy| all.push(HitFinding { cause, is_alarm: false, message, remedy });
     let has_samples = counts.samples >= MIN_SAMPLES;
     let of_prompts = |prompts| {
@@ -151,6 +166,53 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
         }
     }
     all
+}
+
+/// Compares the hit rate with the engines' own counters.
+fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
+    let (own, theirs) = counts.hit_rate().zip(counts.engines.hit_rate())?;
+    let (routed, served) = (counts.routed_tokens, counts.engines.all);
+    // Counters are read periodically, so they lack the latest requests. These can explain a difference of their share.
+    let unread = ratio(routed - served, routed)?;
+    if (own - theirs).abs() <= MAX_DIFFERENCE + unread {
+        return None;
+    }
+    let bypassed = ratio(served - routed, served)?;
+    let (cause, remedy) = if bypassed >= MAX_DIFFERENCE {
+        (
+            format!("No router has reported {} of the engines' prompt tokens.", percent(bypassed)),
+            "Look for clients that call the engines directly, and for routers that do not report their routes.",
+        )
+    } else if counts.share(Bin::AtChosen) + counts.share(Bin::Unknown) >= MAX_DIFFERENCE {
+        (
+            "Responses lack cached_tokens, so kvindex estimates their hits.".into(),
+            "Start vLLM with --enable-prompt-tokens-details, and SGLang with --enable-cache-report.",
+        )
+    } else {
+        (
+            "Both have counted the same amount of tokens.".into(),
+            "Trust the engines, and compare a longer time: kvindex samples requests, and counts one with n > 1 once.",
+        )
+    };
+    let message =
+        format!("kvindex counts a hit rate of {}, the engines {}. {cause}", percent(own), percent(theirs));
+    Some(HitFinding { cause: "engines_differ", is_alarm: false, message, remedy })
+}
+
+/// Names the requests that were routed without a match, if they have many tokens.
+fn unmatched_requests(counts: &HitCounts) -> Option<HitFinding> {
+    let tokens = counts.requests.unmatched().map(|(_, sum)| sum.tokens).sum();
+    let share = ratio(tokens, counts.prompt_tokens() as f64).filter(|share| *share >= MIN_TOKEN_SHARE)?;
+    let (reason, _) = counts.requests.unmatched().max_by(|a, b| a.1.tokens.total_cmp(&b.1.tokens))?;
+    Some(HitFinding {
+        cause: "unmatched",
+        is_alarm: false,
+        message: format!(
+            "{} of the prompt tokens were routed without a match, mostly because of {reason}.",
+            percent(share)
+        ),
+        remedy: "docs/picker.md explains each reason.",
+    })
 }
 
 fn alarms(counts: &HitCounts) -> Vec<HitFinding> {

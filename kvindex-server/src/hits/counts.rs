@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use super::RETENTION_MS;
 use super::curve::{CurvePoint, CurveSums};
+use super::engines::EngineTokens;
+use super::requests::{QueryExtent, RequestGroups, UnmatchedRequest};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -24,11 +26,15 @@ pub enum Bin {
     Cleared,
     NeverSeen,
     PartialBlock,
+    /// Computed, in a request or a part of one that had no query.
+    NotQueried,
+    /// `Reused` and `NotQueried` as one, if the report has no `cached_tokens`.
+    Unknown,
 }
 
 impl Bin {
     /// All bins, in order.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::Reused,
         Self::Unused,
         Self::AtChosen,
@@ -38,6 +44,8 @@ impl Bin {
         Self::Cleared,
         Self::NeverSeen,
         Self::PartialBlock,
+        Self::NotQueried,
+        Self::Unknown,
     ];
 
     /// Returns the name in the API and in metrics.
@@ -63,6 +71,8 @@ impl Bin {
             Self::Cleared => ("cleared", "cleared, or lost in a restart"),
             Self::NeverSeen => ("never_seen", "never seen"),
             Self::PartialBlock => ("partial_block", "in the last partial block"),
+            Self::NotQueried => ("not_queried", "not queried, and computed"),
+            Self::Unknown => ("unknown", "not queried, outcome unknown"),
         }
     }
 }
@@ -146,6 +156,9 @@ impl ComputedTokens {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct HitCounts {
     pub(super) bins: [f64; Bin::ALL.len()],
+    /// The part of all bins that belongs to requests with a reported route.
+    pub(super) routed_tokens: f64,
+    pub(crate) requests: RequestGroups,
     pub(super) curve: CurveSums,
     pub(crate) samples: f64,
     pub(crate) prompts: f64,
@@ -166,6 +179,7 @@ pub struct HitCounts {
     pub(crate) stale: FailedChecks,
     /// Tokens that engines computed.
     pub computed: ComputedTokens,
+    pub(crate) engines: EngineTokens,
 }
 
 /// Returns `part / whole` between 0 and 1; `None` if `whole` is no more than a rounding error.
@@ -176,6 +190,8 @@ pub(super) fn ratio(part: f64, whole: f64) -> Option<f64> {
 impl HitCounts {
     pub(super) fn merge(&mut self, other: &Self) {
         self.bins.iter_mut().zip(other.bins).for_each(|(sum, tokens)| *sum += tokens);
+        self.routed_tokens += other.routed_tokens;
+        self.requests.merge(&other.requests);
         self.curve.merge(&other.curve);
         self.samples += other.samples;
         self.prompts += other.prompts;
@@ -188,6 +204,18 @@ impl HitCounts {
         self.mismatched.merge(&other.mismatched);
         self.stale.merge(&other.stale);
         self.computed.merge(other.computed);
+        self.engines.merge(other.engines);
+    }
+
+    /// Adds a request that had no query. Routers report all of these, so it stands only for itself.
+    pub(super) fn add_unmatched(&mut self, request: &UnmatchedRequest) {
+        let tokens = request.prompt_tokens as f64;
+        let reused = tokens.min(request.cached_tokens.unwrap_or(0) as f64);
+        let rest = if request.cached_tokens.is_some() { Bin::NotQueried } else { Bin::Unknown };
+        self.bins[Bin::Reused as usize] += reused;
+        self.bins[rest as usize] += tokens - reused;
+        self.routed_tokens += tokens;
+        self.requests.add(QueryExtent::Unmatched(request.reason.clone()), 1.0, tokens);
     }
 
     /// Returns the tokens in a bin.
@@ -216,12 +244,11 @@ impl HitCounts {
     /// Returns the share of the prompt tokens that were not computed again; `None` if most routes were not reported.
     #[must_use]
     pub fn hit_rate(&self) -> Option<f64> {
-        let hits = self.share(Bin::Reused) + self.share(Bin::AtChosen);
-        let unreported = self.share(Bin::Unreported);
-        let reported = hits + self.share(Bin::Unused) + self.share(Bin::Elsewhere);
-        // Unreported routes are assumed to be like the others.
-        (self.samples > 0.0 && reported >= unreported)
-            .then(|| hits + unreported * hits / reported.max(f64::MIN_POSITIVE))
+        // A query without a report is left out: its request may be running, or be counted as unmatched because the
+        // answer came too late.
+        let hits = self.bins[Bin::Reused as usize] + self.bins[Bin::AtChosen as usize];
+        let is_reported = self.routed_tokens.round() >= self.tokens(Bin::Unreported) as f64;
+        (self.prompt_tokens() > 0 && is_reported).then(|| ratio(hits, self.routed_tokens).unwrap_or(0.0))
     }
 
     /// Returns the hit rate by cache size; empty while the caches are not full, because their size is unknown.
@@ -269,13 +296,12 @@ impl Timeline {
         window
     }
 
-    /// Adds the queries of another node. Its events are the same as this node's, so they are left out.
+    /// Adds the queries of another node. Its events and engines are the same as this node's, so they are left out.
     pub fn add_node(&mut self, other: Self) {
         for (at_ms, counts) in other.0 {
-            self.0
-                .entry(at_ms)
-                .or_default()
-                .merge(&HitCounts { computed: ComputedTokens::default(), ..counts });
+            let queries =
+                HitCounts { computed: ComputedTokens::default(), engines: EngineTokens::default(), ..counts };
+            self.0.entry(at_ms).or_default().merge(&queries);
         }
     }
 

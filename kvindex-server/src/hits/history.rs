@@ -67,7 +67,9 @@ enum BlockChange {
 /// The changes of one command that the history needs. Collected while the index is locked, and applied afterwards.
 #[derive(Debug)]
 pub struct BlockChanges {
-    worker: Arc<WorkerSpec>,
+    pub(super) worker: Arc<WorkerSpec>,
+    /// Time of the events in the command; `None` if they are new.
+    pub(crate) events_ms: Option<u64>,
     threshold: u64,
     dp_rank: Option<DpRank>,
     tracked: Vec<BlockChange>,
@@ -87,6 +89,7 @@ impl BlockChanges {
         let is_hybrid = worker.groups.len() > 1;
         Self {
             worker,
+            events_ms: None,
             threshold,
             dp_rank: None,
             tracked: Vec::new(),

@@ -5,6 +5,7 @@ use kvindex_core::{
     BatchSeq, ChangeEvent, DpRank, Group, HashScheme, Namespace, Prompt, Query, SequenceHash, StreamId, Tier,
     WorkerId, WorkerSpec,
 };
+use kvindex_engines::{EngineAddress, PromptCounters};
 use std::ops::Range;
 
 use super::*;
@@ -58,15 +59,27 @@ fn apply(hits: &ModelHits, steps: &str, blocks: Range<u64>, now_ms: u64) {
 
 /// Records a query that no worker matches.
 fn miss(hits: &ModelHits, blocks: Range<u64>, now_ms: u64) -> u32 {
-    let hashes = hashes(blocks);
+    miss_of_beginning(hits, blocks, 0, now_ms)
+}
+
+/// Like [`miss`], for the beginning of a request with about `total_tokens`.
+fn miss_of_beginning(hits: &ModelHits, blocks: Range<u64>, total_tokens: u64, now_ms: u64) -> u32 {
+    let (hashes, context) = (hashes(blocks), QueryContext { will_report: true, total_tokens });
     let query =
         Query { prompt: Prompt::SequenceHashes(&hashes), block_size: Some(1), ..Query::tokens("m", &[]) };
-    hits.record(hashes.len() as u64, &query, &[], true, now_ms).unwrap()
+    hits.record(total_tokens.max(hashes.len() as u64), &query, &[], context, now_ms).unwrap()
 }
 
 /// Returns a report that worker `a` has served a sample.
 fn served(sample: u32) -> RouteReport {
-    RouteReport { sample, worker: worker("a").id, dp_rank: DpRank(0), served: true, cached_tokens: None }
+    RouteReport {
+        sample,
+        worker: worker("a").id,
+        dp_rank: DpRank(0),
+        served: true,
+        cached_tokens: None,
+        prompt_tokens: None,
+    }
 }
 
 #[test]
@@ -161,11 +174,10 @@ fn the_served_prefill_worker_counts_in_any_order_of_reports() {
         let sample = miss(&hits, 0..10, now_ms);
         for (name, cached_tokens) in reports {
             let report = RouteReport {
-                sample,
                 worker: worker(name).id,
-                dp_rank: DpRank(0),
                 served: cached_tokens.is_some(),
                 cached_tokens,
+                ..served(sample)
             };
             hits.report(report, &worker(name), now_ms);
         }
@@ -244,4 +256,135 @@ fn a_model_without_workers_is_kept_for_a_day_or_until_its_place_is_needed() {
     tracker.add("b", "m", 0);
     assert!(tracker.get("b", "old").is_some(), "another tenant's models do not replace it");
     assert_eq!(tracker.get("b", "m").unwrap().state.lock().history.max_copies, MAX_HISTORY);
+}
+
+fn unmatched(hits: &ModelHits, reason: &str, prompt_tokens: u64, cached_tokens: Option<u64>) {
+    hits.record_unmatched(&UnmatchedRequest { reason: reason.into(), prompt_tokens, cached_tokens }, 0);
+}
+
+fn all_counts(hits: &ModelHits) -> HitCounts {
+    hits.timeline(RETENTION_MS, 0).total()
+}
+
+#[test]
+fn a_query_of_a_beginning_counts_the_whole_request_and_is_not_checked() {
+    // The report's prompt and cached tokens; then the tokens reused, never seen, not queried and unknown.
+    for (prompt_tokens, cached_tokens, expected) in [
+        (None, None, [0, 10, 0, 90]),
+        (Some(120), Some(4), [4, 6, 110, 0]),
+        (Some(120), Some(50), [50, 0, 70, 0]),
+        (Some(8), Some(9), [8, 0, 0, 0]),
+    ] {
+        let hits = ModelHits::new("t", "m", 0);
+        apply(&hits, "a stores", 20..21, 1);
+        let sample = miss_of_beginning(&hits, 0..10, 100, 1);
+        hits.report(RouteReport { prompt_tokens, cached_tokens, ..served(sample) }, &worker("a"), 1);
+        for now_ms in [3_000, 12_000] {
+            hits.run_checks(now_ms, |_, _| Some(StoredPrefix { tokens: 3, is_live: true }));
+        }
+        for counts in [hits.total(), all_counts(&hits)] {
+            let bins = [Bin::Reused, Bin::NeverSeen, Bin::NotQueried, Bin::Unknown];
+            assert_eq!((bins.map(|bin| counts.tokens(bin)), counts.checks), (expected, 0.0));
+            let groups =
+                counts.requests.iter().map(|(extent, sum)| (extent.names(), sum.requests, sum.tokens));
+            let tokens = prompt_tokens.unwrap_or(100) as f64;
+            assert_eq!(Vec::from_iter(groups), [(("estimated", "known_beginning"), 1.0, tokens)]);
+        }
+    }
+}
+
+#[test]
+fn sampled_and_unmatched_requests_add_up_to_the_true_hit_rate() {
+    fastrand::seed(1);
+    let (hits, hashes) = (ModelHits::new("t", "m", 0), hashes(0..100));
+    let query =
+        Query { prompt: Prompt::SequenceHashes(&hashes), block_size: Some(1), ..Query::tokens("m", &[]) };
+    let (mut tokens, mut cached) = (0, 0);
+    for now_ms in 0..30_000 {
+        // The estimate in the query, the true length, and the cached tokens.
+        let (total_tokens, prompt, hit) = [(0, 100, 80), (300, 400, 360), (0, 200, 20)][now_ms as usize % 3];
+        (tokens, cached) = (tokens + prompt, cached + hit);
+        let context = QueryContext { will_report: true, total_tokens };
+        let sample =
+            hits.sample(&query, context).and_then(|weight| hits.record(weight, &query, &[], context, now_ms));
+        if now_ms % 3 == 2 {
+            // The node has answered, but too late for the router.
+            unmatched(&hits, "index_unavailable", prompt, Some(hit));
+        } else if let Some(sample) = sample {
+            let report =
+                RouteReport { prompt_tokens: Some(prompt), cached_tokens: Some(hit), ..served(sample) };
+            hits.report(report, &worker("a"), now_ms);
+        }
+    }
+    let counts = all_counts(&hits);
+    assert!(counts.samples < 3000.0, "most queries are not sampled: {}", counts.samples);
+    assert!(
+        (counts.hit_rate().unwrap() - f64::from(cached as u32) / f64::from(tokens as u32)).abs() < 0.02,
+        "{counts:?}"
+    );
+}
+
+#[test]
+fn reasons_are_bounded_and_no_request_is_lost() {
+    let hits = ModelHits::new("t", "m", 0);
+    unmatched(&hits, "tokenizer_failed", 9000, None);
+    (0..1000).for_each(|number| unmatched(&hits, &format!("reason_{number}"), 1, Some(5)));
+    let counts = all_counts(&hits);
+    assert!(counts.requests.iter().count() < 30);
+    assert_eq!(counts.requests.iter().map(|(_, sum)| sum.requests).sum::<f64>(), 1001.0);
+    assert!(summary(&counts).starts_with("The hit rate is at least 10 %; for 90 % of the tokens"));
+    let [finding] = &findings(&counts)[..] else { panic!("{counts:?}") };
+    assert!(finding.message.ends_with("because of tokenizer_failed."), "{finding:?}");
+}
+
+/// Returns statistics with readings of one engine's counters: time, tokens and cached tokens.
+fn with_readings(name: &str, readings: &[(u64, u64, u64)]) -> ModelHits {
+    let hits = ModelHits::new("t", "m", 0);
+    let address = EngineAddress::parse("engine:8000").unwrap();
+    for &(now_ms, tokens, cached) in readings {
+        // Two pods of the engine have the same address.
+        for pod in [name, "follower"] {
+            hits.read_counters(&worker(pod), &address, PromptCounters { tokens, cached }, now_ms);
+        }
+    }
+    hits
+}
+
+#[test]
+fn only_increases_of_the_engines_counters_count() {
+    for (case, name, readings, expected) in [
+        ("earlier traffic", "a", [(0, 900, 800), (1, 950, 810), (2, 1000, 830)], (100.0, 30.0)),
+        ("restart", "a", [(0, 900, 800), (1, 950, 810), (2, 50, 20)], (100.0, 30.0)),
+        ("restart, then more tokens", "a", [(0, 40, 30), (1, 40, 30), (2, 100, 20)], (100.0, 20.0)),
+        ("long pause", "a", [(0, 0, 0), (3_600_000, 900, 800), (3_600_001, 1000, 830)], (100.0, 30.0)),
+        ("decode worker", "decode", [(0, 0, 0), (1, 50, 50), (2, 100, 100)], (0.0, 0.0)),
+    ] {
+        let hits = with_readings(name, &readings);
+        let mut timeline = hits.timeline(RETENTION_MS, 0);
+        // Every node reads all engines.
+        timeline.add_node(timeline.clone());
+        let engines = timeline.total().engines;
+        assert_eq!((engines.all, engines.cached), expected, "{case}");
+    }
+}
+
+#[test]
+fn a_difference_from_the_engines_is_named_with_its_cause() {
+    // kvindex has counted 1,000 tokens.
+    for (own_cached, tokens, cached, expected) in [
+        (Some(800), 1000, 780, None),
+        (Some(800), 2000, 1600, None),
+        // The latest requests are not in the counters yet.
+        (Some(800), 500, 300, None),
+        (Some(800), 2000, 1000, Some("80 %, the engines 50 %. No router has reported 50 %")),
+        (Some(800), 1000, 760, Some("the same amount")),
+        (None, 1000, 500, Some("lack cached_tokens")),
+    ] {
+        let hits = with_readings("a", &[(0, 0, 0), (1, tokens, cached)]);
+        unmatched(&hits, "reason", 1000, own_cached);
+        let found = findings(&all_counts(&hits)).into_iter().find(|found| found.cause == "engines_differ");
+        let is_expected =
+            found.as_ref().map(|found| expected.is_some_and(|part| found.message.contains(part)));
+        assert_eq!(is_expected, expected.map(|_| true), "{tokens} {cached}: {found:?}");
+    }
 }

@@ -2,6 +2,7 @@
 //!
 //! `history.rs` tracks a share of the blocks, selected by hash, through the engines' events. `sampler.rs` selects a few
 //! queries per second, the *samples*. `model.rs` compares each sample with the history and with the router's reports.
+//! `requests.rs` groups the requests by how much of them was queried. `engines.rs` follows the engines' own counters.
 //! `counts.rs` adds up the results, `curve.rs` extends them to other cache sizes, and `advice.rs` puts them into words.
 //!
 //! Every node sees all events, but only its own queries. So the bins of a cluster are the sum of its nodes' bins. This
@@ -10,9 +11,11 @@
 mod advice;
 mod counts;
 mod curve;
+mod engines;
 mod history;
 mod model;
 mod repeats;
+mod requests;
 mod sampler;
 
 use foldhash::HashMap;
@@ -25,7 +28,8 @@ pub use advice::{HitFinding, findings, summary};
 pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
 pub use curve::CurvePoint;
 pub use history::BlockChanges;
-pub use model::{ModelHits, RouteReport, StoredPrefix};
+pub use model::{ModelHits, QueryContext, RouteReport, StoredPrefix};
+pub(crate) use requests::{QueryExtent, UnmatchedRequest};
 
 /// How long removed blocks and counts are kept.
 pub const RETENTION_MS: u64 = 24 * 3_600_000;

@@ -5,6 +5,7 @@ use foldhash::HashMap;
 use kvindex_core::{
     DpRank, Filter, HashScheme, Prompt, Query, SequenceHash, StreamRef, WorkerId, WorkerMatch, WorkerSpec,
 };
+use kvindex_engines::{EngineAddress, PromptCounters};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +14,12 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::counts::{Bin, HitCounts, Timeline};
 use super::curve::CurveSums;
+use super::engines::KnownEngines;
 use super::history::{
     BlockChanges, BlockHistory, PromptHistory, StreamKey, is_decoder, name_hash, stream_key,
 };
 use super::repeats::{RepeatCause, RepeatDetector, SEARCHED_TOKENS};
+use super::requests::{QueryExtent, UnmatchedRequest};
 use super::sampler::{QuerySampler, SamplingWindow};
 
 /// How long a sample waits for its reports.
@@ -32,6 +35,29 @@ const MAX_SURPLUS_BLOCKS: f64 = 16.0;
 /// Memory for open samples, per block copy that the history may hold.
 const OPEN_BYTES_PER_COPY: usize = 64;
 
+/// What a router says about the request behind a query.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct QueryContext {
+    /// The router will report the route if the query is sampled.
+    pub will_report: bool,
+    /// Estimated tokens of the whole request, if the query has only its beginning; otherwise 0.
+    pub total_tokens: u64,
+}
+
+impl QueryContext {
+    fn request_tokens(self, query: &Query<'_>) -> u64 {
+        self.total_tokens.max(query.prompt_tokens() as u64)
+    }
+
+    fn extent(self, query: &Query<'_>) -> QueryExtent {
+        match query.prompt {
+            _ if self.total_tokens == 0 => QueryExtent::Whole,
+            Prompt::Tokens { .. } => QueryExtent::PartialPrompt,
+            _ => QueryExtent::KnownBeginning,
+        }
+    }
+}
+
 /// A router's report about a sampled query.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RouteReport {
@@ -45,6 +71,8 @@ pub struct RouteReport {
     pub served: bool,
     /// Prompt tokens that the engine reused, according to its response.
     pub cached_tokens: Option<u64>,
+    /// Tokens of the whole request. Replaces the number in the query.
+    pub prompt_tokens: Option<u64>,
 }
 
 /// How much of a served prompt the index has for the stream that served it.
@@ -71,6 +99,7 @@ pub struct ModelHits {
 #[derive(Debug)]
 pub(super) struct ModelState {
     pub(super) history: BlockHistory,
+    engines: KnownEngines,
     window: SamplingWindow,
     repeats: RepeatDetector,
     /// Samples that wait for a report or for their check, by number.
@@ -108,8 +137,11 @@ struct QuerySample {
     at_ms: u64,
     /// Number of queries that it stands for.
     queries: f64,
+    extent: QueryExtent,
+    /// Length of the request according to the query, and of the part that the query had.
     tokens: f64,
-    /// Length of the blocks that an engine can reuse.
+    queried: f64,
+    /// Length of the queried blocks that an engine can reuse.
     reusable: f64,
     /// Longest and mean match.
     best: f64,
@@ -155,6 +187,7 @@ impl ModelHits {
     pub fn new(tenant: &str, model: &str, now_ms: u64) -> Self {
         let state = ModelState {
             history: BlockHistory::new(),
+            engines: KnownEngines::default(),
             window: SamplingWindow::default(),
             repeats: RepeatDetector::default(),
             open: BTreeMap::new(),
@@ -194,10 +227,44 @@ impl ModelHits {
         let state = &mut *self.state.lock();
         let computed = state.history.apply(changes, now_ms);
         self.threshold.store(state.history.threshold, Relaxed);
-        if computed.blocks > 0 {
+        let is_history = |at_ms| state.engines.is_history(&changes.worker.id, at_ms);
+        if computed.blocks > 0 && !changes.events_ms.is_some_and(is_history) {
             state.timeline.at(now_ms).computed.merge(computed);
             state.total.computed.merge(computed);
         }
+    }
+
+    /// Adds a worker. Blocks that it stored before `since_ms` do not count as computed.
+    pub(crate) fn add_engine(&self, worker: &WorkerId, since_ms: u64) {
+        self.state.lock().engines.add(worker, since_ms);
+    }
+
+    /// Removes a worker that has left this model.
+    pub(crate) fn remove_engine(&self, worker: &WorkerId) {
+        self.state.lock().engines.remove(worker);
+    }
+
+    /// Records a reading of an engine's counters. The readings of one worker must arrive in order.
+    pub(crate) fn read_counters(
+        &self,
+        worker: &WorkerSpec,
+        address: &EngineAddress,
+        counters: PromptCounters,
+        now_ms: u64,
+    ) {
+        let state = &mut *self.state.lock();
+        let increase = state.engines.read(&worker.id, address, counters, now_ms);
+        // A decode worker counts each prompt a second time, and as cached.
+        if let Some(increase) = increase.filter(|_| !is_decoder(worker)) {
+            state.timeline.at(now_ms).engines.merge(increase);
+        }
+    }
+
+    /// Counts a request that had no query.
+    pub(crate) fn record_unmatched(&self, request: &UnmatchedRequest, now_ms: u64) {
+        let state = &mut *self.state.lock();
+        state.timeline.at(now_ms).add_unmatched(request);
+        state.total.add_unmatched(request);
     }
 
     /// Forgets which blocks a worker holds, because a snapshot has replaced them.
@@ -207,29 +274,30 @@ impl ModelHits {
 
     /// Counts a valid query without locking. If it is sampled, returns the weight for [`record`](Self::record).
     #[must_use]
-    pub fn sample(&self, query: &Query<'_>) -> Option<u64> {
-        self.sampler.sample(query.prompt_tokens() as u64)
+    pub fn sample(&self, query: &Query<'_>, context: QueryContext) -> Option<u64> {
+        self.sampler.sample(context.request_tokens(query))
     }
 
-    /// Records a sampled query with the matches of all its streams. With `will_report`, returns the sample's id.
-    /// O(tokens + streams).
+    /// Records a sampled query with the matches of all its streams. Returns the sample's id if a report will
+    /// follow. O(tokens + streams).
     pub fn record(
         &self,
         weight: u64,
         query: &Query<'_>,
         matches: &[WorkerMatch],
-        will_report: bool,
+        context: QueryContext,
         now_ms: u64,
     ) -> Option<u32> {
         let hashing = self.state.lock().history.hashing;
         let hashing = hashing.filter(|(size, _)| query.block_size.is_none_or(|asked| asked == *size));
         let hashes = hashing.map(|(size, scheme)| query.block_hashes(size, scheme).into_owned());
         let state = &mut *self.state.lock();
-        let (mut sample, visits) = state.analyse(weight, query, matches, hashing.zip(hashes), now_ms);
+        let (mut sample, visits) =
+            state.analyse(weight, query, context, matches, hashing.zip(hashes), now_ms);
         let work = visits + sample.hashes.len() + WORK_PER_STREAM * matches.len();
-        self.sampler.adapt(&mut state.window, weight, query.prompt_tokens() as u64, work, now_ms);
+        self.sampler.adapt(&mut state.window, weight, context.request_tokens(query), work, now_ms);
         sample.count(state.timeline.at(now_ms), 1.0);
-        if !will_report {
+        if !context.will_report {
             sample.count(&mut state.total, 1.0);
             return None;
         }
@@ -308,6 +376,11 @@ impl ModelHits {
         history: &BlockHistory,
         find: impl FnOnce(&Query<'_>, DpRank) -> Option<StoredPrefix>,
     ) -> Option<HitCounts> {
+        // An estimate may differ from the engine's prompt: a template can rewrite earlier turns, and it closes a message
+        // that was cut before an image.
+        if sample.extent != QueryExtent::Whole {
+            return None;
+        }
         let (route, (block_size, scheme)) = sample.route.as_ref().zip(sample.hashing)?;
         // With speculative decoding, engines may leave out the last block.
         let (_, hashes) = sample.hashes.split_last().filter(|(_, hashes)| !hashes.is_empty())?;
@@ -369,6 +442,7 @@ impl ModelState {
         &mut self,
         weight: u64,
         query: &Query<'_>,
+        context: QueryContext,
         matches: &[WorkerMatch],
         hashed: Option<((u32, HashScheme), Vec<SequenceHash>)>,
         now_ms: u64,
@@ -378,9 +452,11 @@ impl ModelState {
         let block_size = hashing.map_or_else(announced_size, |(size, _)| size);
         let size = block_size.max(1) as usize;
         let in_tokens = |blocks: usize| (blocks * size) as f64;
-        let tokens = query.prompt_tokens();
+        let (extent, tokens) = (context.extent(query), context.request_tokens(query));
+        let is_whole = extent == QueryExtent::Whole;
         // An engine always computes the last token, and so its whole block.
-        let blocks = (tokens - usize::from(matches!(query.prompt, Prompt::Tokens { .. }))) / size;
+        let has_last_token = is_whole && matches!(query.prompt, Prompt::Tokens { .. });
+        let blocks = (query.prompt_tokens() - usize::from(has_last_token)) / size;
         let mut hashes = hashes.unwrap_or_default();
         hashes.truncate(blocks);
 
@@ -406,7 +482,9 @@ impl ModelState {
         let sample = QuerySample {
             at_ms: now_ms,
             queries,
+            extent,
             tokens: tokens as f64,
+            queried: if is_whole { tokens as f64 } else { in_tokens(blocks) },
             reusable: in_tokens(blocks),
             best: in_tokens(best),
             mean: in_tokens(candidates.values().sum()) / streams,
@@ -425,7 +503,7 @@ impl ModelState {
         counts.samples += 1.0;
         counts.prompts += queries;
         counts.block_size = counts.block_size.max(block_size);
-        counts.short_prompts += if blocks == 0 { queries } else { 0.0 };
+        counts.short_prompts += if is_whole && blocks == 0 { queries } else { 0.0 };
         if sample.is_in_curve {
             sample.count_curve(&mut counts.curve, &found, size as f64, streams);
         }
@@ -490,22 +568,27 @@ impl QuerySample {
     /// Adds everything that depends on the route to `counts`. With a `sign` of -1, takes it back.
     fn count(&self, counts: &mut HitCounts, sign: f64) {
         let weight = sign * self.queries;
+        let report = self.route.as_ref().map(|route| &route.report);
+        let tokens =
+            report.and_then(|report| report.prompt_tokens).map_or(self.tokens, |tokens| tokens as f64);
+        let reused = report.and_then(|report| report.cached_tokens).map(|cached| tokens.min(cached as f64));
+        counts.requests.add(self.extent.clone(), weight, weight * tokens);
         // The bins are consecutive parts of the prompt: each starts where the previous one ended.
         let mut start = 0.0;
         let mut extend_to = |bin: Bin, end: f64| {
-            let end = end.clamp(start, self.tokens);
+            let end = end.clamp(start, tokens);
             counts.bins[bin as usize] += weight * (end - start);
             start = end;
         };
         if let Some(route) = &self.route {
             let chosen =
                 self.matches.iter().find(|(key, _)| *key == route.key).map_or(0.0, |(_, tokens)| *tokens);
-            let reused = route.report.cached_tokens.map(|tokens| self.tokens.min(tokens as f64));
+            counts.routed_tokens += weight * tokens;
             extend_to(Bin::Reused, reused.unwrap_or(0.0));
             extend_to(if reused.is_some() { Bin::Unused } else { Bin::AtChosen }, chosen);
             extend_to(Bin::Elsewhere, self.best);
             if self.is_in_curve {
-                counts.curve.reported += weight * self.tokens;
+                counts.curve.reported += weight * tokens;
                 counts.curve.hits += weight * reused.unwrap_or(chosen);
                 counts.curve.chosen_gain += weight * (chosen - self.mean);
                 counts.curve.best_gain += weight * (self.best - self.mean);
@@ -515,6 +598,7 @@ impl QuerySample {
         extend_to(Bin::Evicted, self.best + self.evicted);
         extend_to(Bin::Cleared, self.best + self.evicted + self.cleared);
         extend_to(Bin::NeverSeen, self.reusable);
-        extend_to(Bin::PartialBlock, self.tokens);
+        extend_to(Bin::PartialBlock, self.queried);
+        extend_to(if reused.is_some() { Bin::NotQueried } else { Bin::Unknown }, tokens);
     }
 }

@@ -5,6 +5,9 @@ use kvindex_core::{Batch, BatchSeq, Command, GapPolicy, Generation, Registration
 
 use super::limits::{MAX_BLOCKS_PER_COMMAND, MAX_BYTES_PER_COMMAND, MAX_ROUND_SIZE};
 
+/// A command has the time of its first batch, so its other batches must be about as old.
+const MAX_COMMAND_SPAN_MS: u64 = 1000;
+
 /// A stream, and the worker registration for which it is followed.
 pub type RegisteredStream<'a> = (&'a StreamId, Registration);
 
@@ -48,6 +51,7 @@ impl Batcher {
             && events.stream == *stream
             && events.registration == registration
             && events.generation == generation
+            && events.at_ms.abs_diff(at_ms) < MAX_COMMAND_SPAN_MS
         {
             events.batches.push(batch);
             events.payload_digest = Some(digest);

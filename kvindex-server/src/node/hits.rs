@@ -1,6 +1,7 @@
 //! Connects the hit statistics to the node's index, workers and metrics.
 
-use kvindex_core::{Filter, PreparedQuery, Query, Scratch, WorkerMatch, find_matches};
+use kvindex_core::{Filter, PreparedQuery, Query, Scratch, WorkerId, WorkerMatch, WorkerSpec, find_matches};
+use kvindex_engines::{EngineAddress, PromptCounters};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -8,36 +9,78 @@ use std::sync::Arc;
 
 use super::metrics::escape_label;
 use super::{Node, RegisteredWorker, Trust, TrustState, unix_ms};
-use crate::hits::{Bin, ModelHits, ModelTimeline, RouteReport, StoredPrefix};
+use crate::hits::{Bin, ModelHits, ModelTimeline, QueryContext, RouteReport, StoredPrefix, UnmatchedRequest};
 
 impl Node {
     /// Starts to count for a worker's model.
     pub(super) fn count_hits_of(&self, worker: &RegisteredWorker) {
-        self.hits.add(&worker.definition.spec.tenant, &worker.definition.spec.model, unix_ms());
+        let (spec, now_ms) = (&worker.definition.spec, unix_ms());
+        self.hits.add(&spec.tenant, &spec.model, now_ms);
+        // Only this node's own log replays pushed events. New ones may reach another node before the worker is here.
+        let since_ms = if worker.definition.streams.is_empty() { self.started_ms } else { now_ms };
+        if let Some(hits) = self.hits.get(&spec.tenant, &spec.model) {
+            hits.add_engine(&spec.id, since_ms);
+        }
     }
 
-    /// Counts an answered query. Returns the id of its sample if it is sampled and `will_report` is set.
+    /// Stops counting for a worker that was removed or replaced, unless it still has the same model.
+    pub(super) fn stop_counting_hits_of(&self, former: &WorkerSpec) {
+        let has_same_model = |known: &RegisteredWorker| {
+            known.definition.spec.tenant == former.tenant && known.definition.spec.model == former.model
+        };
+        let is_kept = self.registry.read().get(&former.id).is_some_and(has_same_model);
+        if let Some(hits) = self.hits.get(&former.tenant, &former.model).filter(|_| !is_kept) {
+            hits.remove_engine(&former.id);
+        }
+    }
+
+    /// Returns a worker with the statistics of its model.
+    fn hits_of(&self, worker: &WorkerId) -> Option<(Arc<WorkerSpec>, Arc<ModelHits>)> {
+        let worker = self.index.read().reader().worker(worker)?;
+        let hits = self.hits.get(&worker.tenant, &worker.model)?;
+        Some((worker, hits))
+    }
+
+    /// Records a reading of an engine's own counters.
+    pub(crate) fn record_prompt_counters(
+        &self,
+        worker: &WorkerId,
+        address: &EngineAddress,
+        counters: PromptCounters,
+    ) {
+        if let Some((worker, hits)) = self.hits_of(worker) {
+            hits.read_counters(&worker, address, counters, unix_ms());
+        }
+    }
+
+    /// Records a router's report about a request that it sent to `worker` without a match.
+    pub(crate) fn report_unmatched(&self, worker: &WorkerId, request: &UnmatchedRequest) {
+        if let Some((_, hits)) = self.hits_of(worker) {
+            hits.record_unmatched(request, unix_ms());
+        }
+    }
+
+    /// Counts an answered query. Returns the id of its sample if it is sampled and a report will follow.
     pub(super) fn count_query(
         &self,
         query: &Query<'_>,
         matches: &[WorkerMatch],
-        will_report: bool,
+        context: QueryContext,
     ) -> Option<u32> {
         let hits = self.hits.get(query.tenant, query.model)?;
-        let weight = hits.sample(query)?;
+        let weight = hits.sample(query, context)?;
         if query.filter == Filter::default() && query.top_k.is_none() && query.min_blocks == 0 {
-            return hits.record(weight, query, matches, will_report, unix_ms());
+            return hits.record(weight, query, matches, context, unix_ms());
         }
         // The bins compare the chosen worker with all others, also with those that the router left out.
         let query = Query { filter: Filter::default(), top_k: None, min_blocks: 0, ..query.clone() };
         let (all, _) = self.run_query(&query, PreparedQuery::new, PreparedQuery::find).ok()?;
-        hits.record(weight, &query, &all.workers, will_report, unix_ms())
+        hits.record(weight, &query, &all.workers, context, unix_ms())
     }
 
     /// Records a router's report about a query that this node has sampled.
     pub(crate) fn report_route(&self, report: RouteReport) {
-        let Some(worker) = self.index.read().reader().worker(&report.worker) else { return };
-        if let Some(hits) = self.hits.get(&worker.tenant, &worker.model) {
+        if let Some((worker, hits)) = self.hits_of(&report.worker) {
             hits.report(report, &worker, unix_ms());
             self.run_checks(&hits);
         }
@@ -84,7 +127,7 @@ impl Node {
         }
         let mut registry = Registry::with_prefix("kvindex");
         for (name, help, family) in [
-            ("prompt_tokens", "Tokens of this node's queries, by what became of them", bins),
+            ("prompt_tokens", "Tokens of this node's requests, by what became of them", bins),
             ("prompt_checks", "Sampled requests, by whether their engine stored the queried prompt", checks),
             ("computed_tokens", "Tokens that engines computed; every node counts all engines", computed),
             ("recomputed_tokens", "Computed tokens that another engine had cached", recomputed),

@@ -73,6 +73,8 @@ pub struct Node {
     ingest: IngestBridge,
     hot: HotPrefixTracker,
     hits: HitTracker,
+    /// When this node was created, in milliseconds since the Unix epoch.
+    started_ms: u64,
     max_workers: usize,
     cap: MemoryCap,
     /// `None` for a single node.
@@ -104,6 +106,7 @@ impl Node {
             ingest: IngestBridge::default(),
             hot: HotPrefixTracker::default(),
             hits: HitTracker::default(),
+            started_ms: unix_ms(),
             max_workers: config.limits.workers,
             cap: MemoryCap::new(config),
             cluster: OnceLock::new(),
@@ -151,7 +154,8 @@ impl Node {
             }
             return in_place(|| self.recover(index, command, &panic));
         }
-        if let (Some((changes, _)), Command::Events(_)) = (&mut counted, command) {
+        if let (Some((changes, _)), Command::Events(events)) = (&mut counted, command) {
+            changes.events_ms = Some(events.at_ms);
             changes.read_capacity(&index.reader());
         }
         let outcome = progress.outcome();

@@ -19,6 +19,7 @@ use super::metrics::{StreamGauges, escape_label};
 use super::registry::RegisteredWorker;
 use super::served::EngineReport;
 use super::trust::{StreamHealth, Trust, TrustState};
+use crate::hits::QueryContext;
 use crate::ingest::HashCheck;
 use crate::workers::{StreamSource, WorkerDefinition};
 
@@ -37,8 +38,8 @@ pub struct FindOptions {
     /// Also return the best workers of each prefill-decode group. These are selected before `top_k` and `min_blocks`
     /// are applied, because a good decode worker may hold nothing.
     pub group_rollup: bool,
-    /// The caller will report the route if the query is sampled.
-    pub will_report: bool,
+    /// Set if the query counts for the hit statistics.
+    pub counted: Option<QueryContext>,
 }
 
 /// Result of [`Node::find`].
@@ -120,7 +121,7 @@ impl Node {
     /// Returns an error if the query contradicts itself.
     pub fn find(&self, query: &Query<'_>, options: FindOptions) -> Result<FindResult, QueryError> {
         let started = Instant::now();
-        let FindOptions { group_rollup, will_report } = options;
+        let FindOptions { group_rollup, counted } = options;
         let unfiltered;
         let effective = if group_rollup {
             unfiltered = Query { top_k: None, min_blocks: 0, ..query.clone() };
@@ -138,7 +139,7 @@ impl Node {
                 let is_miss = found.workers.first().is_none_or(|best| best.matched_tokens == 0);
                 (found, if is_miss { NoMatch::of(reader, query) } else { None })
             })?;
-        let sample = self.count_query(effective, &matches.workers, will_report);
+        let sample = counted.and_then(|context| self.count_query(effective, &matches.workers, context));
         let health = self.health_lookup();
         let trusted = |matched: WorkerMatch| {
             let trust = Trust::evaluate(&matched.stream, health(matched.stream_id()));
@@ -200,12 +201,6 @@ impl Node {
     ) -> Result<QueryCost, QueryError> {
         let index = self.index.read();
         Ok(prepare(&index.reader(), query)?.cost(&index.reader()))
-    }
-
-    /// Returns [`NoMatch::UnknownModel`] if the tenant has no worker of this model.
-    pub(crate) fn unknown_model(&self, tenant: &str, model: &str) -> Option<NoMatch> {
-        let reason = NoMatch::of(&self.index.read().reader(), &Query { tenant, ..Query::tokens(model, &[]) });
-        reason.filter(|reason| matches!(reason, NoMatch::UnknownModel { .. }))
     }
 
     /// Returns the prefixes that this node's queries contain most often, for each tenant that `is_visible` accepts.

@@ -345,6 +345,7 @@ impl Node {
     /// Drops the statistics of a removed worker's tenant and model if it was their last worker. Call it after the
     /// worker's blocks are removed from the index.
     pub(super) fn drop_unused_stats(&self, former: &RegisteredWorker) {
+        self.stop_counting_hits_of(&former.definition.spec);
         let (tenant, model) = (&former.definition.spec.tenant, &former.definition.spec.model);
         let (has_tenant, has_model) = {
             let sizes = &self.registry.read().block_sizes;

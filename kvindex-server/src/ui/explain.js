@@ -13,9 +13,12 @@ const MAX_SEPARATE_BLOCKS = 160;
 const WIDTH = 1000;
 const TIERS = ["device", "host", "disk", "external"];
 const UNUSABLE = "cached, but an earlier block is missing";
+// Formats that are the body of a request, each with its API; the node finds an empty one from the fields.
+const REQUEST_APIS = { request: "", messages: "messages" };
 const PLACEHOLDERS = {
   text: "The prompt of a completions request. One of the model's engines tokenizes it.",
-  chat: '{"messages": [{"role": "user", "content": "…"}]}',
+  request: '{"model": "…", "messages": [{"role": "user", "content": "…"}]}, or a request of another API',
+  messages: '{"model": "…", "max_tokens": 100, "messages": [{"role": "user", "content": "…"}]}',
   token_ids: "101 2023 2003, or [101, 2023, 2003]",
 };
 
@@ -25,9 +28,15 @@ export function initExplain() {
     event.preventDefault();
     run();
   });
-  const setPlaceholder = () => (byId("explain-prompt").placeholder = PLACEHOLDERS[byId("explain-format").value] ?? "One hash per block, decimal or 0x9f3a…");
-  byId("explain-format").addEventListener("change", setPlaceholder);
-  setPlaceholder();
+  byId("explain-format").addEventListener("change", showFormat);
+  showFormat();
+}
+
+function showFormat() {
+  const format = byId("explain-format").value;
+  byId("explain-prompt").placeholder = PLACEHOLDERS[format] ?? "One hash per block, decimal or 0x9f3a…";
+  // A request has these values itself.
+  for (const name of ["model", "lora", "cache-salt"]) byId(`explain-${name}`).disabled = format in REQUEST_APIS;
 }
 
 /** Fills the form with a hot prefix and runs the query. */
@@ -39,6 +48,7 @@ export function explainHotPrefix({ tenant, model, lora, hash }) {
     if (prefix === undefined) throw new Error("the node no longer keeps the hashes of this prefix");
     const values = { tenant, model, lora, "cache-salt": "", format: "sequence_hashes", "block-size": prefix.block_size, prompt: prefix.sequence_hashes };
     for (const [name, value] of Object.entries(values)) byId(`explain-${name}`).value = value;
+    showFormat();
   });
 }
 
@@ -49,9 +59,11 @@ async function run(fillForm) {
   byId("explain-status").classList.remove("bad");
   try {
     await fillForm?.();
-    const response = await callApi("v1/explain", await requestBody());
+    const { prompt, estimate } = await readPrompt();
+    const response = await callApi("v1/explain", `{"prompt":${prompt},"top_k":${MAX_WORKERS}}`);
     setText("explain-status", `${count(response.workers.length, "stream")}, answered in ${number(response.timing.hash_us + response.timing.walk_us)} µs`);
     draw(response);
+    if (estimate) byId("explain-result").prepend(el("p.notice.warn", {}, `This is an estimate: ${estimate}.`));
   } catch (error) {
     byId("explain-status").classList.add("bad");
     setText("explain-status", error instanceof ApiError && error.status === 401 ? "this node requires a token" : error.message);
@@ -61,25 +73,22 @@ async function run(fillForm) {
   }
 }
 
-/** Returns the field of the request that contains the prompt. */
-async function promptField() {
-  const [format, prompt, model, tenant] = ["format", "prompt", "model", "tenant"].map((name) => byId(`explain-${name}`).value);
-  if (format !== "text" && format !== "chat") return `"${format}":[${parseNumbers(prompt, format)}]`;
-  const { token_ids: ids } = await callApi("v1/tokenize", JSON.stringify({ model, tenant, [format]: prompt }));
-  return `"token_ids":[${ids}]`;
-}
-
-/** Returns the request as JSON text, because JavaScript's numbers are not precise enough for 64-bit hashes. */
-async function requestBody() {
-  const fields = [`"model":${JSON.stringify(byId("explain-model").value)}`, await promptField()];
-  const size = byId("explain-block-size").value.trim();
-  if (size !== "" && !/^\d{1,6}$/.test(size)) throw new Error(`block size: ${JSON.stringify(size)} is not a number`);
-  if (size !== "") fields.push(`"block_size":${Number(size)}`);
-  for (const [name, id] of [["lora_name", "explain-lora"], ["cache_salt", "explain-cache-salt"], ["tenant", "explain-tenant"]]) {
-    const text = byId(id).value;
-    if (text !== "") fields.push(`"${name}":${JSON.stringify(text)}`);
-  }
-  return `{"prompt":{${fields.join(",")}},"top_k":${MAX_WORKERS}}`;
+/** Returns the prompt as JSON text, and the reason if it stands only for a part of a request. */
+async function readPrompt() {
+  const names = ["format", "prompt", "model", "tenant", "lora", "cache-salt", "block-size"];
+  const [format, input, model, tenant, lora, salt, size] = names.map((name) => byId(`explain-${name}`).value);
+  if (!/^\s*\d{0,6}\s*$/.test(size)) throw new Error(`block size: ${JSON.stringify(size)} is not a number`);
+  const blockSize = { block_size: Number(size) };
+  const identity = { ...(lora && { lora_name: lora }), ...(salt && { cache_salt: salt }) };
+  const tokenize = async (request, overrides) => {
+    const { prompt, estimate } = await callApi("v1/tokenize", JSON.stringify({ tenant, ...request }));
+    return { prompt: JSON.stringify({ ...prompt, ...blockSize, ...overrides }), estimate };
+  };
+  if (format in REQUEST_APIS) return tokenize({ request: input, api: REQUEST_APIS[format] }, {});
+  if (format === "text") return tokenize({ model, text: input }, identity);
+  // Joined as text, because JavaScript's numbers are not precise enough for 64-bit hashes.
+  const others = JSON.stringify({ model, tenant, ...blockSize, ...identity });
+  return { prompt: `{"${format}":[${parseNumbers(input, format)}],${others.slice(1)}` };
 }
 
 /** Parses numbers separated by spaces, commas, brackets or line breaks; hashes may be hexadecimal. */

@@ -16,7 +16,7 @@ export const hitAlarms = (hits) =>
 export function drawHits(hits) {
   if (hits === undefined) return;
   const traffic = (model) => model.prompt_tokens + model.computed_tokens;
-  const active = hits.models.filter((model) => model.prompt_tokens > 0 || model.computed_tokens >= MIN_COMPUTED).sort((a, b) => traffic(b) - traffic(a));
+  const active = hits.models.filter((model) => model.prompt_tokens > 0 || model.engines || model.computed_tokens >= MIN_COMPUTED).sort((a, b) => traffic(b) - traffic(a));
   const latest = Math.max(Date.now() - (Date.now() % hits.period_ms), ...active.map(({ periods }) => periods.at(-1)?.start_ms ?? 0));
   const axis = { latest, step: hits.period_ms, slots: (hits.minutes * 60_000) / hits.period_ms + 1 };
   const shown = active.slice(0, MAX_MODELS).sort((a, b) => nameOf(a).localeCompare(nameOf(b)));
@@ -35,7 +35,17 @@ function section({ model, axis }) {
   return el("div.hit-model", {},
     el("p", {}, el("b", {}, `${nameOf(model)}: `), model.summary),
     model.prompt_tokens > 0 ? el("div.hit-chart", {}, chart(model, axis), legend) : "",
+    requestGroups(model),
     el("ul.notices", {}, model.findings.map(finding)));
+}
+
+/** Lists the requests by how much of them was queried, unless all were matched. */
+function requestGroups({ requests: groups, prompt_tokens: allTokens }) {
+  if (groups.every(({ kind }) => kind === "matched")) return "";
+  const allRequests = groups.reduce((sum, { requests }) => sum + requests, 0);
+  const entry = ({ kind, reason, requests, tokens }) =>
+    `${kind}${reason && ` (${reason})`}: ${percent(requests / allRequests)} of the requests, ${percent(tokens / Math.max(1, allTokens))} of the tokens`;
+  return el("ul.muted", {}, groups.map((group) => el("li", {}, entry(group))));
 }
 
 /** Creates one stacked bar for each period. */

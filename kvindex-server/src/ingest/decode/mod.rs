@@ -113,7 +113,7 @@ pub fn decode(payload: &[u8]) -> Result<DecodedBatch, DecodeError> {
 }
 
 /// Reads the engine's time in milliseconds. Engines send seconds as a float, Mooncake's store sends integer
-/// milliseconds. A wrong guess is harmless, because this time is only displayed.
+/// milliseconds. A wrong guess is harmless, because no match depends on this time.
 fn engine_time_ms(reader: &mut MsgpackReader<'_>) -> Result<u64, DecodeError> {
     const FIELD: &str = "ts";
     // Seconds since 1970 reach this in the year 5138, milliseconds did in 1973.

@@ -21,17 +21,20 @@ impl Stream {
     ) {
         self.has_commands = true;
         let error = match catch_panic(|| self.decode_changes(payload, round)) {
-            Ok(Ok(changes)) => {
+            Ok(Ok((changes, engine_ms))) => {
                 let batch = Batch { seq, changes };
                 let bytes = batch.entry_bytes();
                 if bytes <= MAX_BATCH_BYTES {
                     round.counters.applied.add(1);
-                    let batch = (batch, digest);
+                    // A replayed batch may be hours old.
+                    let is_old =
+                        self.replayed_seq.take() == Some(seq) && (1..round.unix_ms).contains(&engine_ms);
+                    let at_ms = if is_old { engine_ms } else { round.unix_ms };
                     return round.batcher.batch(
                         self.source.registered_stream(),
                         generation,
-                        batch,
-                        round.unix_ms,
+                        (batch, digest),
+                        at_ms,
                     );
                 }
                 round.counters.too_large.add(1);
@@ -50,14 +53,19 @@ impl Stream {
         self.record_gap(generation, (seq, seq), round);
     }
 
-    /// Decodes a payload and returns its index changes.
-    fn decode_changes(&mut self, payload: &[u8], round: &mut PollRound<'_>) -> Result<Changes, DecodeError> {
+    /// Decodes a payload and returns its index changes, with the time by the engine's clock.
+    fn decode_changes(
+        &mut self,
+        payload: &[u8],
+        round: &mut PollRound<'_>,
+    ) -> Result<(Changes, u64), DecodeError> {
         let decoded = decode(payload).inspect_err(|error| round.counters.count_decode_error(error))?;
         round.counters.count_decoded(&decoded);
         self.check_events(&decoded);
         self.check_block_size(&decoded.batch);
         self.check_hashes(&decoded.batch);
-        Ok(decoded.seal(&self.source.profile, round.hasher))
+        let engine_ms = decoded.batch.engine_time_ms;
+        Ok((decoded.seal(&self.source.profile, round.hasher), engine_ms))
     }
 
     /// Logs a warning if events were skipped.

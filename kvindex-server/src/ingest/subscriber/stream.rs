@@ -81,6 +81,8 @@ pub(in crate::ingest) struct Stream {
     pub(super) has_commands: bool,
     /// Sequencer actions that are not executed yet, because the poll round was full.
     pending_actions: VecDeque<Action<Payload>>,
+    /// Number of the batch that a replay has just delivered.
+    pub(super) replayed_seq: Option<BatchSeq>,
     /// Commands of one lane are submitted together, those of several lanes in parallel.
     pub(super) lane: usize,
     /// Idle timers became due since [`Stream::tick`] last checked them.
@@ -114,6 +116,7 @@ impl Stream {
             check,
             has_commands: false,
             pending_actions: VecDeque::new(),
+            replayed_seq: None,
             lane: 0,
             tick_due: false,
         }
@@ -411,6 +414,7 @@ impl Stream {
                 Ok(ReplayMessage::Batch { payload, .. }) if !self.is_followed(&payload, round) => {}
                 Ok(ReplayMessage::Batch { seq, payload }) => {
                     round.counters.replayed.add(1);
+                    self.replayed_seq = Some(BatchSeq(seq));
                     let arrival = self.arrival(seq, &payload, round);
                     if self.step(Input::Replayed(arrival), round.now_ms, round) {
                         return; // a new request replaces this replay

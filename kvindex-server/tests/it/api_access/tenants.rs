@@ -145,6 +145,14 @@ async fn tenants_see_and_change_only_their_own_hit_rate() {
             let [own] = &hits["models"].as_array().unwrap()[..] else { panic!("{hits}") };
             assert_eq!((&own["prompt_tokens"], &own["hit_rate"]), (&json!(48), &hit_rate));
         }
+        let report = json!({"unmatched": "multimodal", "worker_id": "a/w", "prompt_tokens": 2});
+        for (reporter, tokens) in [("b", 48), ("a", 50)] {
+            node.call(way, reporter, "report_route", report.clone()).await.unwrap();
+            assert_eq!(
+                node.call(way, "a", "hits", json!({})).await.unwrap()["models"][0]["prompt_tokens"],
+                tokens
+            );
+        }
         let refusal = node.call(way, "a", "hits", json!({"tenant": "b"})).await.unwrap_err();
         assert_eq!(refusal.code, "permission_denied");
     }

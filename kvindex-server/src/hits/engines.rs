@@ -1,0 +1,89 @@
+//! What the engines of one model did since this node knows them. Their counters and their replayed events reach
+//! further back, and that part must not count.
+
+use foldhash::HashMap;
+use kvindex_core::WorkerId;
+use kvindex_engines::{EngineAddress, PromptCounters};
+use serde::{Deserialize, Serialize};
+
+use super::counts::ratio;
+
+/// An increase counts for the minute in which it is read. After a longer pause, most of it belongs to other minutes.
+const MAX_READING_GAP_MS: u64 = 300_000;
+
+/// Prompt tokens according to the engines' own counters.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct EngineTokens {
+    pub(crate) all: f64,
+    pub(crate) cached: f64,
+}
+
+impl EngineTokens {
+    pub(super) fn merge(&mut self, other: Self) {
+        self.all += other.all;
+        self.cached += other.cached;
+    }
+
+    /// Returns the share of cached tokens; `None` if there are no tokens.
+    pub(crate) fn hit_rate(self) -> Option<f64> {
+        ratio(self.cached, self.all)
+    }
+}
+
+/// The last reading of the counters at one address.
+#[derive(Debug)]
+struct CounterReading {
+    /// The pods of a multi-pod engine share an address. Only this worker's readings count.
+    worker: WorkerId,
+    counters: PromptCounters,
+    at_ms: u64,
+}
+
+/// The registered workers of a model.
+#[derive(Debug, Default)]
+pub(super) struct KnownEngines {
+    /// The time from which each worker's events count.
+    since_ms: HashMap<WorkerId, u64>,
+    readings: HashMap<EngineAddress, CounterReading>,
+}
+
+impl KnownEngines {
+    /// Adds a worker whose events count from `since_ms` on. Has no effect if the worker is known.
+    pub(super) fn add(&mut self, worker: &WorkerId, since_ms: u64) {
+        self.since_ms.entry(worker.clone()).or_insert(since_ms);
+    }
+
+    pub(super) fn remove(&mut self, worker: &WorkerId) {
+        self.since_ms.remove(worker);
+        self.readings.retain(|_, reading| reading.worker != *worker);
+    }
+
+    /// Returns true if an event of this time is from before the worker was added.
+    pub(super) fn is_history(&self, worker: &WorkerId, at_ms: u64) -> bool {
+        self.since_ms.get(worker).is_some_and(|since_ms| at_ms < *since_ms)
+    }
+
+    /// Records a reading. Returns the increase since the last one; `None` if there is no recent one.
+    pub(super) fn read(
+        &mut self,
+        worker: &WorkerId,
+        address: &EngineAddress,
+        new: PromptCounters,
+        now_ms: u64,
+    ) -> Option<EngineTokens> {
+        let is_recent = |reading: &CounterReading| now_ms.abs_diff(reading.at_ms) <= MAX_READING_GAP_MS;
+        let reading = CounterReading { worker: worker.clone(), counters: new, at_ms: now_ms };
+        let Some(last) = self.readings.get_mut(address).filter(|last| is_recent(last)) else {
+            self.readings.retain(|_, reading| is_recent(reading));
+            self.readings.insert(address.clone(), reading);
+            return None;
+        };
+        if last.worker != *worker {
+            return None;
+        }
+        let old = std::mem::replace(last, reading).counters;
+        let has_restarted = new.tokens < old.tokens || new.cached < old.cached;
+        let old = if has_restarted { PromptCounters::default() } else { old };
+        Some(EngineTokens { all: (new.tokens - old.tokens) as f64, cached: (new.cached - old.cached) as f64 })
+    }
+}

@@ -1,0 +1,87 @@
+//! Groups requests by how much of their prompt a router has queried.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Maximum number of groups with a reason of their own. Routers choose the reasons; the picker has about a dozen.
+const MAX_GROUPS: usize = 24;
+/// The reason of all further groups.
+const OTHER: &str = "other";
+
+/// How much of a request's prompt was queried.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum QueryExtent {
+    /// The whole prompt.
+    Whole,
+    /// Its beginning, by the hashes of an earlier prompt.
+    KnownBeginning,
+    /// Its beginning, by tokens.
+    PartialPrompt,
+    /// Nothing, for this reason.
+    Unmatched(String),
+}
+
+impl QueryExtent {
+    /// Returns the kind and the reason, as the API names them.
+    pub(crate) fn names(&self) -> (&'static str, &str) {
+        match self {
+            Self::Whole => ("matched", ""),
+            Self::KnownBeginning => ("estimated", "known_beginning"),
+            Self::PartialPrompt => ("estimated", "partial_prompt"),
+            Self::Unmatched(reason) => ("unmatched", reason),
+        }
+    }
+}
+
+/// A router's report about a request that had no answered query.
+#[derive(Debug, Clone)]
+pub(crate) struct UnmatchedRequest {
+    pub(crate) reason: String,
+    pub(crate) prompt_tokens: u64,
+    pub(crate) cached_tokens: Option<u64>,
+}
+
+/// A number of requests, and their prompt tokens.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RequestSum {
+    pub(crate) requests: f64,
+    pub(crate) tokens: f64,
+}
+
+/// The requests of a period, in a bounded number of groups.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RequestGroups(BTreeMap<QueryExtent, RequestSum>);
+
+impl RequestGroups {
+    pub(super) fn add(&mut self, mut extent: QueryExtent, requests: f64, tokens: f64) {
+        let is_full = self.0.len() >= MAX_GROUPS && !self.0.contains_key(&extent);
+        if let (QueryExtent::Unmatched(reason), true) = (&mut extent, is_full) {
+            *reason = OTHER.into();
+        }
+        let sum = self.0.entry(extent).or_default();
+        sum.requests += requests;
+        sum.tokens += tokens;
+    }
+
+    pub(super) fn merge(&mut self, other: &Self) {
+        // Largest first, so that only small groups lose their reason.
+        let mut groups = Vec::from_iter(other.iter());
+        groups.sort_by(|a, b| b.1.tokens.total_cmp(&a.1.tokens));
+        for (extent, sum) in groups {
+            self.add(extent.clone(), sum.requests, sum.tokens);
+        }
+    }
+
+    /// Returns the groups: matched, estimated, and then unmatched ones.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&QueryExtent, RequestSum)> {
+        self.0.iter().map(|(extent, sum)| (extent, *sum))
+    }
+
+    /// Returns the groups of unmatched requests with their reasons.
+    pub(super) fn unmatched(&self) -> impl Iterator<Item = (&str, RequestSum)> {
+        self.iter().filter_map(|(extent, sum)| match extent {
+            QueryExtent::Unmatched(reason) => Some((reason.as_str(), sum)),
+            _ => None,
+        })
+    }
+}
