@@ -20,7 +20,7 @@ pub(crate) const MAX_QUERY_TOKENS: usize = 1 << 18;
 /// A request that is not understood counts as at most this many tokens. A large one is mostly sound or images.
 const MAX_OTHER_TOKENS: u64 = 32_768;
 
-/// How well the gateway knows where a request's prompt is cached. The texts are reasons (docs/picker.md).
+/// How well the gateway knows where a request's prompt is cached. The texts are reasons (docs/routing.md).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// The index has answered for the whole prompt.

@@ -17,7 +17,7 @@ pub(crate) struct Route {
     pub(crate) decode: Option<RouteTarget>,
     /// The longest match of any engine, in tokens.
     pub(crate) best_match: u64,
-    /// Why the prompt goes to its engine, as one word (docs/picker.md).
+    /// Why the prompt goes to its engine, as one word (docs/routing.md).
     pub(crate) reason: &'static str,
 }
 
