@@ -895,6 +895,24 @@ tests:
               description: 'Clients get errors for valid requests.'
               runbook_url: 'docs/runbook.md#kvindexpickerrefusesrequests'
               summary: 'Pickers refuse or end 2 requests per second: gateway_mode'
+  - name: an engine fails for a minute, and later for good
+    interval: 1m
+    input_series:
+      - series: 'kvindex_picker_failing_endpoints{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
+        values: '0 1 1 0x7 1x20'
+    alert_rule_test:
+      - {eval_time: 8m, alertname: KvindexEndpointsFailing, exp_alerts: []}
+      - eval_time: 20m
+        alertname: KvindexEndpointsFailing
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-picker'
+              namespace: 'ai-inference'
+              severity: 'warning'
+            exp_annotations:
+              description: 'These engines fail, hang or are unreachable. The others get their requests.'
+              runbook_url: 'docs/runbook.md#kvindexendpointsfailing'
+              summary: 'The pickers have ejected 1 ready endpoints'
   - name: a picker loses its endpoints
     interval: 1m
     input_series:

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::budget::Budget;
-use crate::fleet::Backend;
+use crate::fleet::{Backend, Condition};
 use crate::headers::HeaderList;
 use crate::pipeline::{ClientRequest, MatchedPrompt, Outcome, Pipeline, Route};
 use crate::refusal::Refusal;
@@ -250,9 +250,11 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
     registry.register("ejections", "Times that an endpoint began to fail", pipeline.fleet.ejections.clone());
     let sum = |of: fn(&Backend) -> u64| engines.iter().map(|engine| of(engine)).sum::<u64>();
     let is_available = |engine: &Backend| ["ready", "on_trial"].contains(&engine.condition_name()).into();
+    let is_failing = |engine: &Backend| Condition::FAILURES.contains(&engine.condition_name()).into();
     for (name, help, value) in [
         ("endpoints", "Ready endpoints", sum(|_| 1)),
         ("available_endpoints", "Ready endpoints that are not ejected, asleep or drained", sum(is_available)),
+        ("failing_endpoints", "Ready endpoints that fail or are unreachable", sum(is_failing)),
         (
             "indexed_endpoints",
             "Ready endpoints that are workers of the index",

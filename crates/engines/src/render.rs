@@ -58,7 +58,7 @@ impl Renderer {
         let route = (engine.clone(), request.api);
         let is_missing = self.missing_routes.get(&route).is_some_and(|at| at.elapsed() < MISSING_ROUTE_TIME);
         if !is_missing && request.api != Api::SglangGenerate {
-            match self.call(engine, call(format!("{}/render", request.api.path()))).await {
+            match self.call_render_route(engine, call(format!("{}/render", request.api.path()))).await {
                 Err(PromptError::NoRenderRoute) => self.missing_routes.insert(route, Instant::now()),
                 result => return result,
             }
@@ -67,6 +67,19 @@ impl Renderer {
             return Err(PromptError::NoRenderRoute);
         }
         unless_truncated(self.call(engine, call("/tokenize".into())).await?, request)
+    }
+
+    /// A server that lacks the route may close the connection before it has read a long body. An empty request tells.
+    async fn call_render_route(
+        &self,
+        engine: &EngineAddress,
+        call: EngineCall,
+    ) -> Result<Bytes, PromptError> {
+        let empty = EngineCall { body: "{}".into(), ..call.clone() };
+        let result = self.call(engine, call).await;
+        let is_missing = matches!(result, Err(PromptError::Failed(_)))
+            && self.call(engine, empty).await == Err(PromptError::NoRenderRoute);
+        if is_missing { Err(PromptError::NoRenderRoute) } else { result }
     }
 
     async fn call(&self, engine: &EngineAddress, call: EngineCall) -> Result<Bytes, PromptError> {
@@ -169,6 +182,18 @@ mod tests {
         );
         let truncated = r#"{"prompt": "a", "truncate_prompt_tokens": 1}"#;
         assert_eq!(render(&renderer, &engine, truncated).await, Err(PromptError::Truncated));
+    }
+
+    #[tokio::test]
+    async fn missing_route_is_found_although_the_server_reads_no_body() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let engine = EngineAddress::parse(&listener.local_addr().unwrap().to_string()).unwrap();
+        tokio::spawn(axum::serve(listener, axum::Router::new()).into_future());
+        let body = format!(r#"{{"input": "{}"}}"#, "a".repeat(4 << 20)).leak();
+        for _ in 0..5 {
+            let result = render(&Renderer::new(EngineClient::default()), &engine, body).await;
+            assert_eq!(result, Err(PromptError::NoRenderRoute));
+        }
     }
 
     #[tokio::test]

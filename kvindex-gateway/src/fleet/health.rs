@@ -63,7 +63,7 @@ pub(super) enum Scrape {
 /// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Probe {
-    /// Any status below 500. An engine that requires a credential can only refuse the probe.
+    /// Any status below 500. A refusal proves little, so the trial decides.
     Answered,
     Failed,
     TimedOut,

@@ -75,6 +75,7 @@ impl Fleet {
             body["model"] = name.as_str().into();
         }
         let call = EngineCall::post("/v1/completions", body.to_string());
+        let call = call.with_headers(engine.state.credentials.lock().clone());
         let probe =
             match timeout(PROBE_TIMEOUT, self.http.fetch(&engine.address, call, MAX_PROBE_BYTES)).await {
                 Ok(Ok((status, _))) if !is_failure(status) => Probe::Answered,

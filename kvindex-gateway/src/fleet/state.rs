@@ -1,5 +1,6 @@
 //! What this process knows about the engine at one address: its load and its health.
 
+use axum::http::HeaderMap;
 use kvindex_engines::EngineMetrics;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -24,6 +25,8 @@ pub(crate) struct LiveState {
     pub(super) scraping: tokio::sync::Mutex<()>,
     /// The name of the condition that was last logged.
     pub(super) logged_condition: Mutex<Option<&'static str>>,
+    /// The credential that the engine has accepted last. Without one it could only refuse a probe.
+    pub(crate) credentials: Mutex<HeaderMap>,
     /// The calls to the engine's tokenizer.
     pub(crate) renders: Mutex<RenderLoad>,
 }

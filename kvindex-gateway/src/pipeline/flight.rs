@@ -3,7 +3,7 @@
 //! The request counts as load, and its prompt as cached. Its response tells whether the engines work, and what the index
 //! is told. Nothing of a prompt is remembered unless an engine accepts it.
 
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use kvindex_client::{Client, Routed, v1};
 use kvindex_engines::Api;
 use std::sync::Arc;
@@ -49,6 +49,7 @@ struct Unconfirmed {
     affinity: Option<Affinity>,
     destination: Destination,
     uncached_tokens: u64,
+    credentials: HeaderMap,
 }
 
 /// Records of the client library, which are withdrawn on drop.
@@ -85,6 +86,7 @@ impl Pipeline {
                 affinity: matched.affinity.clone(),
                 destination: (prefill.engine.address.authority.clone(), prefill.rank),
                 uncached_tokens,
+                credentials: request.credentials.clone(),
             }),
             report: route_report(matched, prefill, row_of(prefill)).filter(|_| request.is_work),
             response: ResponseEnds::default(),
@@ -152,6 +154,10 @@ impl InFlight {
     pub(crate) fn confirm(&mut self) {
         let Some(mut unconfirmed) = self.unconfirmed.take() else { return };
         unconfirmed.routed.1.clear();
+        // Engines may serve other routes without a credential.
+        for stage in self.stages.iter().filter(|_| self.caller.is_some()) {
+            stage.engine.state.credentials.lock().clone_from(&unconfirmed.credentials);
+        }
         if let Some(affinity) = &unconfirmed.affinity {
             self.pipeline.last_routes.record(affinity, &unconfirmed.destination);
             self.pipeline.fleet.record_accepted(unconfirmed.uncached_tokens);

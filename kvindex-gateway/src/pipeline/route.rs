@@ -1,6 +1,7 @@
 //! Chooses the engines and their ranks for a prompt, by its matches and their load.
 
 use kvindex_client::v1::{self, TrustState};
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::matching::{MatchedPrompt, has_state};
@@ -132,7 +133,7 @@ impl MatchedPrompt {
         }
         let cost = |rank: &&RankMatch<'_>| {
             let load = rank.header.map_or(0, |header| rank.engine.state.rank_cost(header));
-            load + self.tokens.saturating_sub(rank.benefit())
+            (load + self.tokens.saturating_sub(rank.benefit()), Reverse(rank.benefit()))
         };
         let by_engine = ranks.chunk_by(|one, other| Arc::ptr_eq(one.engine, other.engine));
         by_engine.filter_map(|ranks| ranks.iter().min_by_key(cost).copied()).collect()

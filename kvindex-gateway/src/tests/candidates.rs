@@ -43,6 +43,22 @@ async fn failing_engine_costs_no_request_and_returns_after_a_probe() {
     join_all(FRONTS.map(run)).await;
 }
 
+/// Without a credential, the probe would be refused, and the failing engine would return.
+#[tokio::test(flavor = "multi_thread")]
+async fn probe_has_the_credential_that_the_engine_has_accepted() {
+    let run = async |front| {
+        let rig = rig_with_cached_prompt(front).await;
+        let script = &rig.engines[0].script;
+        assert_eq!(served_by(&rig).await, rig.engines[0].address);
+        script.fails.store(true, Ordering::Relaxed);
+        for caller in ["a", "b", "c"] {
+            rig.post(caller, &prompt(&"c".repeat(4800))).await;
+        }
+        until("a probe has the credential", || *script.last_credential.lock() == KEY).await;
+    };
+    join_all(FRONTS.map(run)).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_of_clients_eject_nothing_and_those_of_all_engines_leave_one() {
     for front in FRONTS {

@@ -161,6 +161,6 @@ async fn huge_prompt_is_matched_by_its_beginning() {
     let request = serde_json::json!({"model": "m", "prompt": vec![1; MAX_QUERY_TOKENS + 1000]});
     rig.post("Bearer key", &request).await;
     let reply = rig.post("Bearer key", &request).await;
-    let matched: usize = reply.header("x-kvindex-matched-tokens").parse().unwrap();
-    assert!((1..=MAX_QUERY_TOKENS).contains(&matched), "{matched}");
+    assert_eq!(reply.header("x-kvindex-outcome-reason"), "first_tokens");
+    assert!(reply.header("x-kvindex-matched-tokens").parse::<usize>().unwrap() >= MAX_QUERY_TOKENS);
 }

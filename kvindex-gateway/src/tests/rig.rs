@@ -203,6 +203,7 @@ pub(super) struct Script {
     pub(super) tokenizer: tokio::sync::Mutex<()>,
     /// Whether all prompts get status 500.
     pub(super) fails: AtomicBool,
+    pub(super) last_credential: parking_lot::Mutex<String>,
     pub(super) metrics: parking_lot::Mutex<&'static str>,
 }
 
@@ -254,11 +255,11 @@ async fn complete(
     headers: HeaderMap,
     Json(request): Json<Value>,
 ) -> Response {
+    let credential = headers.get("authorization").map_or("", |key| key.to_str().unwrap());
+    *script.last_credential.lock() = credential.into();
     let endless = stream::repeat(Ok::<_, Infallible>(Bytes::from(vec![b'.'; 16 << 10])));
     let response = match request["answer"].as_str() {
-        _ if headers.get("authorization").is_some_and(|key| key == WRONG_KEY) => {
-            StatusCode::UNAUTHORIZED.into_response()
-        }
+        _ if credential == WRONG_KEY => StatusCode::UNAUTHORIZED.into_response(),
         _ if script.fails.load(Ordering::Relaxed) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
         Some("invalid") => StatusCode::BAD_REQUEST.into_response(),
         Some("never") => pending().await,

@@ -456,6 +456,15 @@ groups:
           summary: "The picker {{ $labels.instance }} has no ready endpoint"
           description: "It answers all requests with 503."
           runbook_url: docs/runbook.md#kvindexpickerwithoutendpoints
+      - alert: KvindexEndpointsFailing
+        expr: 'max by (namespace, job) (kvindex_picker_failing_endpoints) > 0'
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The pickers have ejected {{ $value }} ready endpoints"
+          description: "These engines fail, hang or are unreachable. The others get their requests."
+          runbook_url: docs/runbook.md#kvindexendpointsfailing
       - alert: KvindexPickerDown
         expr: 'up{job=~".*kvindex.*-picker"} == 0'
         for: 5m
