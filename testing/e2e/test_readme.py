@@ -55,5 +55,7 @@ def test_connect_your_engines(folder):
     register, match, doctor = commands.splitlines()
     assert run(register) == f"{HOST}:8000: created\n"
     until("the node has replayed the events", lambda: " live" in run("kvindex workers"))
-    assert re.search(rf"{HOST}:8000 +0 +{HOST}:8000 +{prompt_tokens // 16 * 16} ", run(match))
     until("doctor names the flag that the README omits", lambda: "--enable-scale-out" in run(doctor))
+    block_size = json.loads(run("kvindex workers --output json"))["workers"][0]["served"]["block_size"]
+    cached = prompt_tokens // block_size * block_size
+    assert cached and re.search(rf"{HOST}:8000 +0 +{HOST}:8000 +{cached} ", run(match))

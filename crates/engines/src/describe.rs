@@ -1,4 +1,4 @@
-//! Asks an engine what it serves, with GET requests only.
+//! Asks an engine what it serves. No request has a body, or changes the engine.
 //!
 //! The address may belong to another service, or to an engine that lies. So every response and every value has a limit,
 //! and no error contains text of a response.
@@ -16,6 +16,7 @@ use crate::client::{EngineAddress, EngineCall, EngineClient, EngineError};
 use crate::event_sources::{self, EventSource, PublisherConfig};
 use crate::metrics::{CacheConfig, EngineMetrics};
 use crate::models::ServedModels;
+use crate::render::is_missing_route;
 
 /// Time limit for [`describe`] and for [`list_models`]. It fits into the deadline of a Register call.
 pub const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -164,7 +165,8 @@ pub async fn list_models(
 ///
 /// # Errors
 /// If the engine does not list a model, fails to answer a route that it has, or takes more than [`DESCRIBE_TIMEOUT`]. So
-/// a passing failure never looks like an engine with other settings. Only the facts from `/metrics` may then be missing.
+/// a passing failure never looks like an engine with other settings. Only the facts from `/metrics` and about rendering
+/// may then be missing.
 pub async fn describe(
     client: &EngineClient,
     engine: &EngineAddress,
@@ -234,12 +236,7 @@ impl Questions<'_> {
             description.kind = Some(EngineKind::Vllm);
         }
         if description.kind.is_some() {
-            // The route takes only POST.
-            description.renders_messages = match self.get("/v1/messages/render", MAX_JSON_BYTES).await?.0 {
-                StatusCode::METHOD_NOT_ALLOWED => Some(true),
-                StatusCode::NOT_FOUND => Some(false),
-                _ => None,
-            };
+            description.renders_messages = self.renders_messages().await;
         }
         match self.get(EngineMetrics::PATH, EngineMetrics::MAX_BYTES).await {
             Ok((StatusCode::OK, page)) => description.read_metrics(&String::from_utf8_lossy(&page)),
@@ -247,6 +244,16 @@ impl Questions<'_> {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Posts an empty request, which a working route rejects as invalid. A GET would not tell it from a disabled one.
+    async fn renders_messages(&self) -> Option<bool> {
+        let call = EngineCall::post("/v1/messages/render", "").with_headers(self.headers.clone());
+        match self.client.fetch(self.engine, call, MAX_JSON_BYTES).await.ok()? {
+            (status, body) if is_missing_route(status, &body) => Some(false),
+            (StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY, _) => Some(true),
+            _ => None,
+        }
     }
 
     async fn ask_sglang(&self, description: &mut EngineDescription) -> Result<(), DescribeError> {

@@ -50,7 +50,7 @@ async fn vllm_is_followed_only_on_its_own_host() {
             "10": {"endpoint": "tcp://169.254.169.254:80"},
             "11": {"endpoint": "ipc:///run/other.sock"},
         },
-        "/v1/messages/render": 405,
+        "/v1/messages/render": 400,
         "/metrics": "vllm:num_requests_waiting 0\n\
             vllm:cache_config_info{block_size=\"16\",engine=\"0\",hash_block_size=\"4\",num_gpu_blocks=\"20\"} 1\n\
             vllm:cache_config_info{block_size=\"16\",engine=\"1\",hash_block_size=\"4\",num_gpu_blocks=\"20\"} 1",

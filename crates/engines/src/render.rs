@@ -98,11 +98,13 @@ impl Renderer {
     }
 }
 
-/// An unknown model has status 404 too, but with an error in the format of the API.
-fn is_missing_route(status: StatusCode, body: &[u8]) -> bool {
-    let is_api_error = || String::from_utf8_lossy(body).contains(r#""error""#);
+/// An unknown model has status 404 too, but with an error in the format of the API. vLLM answers 403 on a route that
+/// needs a flag, and names the flag.
+pub(crate) fn is_missing_route(status: StatusCode, body: &[u8]) -> bool {
+    let contains = |text| String::from_utf8_lossy(body).contains(text);
     matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED)
-        || status == StatusCode::NOT_FOUND && !is_api_error()
+        || status == StatusCode::NOT_FOUND && !contains(r#""error""#)
+        || status == StatusCode::FORBIDDEN && contains("--enable-scale-out")
 }
 
 /// Refuses ids that the engine will cut. Which end it keeps depends on its tokenizer.
@@ -145,6 +147,9 @@ mod tests {
             called.lock().unwrap().push(uri.path().into());
             match uri.path() {
                 "/tokenize" => (StatusCode::OK, r#"{"tokens": [1, 2]}"#),
+                "/v1/completions/render" if !has_render_routes => {
+                    (StatusCode::FORBIDDEN, r#"{"error": {"message": "Restart with --enable-scale-out"}}"#)
+                }
                 _ if !has_render_routes => (StatusCode::NOT_FOUND, r#"{"detail": "Not Found"}"#),
                 _ if body.contains("other") => (StatusCode::NOT_FOUND, r#"{"error": {}}"#),
                 _ => (StatusCode::OK, r#"[{"token_ids": [3]}]"#),
