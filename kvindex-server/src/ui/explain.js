@@ -82,6 +82,8 @@ async function readPrompt() {
   const identity = { ...(lora && { lora_name: lora }), ...(salt && { cache_salt: salt }) };
   const tokenize = async (request, overrides) => {
     const { prompt, estimate } = await callApi("v1/tokenize", JSON.stringify({ tenant, ...request }));
+    // `callApi` has turned this empty list into a string.
+    delete prompt.sequence_hashes;
     return { prompt: JSON.stringify({ ...prompt, ...blockSize, ...overrides }), estimate };
   };
   if (format in REQUEST_APIS) return tokenize({ request: input, api: REQUEST_APIS[format] }, {});
