@@ -14,6 +14,7 @@ import pytest
 from rig import processes, requests, tools, web
 from rig.engines import BLOCK_SIZE, Sglang, VisionVllm, Vllm
 from rig.gateway import PATIENT, Fronts
+from rig.kubefake import Kubefake
 from rig.node import Node
 from rig.processes import until
 from rig.requests import chat, completion, image, message, text
@@ -94,6 +95,20 @@ def test_the_node_learns_the_worker_from_its_address(engine, node):
     names, adapters = (["smol", "smol-latest"], ["adapter"]) if engine.kind == "vllm" else (["smol"], [])
     assert worker["served"] == {"names": names, "adapters": adapters, "block_size": 16, "cache_tokens": 512 * 16}
     assert worker["problems"] == []
+
+
+@both_engines
+def test_discovery_learns_the_worker_of_a_pod_whose_flags_are_in_a_file(engine):
+    container = {"name": "engine", "image": engine.kind, "command": ["/start.sh"]}
+    container["ports"] = [{"containerPort": engine.port}]
+    pod = {"kind": "Pod", "metadata": {"name": "engine", "labels": {"app": "engine"}}}
+    api = Kubefake([pod | {"spec": {"containers": [container]}, "status": {"podIP": engine.host}}])
+    flags = "--discovery-source", "kubernetes", "--discovery-pod-selector", "app=engine"
+    node = Node(*flags, env={"KUBECONFIG": api.kubeconfig})
+    (worker,) = until("the pod is a worker", node.workers)
+    assert (worker["model"], worker["engine"], worker["engine_version"]) == ("smol", engine.kind, engine.version())
+    sockets = [(stream["endpoint"], stream["replay_endpoint"]) for stream in worker["streams"]]
+    assert sockets == [(f"tcp://127.0.0.1:{engine.event_port}", f"tcp://127.0.0.1:{engine.replay_port}")]
 
 
 # The index, by the engine's own token ids
