@@ -328,7 +328,7 @@ class Deployment:
         assert response.status == 200, answer
         outcome = response.headers["x-kvindex-outcome"]
         if outcome != "matched":
-            outcome += f": {response.headers['x-kvindex-reason']}"
+            outcome += f": {response.headers['x-kvindex-outcome-reason']}"
         return outcome, int(response.headers.get("x-kvindex-matched-tokens", 0)), answer
 
     def match_request(self, body, **options):

@@ -156,7 +156,7 @@ def take_turn(conversation, picker, envoy):
     pick_ms = 1000 * (picker.metric("pick_duration_seconds_sum") - seconds_before)
     forward_ms = int(headers[FORWARD_TIME]) / 1000
     return Turn(
-        conversation.tokens, is_hit, headers["x-kvindex-worker"], headers["x-kvindex-reason"], pick_ms, forward_ms
+        conversation.tokens, is_hit, headers["x-kvindex-worker"], headers["x-kvindex-outcome-reason"], pick_ms, forward_ms
     )
 
 
@@ -323,7 +323,9 @@ def mixed_prefixes(fleet, faulty, seconds):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_at_most_one_percent_fail_with_a_failing_engine(fleet, fronts, fault, record):
+def test_at_most_one_percent_fail_with_a_failing_engine(fleet, fault, record):
+    # With the default deadlines, because a request must not wait long for a stopped tokenizer.
+    fronts = Fronts(fleet.node, fleet.engines)
     (cause, grace_seconds), (faulty, *healthy) = FAULTS[fault], fleet.engines
     seconds = grace_seconds + COUNTED_SECONDS
     prefixes = {front: mixed_prefixes(fleet, faulty, seconds) for front in FRONTS}
