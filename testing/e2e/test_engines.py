@@ -377,8 +377,9 @@ def test_the_match_of_a_front_equals_cached_tokens(deployment, new_request, kind
 @each_kind(KINDS)
 def test_match_request_equals_cached_tokens(deployment, new_request, kind):
     path, body = deployment.cache(*new_request(kind))
-    (row,) = json.loads(deployment.match_request(body).stdout)["workers"]
-    assert_equals_cached_tokens(row["matched_tokens"], deployment.observer.send(path, body))
+    output = json.loads(deployment.match_request(body).stdout)
+    assert "estimate" not in output
+    assert_equals_cached_tokens(output["workers"][0]["matched_tokens"], deployment.observer.send(path, body))
 
 
 @needs_envoy
@@ -434,8 +435,9 @@ def test_the_text_before_an_image_matches(deployment, front):
     deployment.cache(*question(0))
     path, body = question(255)
     if front == "command":
-        (row,) = json.loads(deployment.match_request(body).stdout)["workers"]
-        matched, answer = row["matched_tokens"], deployment.observer.send(path, body)
+        output = json.loads(deployment.match_request(body).stdout)
+        assert "image" in output["estimate"]
+        matched, answer = output["workers"][0]["matched_tokens"], deployment.observer.send(path, body)
     else:
         outcome, matched, answer = deployment.ask(front, path, body)
         assert outcome == "estimated: before_media"

@@ -182,8 +182,8 @@ def test_bodies_that_cannot_be_matched_have_a_reason():
     assert {gateway.refusal(body) for body in [b"", b"{", b"[]"]} == {(400, "invalid_body")}
     assert gateway.explain({"messages": CHAT["messages"]}) == ("best_match", None), "no model"
     image = {"type": "image_url", "image_url": {"url": "http://a"}}
-    assert gateway.explain(chat([image])) == ("least_loaded", "multimodal")
-    assert gateway.explain(chat("x" * (5 << 20))) == ("least_loaded", "too_large")
+    assert gateway.explain(chat([image])) == ("conversation_hash", "multimodal")
+    assert gateway.explain(chat("x" * (9 << 20))) == ("conversation_hash", "too_large")
 
 
 def test_sheddable_requests_get_429_while_all_engines_are_busy():
@@ -211,7 +211,7 @@ def test_the_second_address_serves_if_the_first_is_dead():
     best.waiting = 1
     gateway.picker.wait("waiting_requests", 1)
     best.refuse_connections()
-    echo = gateway.json({"prompt": list(STORY.encode())})
+    echo = gateway.json({"prompt": list(STORY.encode())}, path="/v1/completions")
     assert echo["headers"][DESTINATION] == f"{best.address},{fallback.address}"
     assert gateway.picker.metric('served_total{by="fallback"}') == 1
 
@@ -329,17 +329,18 @@ def test_an_engine_that_serves_without_events_is_suspect(node):
     until("a pick is suspect", lambda: gateway.explain()[1] == "suspect")
 
 
-def test_only_the_first_request_waits_for_tokenizers_that_hang():
+def test_only_one_request_waits_for_each_tokenizer_that_hangs():
     gateway = Gateway(flags=["--tokenize-timeout", 2000, "--match-timeout", 30_000])
     prompts = (chat(f"{i}{STORY}") for i in count())
     gateway.engines[0].tokenizer_hangs = True
-    assert [gateway.explain(body)[1] for body in [CHAT, next(prompts)]] == [None, None], "the other engine answers"
+    reasons = [gateway.explain(next(prompts))[1] for _ in range(10)]
+    assert reasons.count(None) >= 9, "the other engine answers"
     gateway.engines[1].tokenizer_hangs = True
-    assert gateway.explain(next(prompts))[1] == "tokenizer_failed"
     began = time.monotonic()
-    assert {gateway.explain(next(prompts))[1] for _ in range(10)} == {"tokenizer_skipped"}
-    assert time.monotonic() < began + 10
-    assert gateway.explain() == ("best_match", None), "cached token ids"
+    reasons += [gateway.explain(next(prompts))[1] for _ in range(12)]
+    assert time.monotonic() < began + 14
+    assert [reason for reason in reasons if reason][:3] == ["tokenizer_late", "tokenizer_late", "tokenizer_skipped"]
+    assert set(reasons[-10:]) == {"tokenizer_skipped"}
     for engine in gateway.engines:
         engine.release.set()
     until("the tokenizers are used again", lambda: gateway.explain(next(prompts))[1] is None)

@@ -33,24 +33,13 @@ seeds = count()
 
 
 class Fleet:
-    """Four engines with room for 640,000 tokens each, and a node that follows them."""
+    """A new node that follows the engines, whose caches are empty."""
 
-    def __init__(self):
-        sizes = ["--max-model-len", 262_144, "--num-gpu-blocks-override", 40_000, "--max-num-batched-tokens", 512]
-        env = {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": 1, "VLLM_ENABLE_RESPONSES_API_STORE": 1}
-        self.engines = [Vllm(*sizes, env=env) for _ in range(4)]
-        self.node = Node()
-        for engine in self.engines:
-            engine.wait_until_ready().register(self.node)
-
-    def reset(self):
-        """Ends the faults that a test has left, and empties the caches."""
-        for engine in self.engines:
-            if engine.process.poll() is not None:
-                engine.start()
-            os.killpg(engine.process.pid, signal.SIGCONT)
-            engine.wait_until_ready().fail_paths({})
-            engine.set_token_seconds(0)
+    def __init__(self, engines):
+        self.engines, self.node = engines, Node()
+        for engine in engines:
+            engine.register(self.node)
+            # From this event on, the node has missed nothing.
             engine.clear_cache()
         self.catch_up()
 
@@ -67,14 +56,29 @@ class Fleet:
 
 
 @pytest.fixture(scope="module")
-def shared_fleet():
-    return Fleet()
+def engines():
+    """Four engines with room for 640,000 tokens each. They replay only a little of the earlier tests."""
+    sizes = ["--max-model-len", 262_144, "--num-gpu-blocks-override", 40_000, "--max-num-batched-tokens", 512]
+    env = {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": 1, "VLLM_ENABLE_RESPONSES_API_STORE": 1}
+    return [Vllm(*sizes, events={"buffer_steps": 100}, env=env) for _ in range(4)]
+
+
+def repair(engine):
+    """Ends all faults of an engine."""
+    if engine.process.poll() is not None:
+        engine.start()
+    os.killpg(engine.process.pid, signal.SIGCONT)
+    engine.wait_until_ready().fail_paths({})
+    engine.set_token_seconds(0)
+    web.call(engine.address, "/wake_up", method="POST")
+    until("the engine is idle", lambda: engine.running_requests() == 0)
 
 
 @pytest.fixture
-def fleet(shared_fleet):
-    shared_fleet.reset()
-    return shared_fleet
+def fleet(engines):
+    for engine in engines:
+        repair(engine)
+    return Fleet(engines)
 
 
 @pytest.fixture
@@ -156,7 +160,12 @@ def take_turn(conversation, picker, envoy):
     pick_ms = 1000 * (picker.metric("pick_duration_seconds_sum") - seconds_before)
     forward_ms = int(headers[FORWARD_TIME]) / 1000
     return Turn(
-        conversation.tokens, is_hit, headers["x-kvindex-worker"], headers["x-kvindex-outcome-reason"], pick_ms, forward_ms
+        conversation.tokens,
+        is_hit,
+        headers["x-kvindex-worker"],
+        headers["x-kvindex-outcome-reason"],
+        pick_ms,
+        forward_ms,
     )
 
 
@@ -232,11 +241,9 @@ def test_a_sleeping_engine_gets_no_requests(fleet, fronts):
     prefixes = {front: fleet.cache_prefix(engine) for front in FRONTS}
     # At this level, the engine keeps its cache, and holds requests until it wakes up.
     web.call(engine.address, "/sleep?level=0", method="POST")
-    try:
-        fronts.wait("available_endpoints", 3)
-        assert not any(hits(fronts, front, prefixes[front]) for front in FRONTS)
-    finally:
-        web.call(engine.address, "/wake_up", method="POST")
+    fronts.wait("available_endpoints", 3)
+    assert not any(hits(fronts, front, prefixes[front]) for front in FRONTS)
+    web.call(engine.address, "/wake_up", method="POST")
     wait_until_used(fleet, fronts, engine)
 
 
@@ -247,15 +254,13 @@ def test_a_drained_engine_finishes_its_answers_and_keeps_its_blocks(fleet, front
     assert all(response.readline() for response in running)
     engine.set_token_seconds(0.1)
     fleet.node.command("drain", engine.worker_id)
-    try:
-        fronts.wait("available_endpoints", 3)
-        assert not any(hits(fronts, front, during[front]) for front in FRONTS)
-        assert engine.running_requests() == 2
-        engine.set_token_seconds(0)
-        assert all('"completion_tokens":3000' in read(response) for response in running)
-        assert observer.predict(*question(after["picker"])) > 200
-    finally:
-        fleet.node.command("drain", engine.worker_id, "--undo")
+    fronts.wait("available_endpoints", 3)
+    assert not any(hits(fronts, front, during[front]) for front in FRONTS)
+    assert engine.running_requests() == 2
+    engine.set_token_seconds(0)
+    assert all('"completion_tokens":3000' in read(response) for response in running)
+    assert observer.predict(*question(after["picker"])) > 200
+    fleet.node.command("undrain", engine.worker_id)
     fronts.wait("available_endpoints", 4)
     assert all(hits(fronts, front, after[front]) for front in FRONTS)
 
@@ -329,7 +334,6 @@ def test_at_most_one_percent_fail_with_a_failing_engine(fleet, fault, record):
     (cause, grace_seconds), (faulty, *healthy) = FAULTS[fault], fleet.engines
     seconds = grace_seconds + COUNTED_SECONDS
     prefixes = {front: mixed_prefixes(fleet, faulty, seconds) for front in FRONTS}
-    wait_until_used(fleet, fronts, faulty)
     cause(faulty)
     with hits_compared(fleet.node, healthy, record):
         results = send_load(fronts, prefixes, seconds)
@@ -343,5 +347,5 @@ def test_at_most_one_percent_fail_with_a_failing_engine(fleet, fault, record):
         assert len(counted) <= total / 100, front
     assert all(fronts.metric("ejections_total").values())
     if fault != "killed":
-        fleet.reset()
+        repair(faulty)
         wait_until_used(fleet, fronts, faulty)

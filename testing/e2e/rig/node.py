@@ -40,9 +40,10 @@ class Node:
     def workers(self):
         return self.call("/v1/workers")["workers"]
 
-    def match(self, model, tokens, **prompt):
+    def match(self, model, tokens, skip_hits=False, **prompt):
         """Returns a row for each rank of each worker, the longest match first."""
-        return self.call("/v1/match", {"prompt": {"model": model, "token_ids": tokens, **prompt}})["workers"]
+        query = {"prompt": {"model": model, "token_ids": tokens, **prompt}, "skip_hits": skip_hits}
+        return self.call("/v1/match", query)["workers"]
 
     def add_worker(self, worker_id, model, cached, block_size=16, medium="GPU", **fields):
         """Registers a worker that has cached these tokens."""

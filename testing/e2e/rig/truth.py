@@ -37,7 +37,7 @@ class Observer:
 
     def match(self, tokens, rank=0, **prompt):
         """Returns the node's row for a rank. It has none before the rank's first event."""
-        rows = self.node.match(MODEL, tokens, **prompt)
+        rows = self.node.match(MODEL, tokens, skip_hits=True, **prompt)
         own = (row for row in rows if (row["worker_id"], row["dp_rank"]) == (self.engine.worker_id, rank))
         return next(own, {"matched_tokens": 0})
 
@@ -96,31 +96,28 @@ def prompt_tokens(response):
 
 @contextlib.contextmanager
 def hits_compared(node, engines, record):
-    """Checks that the node's hit rate of the requests inside the block is within 3 points of the engines' counters."""
+    """Checks that `hits` is within 3 points of the engines' counters, for a new node and the block's requests."""
 
-    def counts():
-        bins = [it for model in node.call("/v1/hits?minutes=60")["models"] for it in model["bins"]]
-        hit = sum(it["tokens"] for it in bins if it["name"] in ("reused", "at_chosen"))
-        counters = [engine.counted_tokens() for engine in engines]
-        return [hit, sum(it["tokens"] for it in bins), *map(sum, zip(*counters, strict=True))]
+    def counters():
+        return map(sum, zip(*(engine.counted_tokens() for engine in engines), strict=True))
 
-    before = counts()
+    cached_before, total_before = counters()
     yield
-    seen = None
+    cached, total = counters()
+    cached, total = cached - cached_before, total - total_before
+    model = {}
 
     def agree():
-        nonlocal seen
-        hit, total, engine_hit, engine_total = (now - then for now, then in zip(counts(), before, strict=True))
-        rates = 100 * hit / max(total, 1), 100 * engine_hit / engine_total
-        seen = "hit rate {:.1f} %, by the engines {:.1f} %".format(*rates) + f"; {total} of {engine_total:.0f} tokens"
+        nonlocal model
+        (model,) = node.call("/v1/hits")["models"]
         # Reports follow their responses.
-        return total >= 0.9 * engine_total and abs(rates[0] - rates[1]) <= 3
+        return model["prompt_tokens"] >= 0.9 * total and abs(model.get("hit_rate", -1) - cached / total) <= 0.03
 
     try:
         until("the hit rates agree", agree)
     except TimeoutError:
-        raise AssertionError(seen) from None
-    record(seen)
+        raise AssertionError(f"the engines had cached {cached} of {total} tokens; hits: {model}") from None
+    record(f"hits {model['hit_rate']:.1%}, the engines' counters {cached / total:.1%} of {total:.0f} tokens")
 
 
 class LossyRelay:
