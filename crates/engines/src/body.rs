@@ -12,9 +12,14 @@ pub const TRANSFER: &str = "kv_transfer_params";
 /// vLLM's field for further options, and the option that makes the engine announce cache hits.
 const EXTRA_ARGS: &str = "vllm_xargs";
 const REPORT_MODE: &str = "kv_cache_report_mode";
+/// The same options in vLLM's generate call: a field of the sampling parameters.
+const SAMPLING: &str = "sampling_params";
+const SAMPLING_EXTRA_ARGS: &str = "extra_args";
+/// SGLang's field for the data-parallel rank.
+const ROUTED_RANK: &str = "routed_dp_rank";
 
 /// Fields that clients must not set: they select an engine's peer or rank, or make the index count blocks twice.
-const RESERVED_FIELDS: [&str; 8] = [
+const RESERVED_FIELDS: [&str; 10] = [
     TRANSFER,
     REPORT_MODE,
     "ec_transfer_params",
@@ -23,6 +28,8 @@ const RESERVED_FIELDS: [&str; 8] = [
     "bootstrap_room",
     "bootstrap_pair_key",
     "data_parallel_rank",
+    ROUTED_RANK,
+    "disagg_prefill_dp_rank",
 ];
 
 /// Maximum length of a model's name, in JSON. Logs and error texts repeat it.
@@ -49,11 +56,24 @@ impl RequestBody {
     pub fn parse(text: &Bytes) -> Result<Self, String> {
         let mut body = Self::without_reserved(text)
             .map_err(|error| format!("the body is not a valid JSON object: {error}"))?;
-        let extra = body.object(EXTRA_ARGS).map_err(|error| format!("{EXTRA_ARGS}: {error}"))?;
-        if extra.is_changed {
-            body.set(EXTRA_ARGS, extra.to_bytes());
+        body.remove_reserved_within(EXTRA_ARGS)?;
+        // SGLang's may be a list, and have no such options.
+        if body.raw(SAMPLING).is_some_and(|json| json.starts_with(b"{")) {
+            let mut sampling = body.object(SAMPLING)?;
+            sampling.remove_reserved_within(SAMPLING_EXTRA_ARGS)?;
+            body.set_if_changed(SAMPLING, &sampling);
         }
         Ok(body)
+    }
+
+    fn remove_reserved_within(&mut self, name: &str) -> Result<(), String> {
+        self.object(name).map(|object| self.set_if_changed(name, &object))
+    }
+
+    fn set_if_changed(&mut self, name: &str, object: &Self) {
+        if object.is_changed {
+            self.set(name, object.to_bytes());
+        }
     }
 
     fn without_reserved(text: &Bytes) -> serde_json::Result<Self> {
@@ -68,8 +88,10 @@ impl RequestBody {
         Ok(body)
     }
 
-    fn object(&self, name: &str) -> serde_json::Result<Self> {
-        self.raw(name).map_or_else(|| Ok(Self::default()), Self::without_reserved)
+    /// Returns the object in a field, without its reserved fields.
+    fn object(&self, name: &str) -> Result<Self, String> {
+        let object = self.raw(name).map_or_else(|| Ok(Self::default()), Self::without_reserved);
+        object.map_err(|error| format!("{name}: {error}"))
     }
 
     /// Returns the JSON text of a field; `None` if it is missing or null.
@@ -111,6 +133,11 @@ impl RequestBody {
     /// Makes vLLM 0.26 and later announce the blocks that this request finds in its cache.
     pub fn request_report(&mut self) {
         self.set_within(EXTRA_ARGS, REPORT_MODE, r#""full""#.into());
+    }
+
+    /// Selects a data-parallel rank for SGLang's generate call, which does not read the rank header.
+    pub fn set_rank(&mut self, rank: u32) {
+        self.set(ROUTED_RANK, rank.to_string());
     }
 
     /// Sets a field of the object in the field `outer`.
@@ -191,6 +218,9 @@ mod tests {
             r#"{"b\"": [1, 2], "bootstrap_h\u006fst": 1, "vllm_xargs": {"a": 1, "kv_transfer_params": 2}}"#,
         );
         assert_eq!(body.changed_text().unwrap(), r#"{"b\"":[1, 2],"vllm_xargs":{"a":1}}"#);
+        let generate =
+            parse(r#"{"routed_dp_rank": 1, "sampling_params": {"extra_args": {"kv_transfer_params": 2}}}"#);
+        assert_eq!(generate.changed_text().unwrap(), r#"{"sampling_params":{"extra_args":{}}}"#);
         body.request_report();
         assert_eq!(body.raw(EXTRA_ARGS).unwrap(), r#"{"a":1,"kv_cache_report_mode":"full"}"#);
     }

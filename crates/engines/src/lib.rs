@@ -33,6 +33,7 @@ mod models;
 mod outline;
 mod prompt;
 mod render;
+mod response;
 
 pub use api::Api;
 pub use body::{MAX_MODEL_BYTES, RequestBody, TRANSFER};
@@ -45,3 +46,4 @@ pub use models::{EngineModel, ModelSelection, ServedModels, UnknownModel, select
 pub use outline::{Outline, PrefixKey};
 pub use prompt::{HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest};
 pub use render::Renderer;
+pub use response::{EngineFault, PromptUsage, ResponsePiece, ResponseReader};

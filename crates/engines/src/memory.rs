@@ -40,8 +40,8 @@ pub struct KnownBeginning {
     pub block_size: u32,
     /// Estimate of the whole prompt's tokens.
     pub total_tokens: u64,
-    /// Whether the beginning tells where the prompt is cached. A system prompt alone does not, if a conversation or a
-    /// longer document follows it.
+    /// Whether the beginning tells where the prompt is cached: it is an earlier turn, or half of the prompt. A system
+    /// prompt alone does not, if a conversation follows it.
     pub is_conclusive: bool,
     /// Whether rendering the request would add nothing.
     pub is_complete: bool,
@@ -56,6 +56,15 @@ struct RenderedPrompt {
     hashes: Box<[u64]>,
     tokens: usize,
     text_bytes: usize,
+}
+
+/// A leading part of rendered requests.
+#[derive(Debug, Clone, Copy)]
+struct Beginning {
+    /// The key of the last prompt that had it.
+    prompt: u64,
+    /// Whether a request ended there. Other parts may be an opening that many conversations share.
+    was_request: bool,
 }
 
 #[derive(Clone)]
@@ -73,8 +82,7 @@ impl Weighter<ScopedKey, Arc<RenderedPrompt>> for ByBytes {
 #[derive(Debug)]
 pub struct PromptMemory {
     prompts: Cache<ScopedKey, Arc<RenderedPrompt>, ByBytes>,
-    /// For a leading part: the key of the last prompt that had it.
-    beginnings: Cache<ScopedKey, u64>,
+    beginnings: Cache<ScopedKey, Beginning>,
 }
 
 impl Default for PromptMemory {
@@ -116,7 +124,9 @@ impl PromptMemory {
                 next_bytes = key.bytes + MIN_DISTANCE.max(key.bytes / KEY_SPACING);
             }
             if is_spaced || is_earlier_turn || [outline.first_turn, end].contains(key) {
-                self.beginnings.insert((scope, key.hash), end.hash);
+                let known = self.beginnings.get(&(scope, key.hash));
+                let was_request = *key == end || known.is_some_and(|known| known.was_request);
+                self.beginnings.insert((scope, key.hash), Beginning { prompt: end.hash, was_request });
             }
         }
     }
@@ -124,9 +134,12 @@ impl PromptMemory {
     /// Returns the longest known beginning of a request. O(keys + blocks).
     #[must_use]
     pub fn recall(&self, scope: u64, outline: &Outline, hashing: BlockHashing) -> Option<KnownBeginning> {
-        let (known_bytes, prompt) = outline.keys.iter().rev().find_map(|key| {
-            let prompt = self.prompts.get(&(scope, self.beginnings.get(&(scope, key.hash))?))?;
-            (prompt.hashing == hashing).then_some((key.bytes, prompt))
+        let rendered_bytes = outline.rendered_end().bytes;
+        let mut keys = outline.keys.iter().rev().skip_while(|key| key.bytes > rendered_bytes);
+        let (known_bytes, beginning, prompt) = keys.find_map(|key| {
+            let beginning = self.beginnings.get(&(scope, key.hash))?;
+            let prompt = self.prompts.get(&(scope, beginning.prompt))?;
+            (prompt.hashing == hashing).then_some((key.bytes, beginning, prompt))
         })?;
         let blocks = prompt.hashes.len() * known_bytes.min(prompt.text_bytes) / prompt.text_bytes;
         let known_tokens = (prompt.tokens * known_bytes / prompt.text_bytes) as u64;
@@ -136,13 +149,13 @@ impl PromptMemory {
         } else {
             (prompt.tokens * outline.end.bytes.saturating_sub(known_bytes) / prompt.text_bytes) as u64
         };
-        let rendered_bytes = outline.rendered_end().bytes;
-        let needed_bytes = if outline.has_history { outline.first_turn.bytes } else { rendered_bytes / 2 };
+        let is_own = !outline.has_history || known_bytes >= outline.first_turn.bytes.min(rendered_bytes);
+        let is_earlier_turn = outline.has_history && beginning.was_request;
         (blocks > 0).then(|| KnownBeginning {
             hashes: prompt.hashes[..blocks].to_vec(),
             block_size: hashing.block_size,
             total_tokens: known_tokens + rest,
-            is_conclusive: known_bytes >= needed_bytes.min(rendered_bytes),
+            is_conclusive: is_own && (is_earlier_turn || known_bytes >= rendered_bytes / 2),
             is_complete: known_bytes >= rendered_bytes && known_bytes == prompt.text_bytes,
         })
     }
@@ -198,6 +211,16 @@ mod tests {
         let (request, _) = chat(&texts);
         assert_eq!(memory.recall(2, &request.outline, hashing()), None, "another scope");
         assert_eq!(memory.recall(1, &request.outline, BlockHashing { block_size: 32, ..hashing() }), None);
+    }
+
+    #[test]
+    fn earlier_turn_is_conclusive_and_a_shared_opening_is_not() {
+        let (memory, opening, long) = (PromptMemory::default(), "o".repeat(4000), "l".repeat(40_000));
+        remember(&memory, &[&opening, "Example?", "Example.", &"1".repeat(2000)]);
+        for (own, expected) in [("1", true), ("2", false)] {
+            let turn = [&opening, "Example?", "Example.", &own.repeat(2000), "So.", &long];
+            assert_eq!(recall(&memory, &turn).map(|(_, is_conclusive)| is_conclusive), Some(expected));
+        }
     }
 
     #[test]

@@ -37,13 +37,14 @@ const SYSTEM_PROMPTS: [&str; 2] = ["system", "instructions"];
 const CONTENT_FIELDS: [&str; 3] = ["content", "output", "text"];
 /// A part is media if its type or the name of a field contains one of these. An engine may download such a part.
 const MEDIA_WORDS: [&str; 6] = ["image", "audio", "video", "file", "document", "embeds"];
-/// Claude Code starts its system prompt with a part that changes in every request. Engines remove it.
+/// Claude Code starts its system prompt with a part that changes in every request. vLLM removes it.
 const BILLING_PART: &str = "\"x-anthropic-billing-header";
 
 /// Long texts are hashed in pieces of this size.
 const PIECE_BYTES: usize = 4096;
-/// Least distance between two keys. Bounds the keys of a request with many tiny messages.
+/// Least distance between two keys: in bytes, and as a fraction of their position. So no request has 60,000 keys.
 const MIN_KEY_DISTANCE: usize = 64;
+const MAX_KEY_DENSITY: usize = 4096;
 /// An image counts as this much text: about 500 tokens.
 const MEDIA_BYTES: usize = 2048;
 /// Parts that are nested deeper count as media. A tool's result with text parts has depth 2.
@@ -155,7 +156,10 @@ impl OutlineBuilder {
 
     fn push_key(&mut self) {
         let Outline { keys, end, .. } = &mut self.outline;
-        if keys.last().is_none_or(|last| end.bytes >= last.bytes + MIN_KEY_DISTANCE) {
+        if keys
+            .last()
+            .is_none_or(|last| end.bytes >= last.bytes + MIN_KEY_DISTANCE.max(last.bytes / MAX_KEY_DENSITY))
+        {
             keys.push(*end);
         }
     }
@@ -315,5 +319,7 @@ mod tests {
     fn tiny_messages_have_few_keys() {
         let many = outline(&json!({"messages": vec![1; 100_000]}));
         assert!(many.keys.len() < 2000, "{}", many.keys.len());
+        let media = outline(&json!({"messages": vec![[0; 0]; 100_000]}));
+        assert!(media.keys.len() < 20_000, "{}", media.keys.len());
     }
 }

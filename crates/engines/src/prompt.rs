@@ -131,7 +131,7 @@ impl PromptRequest {
             max_tokens: short_field(body, "truncate_prompt_tokens").filter(|_| kind == EngineKind::Vllm),
             cache_salt: short_field(body, "cache_salt"),
             partial: partial.or(is_batch.then_some(PartialPrompt::FirstOfBatch)),
-            other_tokens: rest as u64 / 4,
+            other_tokens: if is_batch { rest as u64 / 4 } else { 0 },
             outline,
         })
     }

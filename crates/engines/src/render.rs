@@ -55,15 +55,18 @@ impl Renderer {
             IdSource::Render(body) => body,
         };
         let call = |path: String| EngineCall::post(path, body.clone()).with_headers(headers.clone());
+        let has_tokenize = !matches!(request.api, Api::Responses | Api::Messages);
         let route = (engine.clone(), request.api);
         let is_missing = self.missing_routes.get(&route).is_some_and(|at| at.elapsed() < MISSING_ROUTE_TIME);
         if !is_missing && request.api != Api::SglangGenerate {
             match self.call_render_route(engine, call(format!("{}/render", request.api.path()))).await {
                 Err(PromptError::NoRenderRoute) => self.missing_routes.insert(route, Instant::now()),
+                // A proxy may allow only the routes that it knows.
+                Err(PromptError::Rejected(403 | 404)) if has_tokenize => {}
                 result => return result,
             }
         }
-        if matches!(request.api, Api::Responses | Api::Messages) {
+        if !has_tokenize {
             return Err(PromptError::NoRenderRoute);
         }
         unless_truncated(self.call(engine, call("/tokenize".into())).await?, request)
@@ -205,7 +208,7 @@ mod tests {
     async fn unknown_model_does_not_hide_the_render_route() {
         let ((engine, _), renderer) = (start_engine(true).await, Renderer::new(EngineClient::default()));
         let other = r#"{"model": "other", "prompt": "a"}"#;
-        assert_eq!(render(&renderer, &engine, other).await, Err(PromptError::Rejected(404)));
+        assert_eq!(render(&renderer, &engine, other).await, Ok(pack(&[1, 2])), "/tokenize decides");
         assert_eq!(render(&renderer, &engine, r#"{"prompt": "a"}"#).await, Ok(pack(&[3])));
     }
 }

@@ -173,12 +173,15 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Backend]) -> Vec<Backend> 
             find(&pod.uid).or_else(|| addresses.iter().find_map(find)).map_or(&[][..], Vec::as_slice);
         for (i, authority) in addresses.iter().enumerate() {
             let mut engine = match (of_pod, find(authority).and_then(|engines| engines.first())) {
+                // The pool has a port for each rank.
                 ([only], _) if only.ranks.len() == addresses.len() => {
                     Backend { ranks: vec![only.ranks[i].clone()], ..(*only).clone() }
                 }
                 (_, Some(engine)) => (*engine).clone(),
+                // A sidecar, with one port or with one for each of the engine's.
                 ([only], None) if addresses.len() == 1 => (*only).clone(),
                 (all, None) if all.len() == addresses.len() && find(&pod.uid).is_some() => all[i].clone(),
+                // The index does not know the pod.
                 _ => Backend::new(&v1::Worker::default(), String::new()),
             };
             engine.address.authority.clone_from(authority);

@@ -1,21 +1,33 @@
 //! Decides whether an engine gets requests: a state machine without socket and clock.
 //!
-//! An engine is *ejected* after several errors in a row, or when it *stalls*: a request waits for its first token, and the
-//! engine shows no work. It returns when it answers a probe, and is then *on trial*: it gets one request at a time until
-//! one succeeds. Independently of that, it is out while its metrics are stale, or show that it sleeps.
+//! | from | event | to |
+//! | --- | --- | --- |
+//! | ready | three errors in a row | ejected |
+//! | ready, on trial | a refusal, or requests that wait without any output | *suspected*: it serves, and is probed |
+//! | suspected | the probe is served, or the engine is only busy | as before |
+//! | suspected | anything else | ejected |
+//! | ejected | a probe is answered | *on trial*: it gets one request at a time |
+//! | on trial | a request succeeds | ready |
+//! | on trial | an error | ejected, with a pause before the next probe |
+//!
+//! Independently of that, an engine is out while it is unreachable, its metrics are stale, or they show that it sleeps.
 
-use kvindex_engines::EngineMetrics;
+use kvindex_engines::{EngineFault, EngineMetrics};
 use std::time::{Duration, Instant};
 
 /// Errors in a row that eject an engine.
 const MAX_ERRORS: u32 = 3;
-/// Silence after which an engine has stalled, and the time that is added for each token of its longest prompt.
-const STALL_TIME: Duration = Duration::from_secs(4);
-const STALL_TIME_PER_TOKEN: Duration = Duration::from_micros(500);
+/// Silence after which an engine is suspected, besides the time for its prompts.
+const STALL_TIME: Duration = Duration::from_secs(2);
+/// Time that a slow engine needs for a prompt token, and the time that a cached one adds to its steps.
+const TIME_PER_TOKEN: Duration = Duration::from_micros(500);
+const TIME_PER_CACHED_TOKEN: Duration = Duration::from_micros(50);
+/// Time limit of a probe. Other output within this time shows that the engine is only busy.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause before a probe doubles with each failed trial, up to this.
+const MAX_PROBE_PAUSE: Duration = Duration::from_secs(30);
 /// Age at which metrics are stale.
 pub(super) const STALE_TIME: Duration = Duration::from_secs(5);
-/// The first probe is sent at once. The pause before later ones doubles, up to this.
-const MAX_PROBE_PAUSE: Duration = Duration::from_secs(30);
 
 /// Whether an engine can serve requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,76 +75,89 @@ pub(super) enum Scrape {
 /// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Probe {
-    /// Any status below 500. A refusal proves little, so the trial decides.
-    Answered,
+    Served,
+    /// It proves nothing: the engine may need another credential, or serve only embeddings.
+    Rejected,
+    /// Status 429 or 503.
+    Overloaded,
     Failed,
     TimedOut,
 }
 
-/// The longest prompts that wait for their first token, in tokens.
+/// A request at the engine.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Unanswered {
-    pub(super) streamed: Option<u64>,
-    /// Also those that are not streamed, and so are silent while the engine decodes.
-    pub(super) all: Option<u64>,
+pub(crate) struct OpenRequest {
+    pub(crate) is_streamed: bool,
+    /// Prompt tokens without and with a match, until the first output.
+    pub(crate) uncached_tokens: u64,
+    pub(crate) cached_tokens: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Verdict {
+    #[default]
+    Serving,
+    Suspected {
+        reason: &'static str,
+    },
+    Ejected {
+        since: Instant,
+        reason: &'static str,
+        first_probe: Instant,
+    },
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Health {
+    verdict: Verdict,
+    /// Errors, and ejections, since the last successful request.
     errors: u32,
-    ejection: Option<Ejection>,
-    /// Ejections and failed probes since the last successful request.
-    setbacks: u32,
-    /// The time for which requests have waited since the engine last showed work, and the longest of their prompts.
+    ejections: u32,
+    last_output: Option<Instant>,
+    /// The time for which requests have waited since then, and the time that their prompts may need.
     silence: Duration,
-    silent_tokens: u64,
-    has_worked_since_tick: bool,
+    prefill_time: Duration,
     /// The last metrics, and their time.
     metrics: Option<(EngineMetrics, Instant)>,
-    /// Whether the metrics have ever shown work. If so, they can tell a long response from a stall.
-    shows_progress: bool,
+    /// Whether the metrics have ever shown a step. If so, they show output that this process does not see.
+    counts_steps: bool,
     stale_since: Option<Instant>,
     is_unreachable: bool,
 }
 
-#[derive(Debug)]
-struct Ejection {
-    since: Instant,
-    reason: &'static str,
-    /// `None` while a probe is on its way.
-    next_probe: Option<Instant>,
-    has_worked_since_probe: bool,
-}
-
 impl Health {
     pub(super) fn condition(&self) -> Condition {
-        match (&self.ejection, self.stale_since) {
+        match (self.verdict, self.stale_since) {
             _ if self.is_unreachable => Condition::Unreachable,
             _ if self.metrics.is_some_and(|(metrics, _)| metrics.is_asleep) => Condition::Asleep,
-            (Some(Ejection { since, reason, .. }), _) => Condition::Failing { since: *since, reason },
-            (None, Some(since)) => Condition::Failing { since, reason: "stale_metrics" },
-            (None, None) if self.setbacks > 0 => Condition::OnTrial,
-            (None, None) => Condition::Ready,
+            (Verdict::Ejected { since, reason, .. }, _) => Condition::Failing { since, reason },
+            (_, Some(since)) => Condition::Failing { since, reason: "stale_metrics" },
+            _ if self.ejections > 0 => Condition::OnTrial,
+            _ => Condition::Ready,
         }
     }
 
     /// Records that the engine has computed something.
-    pub(super) fn record_work(&mut self) {
-        (self.silence, self.silent_tokens, self.has_worked_since_tick) = (Duration::ZERO, 0, true);
-        self.ejection.iter_mut().for_each(|ejection| ejection.has_worked_since_probe = true);
+    pub(super) fn record_output(&mut self, now: Instant) {
+        self.last_output = Some(now);
+        self.silence = Duration::ZERO;
+        self.prefill_time = Duration::ZERO;
     }
 
-    /// Records the first token of a response.
+    /// Records a response that has ended without an error.
     pub(super) fn record_success(&mut self) {
-        if self.ejection.is_none() {
-            (self.errors, self.setbacks) = (0, 0);
+        if !matches!(self.verdict, Verdict::Ejected { .. }) {
+            self.errors = 0;
+            self.ejections = 0;
         }
     }
 
-    /// Records a server error, a broken connection or a timeout.
-    pub(super) fn record_error(&mut self, now: Instant) {
-        self.errors += 1;
-        if self.errors >= MAX_ERRORS || self.setbacks > 0 {
+    pub(super) fn record_fault(&mut self, fault: EngineFault, now: Instant) {
+        if fault == EngineFault::Refusal {
+            return self.suspect("errors");
+        }
+        self.errors = self.errors.saturating_add(1);
+        if self.errors >= MAX_ERRORS || self.ejections > 0 {
             self.eject("errors", now);
         }
     }
@@ -149,10 +174,11 @@ impl Health {
         match scrape {
             Scrape::Answered(metrics) => {
                 if self.metrics.is_some_and(|(last, _)| last.progress != metrics.progress) {
-                    self.shows_progress = true;
-                    self.record_work();
+                    self.counts_steps = true;
+                    self.record_output(now);
                 }
-                (self.metrics, self.stale_since) = (Some((metrics, now)), None);
+                self.metrics = Some((metrics, now));
+                self.stale_since = None;
             }
             Scrape::TimedOut => self.stale_since = self.stale_since.or(Some(now)),
             Scrape::Failed if is_old => self.stale_since = self.stale_since.or(Some(now)),
@@ -160,61 +186,78 @@ impl Health {
         }
     }
 
-    /// Lets `elapsed` pass. Returns true if the engine has stalled.
-    ///
-    /// Silence adds up over requests, so that clients that give up early do not hide a stall.
-    pub(super) fn tick(&mut self, unanswered: Unanswered, elapsed: Duration, now: Instant) -> bool {
+    /// Returns true if silence is unusual for a request. One that is not streamed is silent while the engine decodes.
+    pub(super) fn expects_output(&self, is_streamed: bool) -> bool {
         let has_no_requests =
             |metrics: EngineMetrics| metrics.running == Some(0) && metrics.waiting < Some(1);
         let is_idle = self.metrics.is_some_and(|(metrics, _)| has_no_requests(metrics));
-        let watches_all = self.shows_progress || is_idle || self.stale_since.is_some();
-        let tokens = if watches_all { unanswered.all } else { unanswered.streamed };
-        let has_worked = std::mem::take(&mut self.has_worked_since_tick);
-        if tokens.is_none() || has_worked || self.ejection.is_some() {
-            return false;
+        is_streamed || self.counts_steps || is_idle || self.stale_since.is_some()
+    }
+
+    /// Lets `elapsed` pass. Silence adds up over requests, so that clients that give up early do not hide a stall.
+    pub(super) fn tick(&mut self, requests: &[OpenRequest], elapsed: Duration, now: Instant) {
+        if self.has_output_within(elapsed, now)
+            || !requests.iter().any(|it| self.expects_output(it.is_streamed))
+        {
+            return;
         }
+        // A match may be wrong. Only the counters would then show that the engine computes those tokens too.
+        let per_cached_token = if self.counts_steps { TIME_PER_CACHED_TOKEN } else { TIME_PER_TOKEN };
+        let prefill_time = |request: &OpenRequest| {
+            TIME_PER_TOKEN * request.uncached_tokens as u32 + per_cached_token * request.cached_tokens as u32
+        };
+        self.prefill_time = requests.iter().map(prefill_time).fold(self.prefill_time, Duration::max);
         self.silence += elapsed;
-        self.silent_tokens = self.silent_tokens.max(unanswered.all.unwrap_or(0));
-        let has_stalled = self.silence > STALL_TIME + STALL_TIME_PER_TOKEN * self.silent_tokens as u32;
-        if has_stalled {
-            self.eject("stalled", now);
+        if self.silence > STALL_TIME + self.prefill_time {
+            self.suspect("stalled");
         }
-        has_stalled
     }
 
-    /// Returns true if a probe is due. Call [`Health::record_probe`] then.
-    pub(super) fn begin_probe(&mut self, now: Instant) -> bool {
-        let Some(ejection) = &mut self.ejection else { return false };
-        let is_due = ejection.next_probe.take_if(|at| *at <= now).is_some();
-        ejection.has_worked_since_probe &= !is_due;
-        is_due
+    pub(super) fn needs_probe(&self, now: Instant) -> bool {
+        match self.verdict {
+            Verdict::Serving => false,
+            Verdict::Suspected { .. } => true,
+            Verdict::Ejected { first_probe, .. } => now >= first_probe,
+        }
     }
 
-    /// Returns true if the engine hangs: it has neither answered the probe nor worked on anything else.
+    /// Returns true if the engine hangs: it has neither answered the probe nor shown other output.
     pub(super) fn record_probe(&mut self, probe: Probe, now: Instant) -> bool {
-        if probe == Probe::Answered {
-            (self.ejection, self.silence, self.silent_tokens) = (None, Duration::ZERO, 0);
-            return false;
+        let is_busy = self.has_output_within(PROBE_TIMEOUT, now);
+        let has_passed = match probe {
+            Probe::Served => true,
+            // The trial decides then.
+            Probe::Rejected => is_busy || matches!(self.verdict, Verdict::Ejected { .. }),
+            Probe::Overloaded | Probe::TimedOut => is_busy,
+            Probe::Failed => false,
+        };
+        if has_passed {
+            self.verdict = Verdict::Serving;
+            self.silence = Duration::ZERO;
+            self.prefill_time = Duration::ZERO;
+        } else if let Verdict::Suspected { reason } = self.verdict {
+            self.eject(reason, now);
         }
-        let next_probe = Some(self.add_setback(now));
-        self.ejection.as_mut().is_some_and(|ejection| {
-            ejection.next_probe = next_probe;
-            probe == Probe::TimedOut && !ejection.has_worked_since_probe
-        })
+        probe == Probe::TimedOut && !has_passed
     }
 
+    fn has_output_within(&self, time: Duration, now: Instant) -> bool {
+        self.last_output.is_some_and(|at| now < at + time)
+    }
+
+    fn suspect(&mut self, reason: &'static str) {
+        if self.verdict == Verdict::Serving {
+            self.verdict = Verdict::Suspected { reason };
+        }
+    }
+
+    /// The pauses before the first probe are 0, 1, 3, 7 and 15 s.
     fn eject(&mut self, reason: &'static str, now: Instant) {
-        if self.ejection.is_none() {
-            let next_probe = Some(self.add_setback(now));
-            self.ejection = Some(Ejection { since: now, reason, next_probe, has_worked_since_probe: false });
+        if !matches!(self.verdict, Verdict::Ejected { .. }) {
+            let pause = Duration::from_secs((1 << self.ejections.min(8)) - 1).min(MAX_PROBE_PAUSE);
+            self.verdict = Verdict::Ejected { since: now, reason, first_probe: now + pause };
+            self.ejections = self.ejections.saturating_add(1);
         }
-    }
-
-    /// Returns the time of the next probe: now, then after 1, 3, 7 and 15 s.
-    fn add_setback(&mut self, now: Instant) -> Instant {
-        let pause = Duration::from_secs((1 << self.setbacks.min(8)) - 1);
-        self.setbacks = self.setbacks.saturating_add(1);
-        now + pause.min(MAX_PROBE_PAUSE)
     }
 }
 
@@ -228,12 +271,14 @@ mod tests {
         Scrape::Answered(EngineMetrics { running: Some(running), progress, ..EngineMetrics::default() })
     }
 
-    /// Returns the seconds after which an engine with these pages stalls.
-    fn stalls_after(unanswered: Unanswered, page: impl Fn(u64) -> Scrape) -> Option<u64> {
-        let (mut health, now) = (Health::default(), Instant::now());
+    /// Returns the seconds after which an engine with these pages is suspected.
+    fn suspected_after(request: OpenRequest, page: impl Fn(u64) -> Scrape) -> Option<u64> {
+        let (mut health, start) = (Health::default(), Instant::now());
         (1..200).find(|second| {
+            let now = start + Duration::from_secs(*second);
             health.record_scrape(page(*second), now);
-            health.tick(unanswered, SECOND, now)
+            health.tick(&[request], SECOND, now);
+            health.needs_probe(now)
         })
     }
 
@@ -242,17 +287,16 @@ mod tests {
         let (mut health, mut now) = (Health::default(), Instant::now());
         for _ in 0..10 {
             health.record_success();
-            (1..MAX_ERRORS).for_each(|_| health.record_error(now));
+            (1..MAX_ERRORS).for_each(|_| health.record_fault(EngineFault::Error, now));
         }
         assert_eq!(health.condition(), Condition::Ready);
         for pause in [0, 1, 3, 7, 15, 30, 30] {
-            health.record_error(now);
-            assert_eq!(health.condition().name(), "errors");
+            health.record_fault(EngineFault::Error, now);
             now += pause * SECOND;
-            assert!(
-                !health.begin_probe(now - SECOND / 2) && health.begin_probe(now) && !health.begin_probe(now)
-            );
-            health.record_probe(Probe::Answered, now);
+            assert!(!health.needs_probe(now - SECOND / 2) && health.needs_probe(now));
+            health.record_probe(Probe::Failed, now);
+            assert_eq!(health.condition().name(), "errors");
+            health.record_probe(Probe::Rejected, now);
             assert_eq!(health.condition(), Condition::OnTrial);
         }
         health.record_success();
@@ -260,34 +304,52 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_a_stall_only_if_nothing_explains_it() {
-        let streamed = |tokens| Unanswered { streamed: Some(tokens), all: Some(tokens) };
-        let whole = Unanswered { streamed: None, all: Some(100) };
-        assert_eq!(stalls_after(streamed(100), |_| page(1, None)), Some(5));
-        assert_eq!(stalls_after(streamed(150_000), |_| page(1, None)), Some(80), "a long prefill");
-        assert_eq!(
-            stalls_after(streamed(100), |second| page(1, Some(second))),
-            None,
-            "the prefill of others"
+    fn silence_is_suspect_only_if_nothing_explains_it() {
+        let whole = OpenRequest { is_streamed: false, uncached_tokens: 100, cached_tokens: 0 };
+        let streamed = OpenRequest { is_streamed: true, ..whole };
+        let (long, turn) = (
+            OpenRequest { uncached_tokens: 150_000, ..streamed },
+            OpenRequest { cached_tokens: 150_000, ..streamed },
         );
-        assert_eq!(stalls_after(whole, |_| page(1, Some(7))), None, "a long response, and no sign of steps");
-        assert_eq!(stalls_after(whole, |second| page(1, Some(second.min(10)))), Some(15), "the steps end");
-        assert_eq!(stalls_after(whole, |_| page(0, None)), Some(5), "the engine does not have the request");
-        assert_eq!(stalls_after(whole, |_| Scrape::TimedOut), Some(5));
-        assert_eq!(stalls_after(Unanswered::default(), |_| page(0, Some(7))), None, "no requests");
+        let steps_until_ten = |second: u64| page(1, Some(second.min(10)));
+        assert_eq!(suspected_after(streamed, |_| page(1, None)), Some(3));
+        assert_eq!(suspected_after(long, steps_until_ten), Some(88), "a long prefill");
+        assert_eq!(suspected_after(turn, steps_until_ten), Some(20), "a long prompt that is cached");
+        assert_eq!(suspected_after(turn, |_| page(1, None)), Some(78), "the match may be wrong");
+        assert_eq!(suspected_after(streamed, |second| page(1, Some(second))), None, "the prefill of others");
+        assert_eq!(
+            suspected_after(whole, |_| page(1, Some(7))),
+            None,
+            "a long response, and no sign of steps"
+        );
+        assert_eq!(suspected_after(whole, steps_until_ten), Some(13));
+        assert_eq!(
+            suspected_after(whole, |_| page(0, None)),
+            Some(3),
+            "the engine does not have the request"
+        );
+        assert_eq!(suspected_after(whole, |_| Scrape::TimedOut), Some(3));
     }
 
     #[test]
-    fn engine_hangs_only_if_it_shows_no_work_during_a_probe() {
-        let (mut health, now) = (Health::default(), Instant::now());
-        health.eject("stalled", now);
-        for (minute, works) in [(1, true), (2, false)] {
-            let now = now + 60 * minute * SECOND;
-            assert!(health.begin_probe(now));
-            if works {
-                health.record_work();
+    fn suspected_engine_is_not_ejected_for_being_busy() {
+        for (probe, has_output, condition, hangs) in [
+            (Probe::Served, false, "ready", false),
+            (Probe::Overloaded, true, "ready", false),
+            (Probe::TimedOut, true, "ready", false),
+            (Probe::Overloaded, false, "errors", false),
+            (Probe::Failed, true, "errors", false),
+            (Probe::Rejected, false, "errors", false),
+            (Probe::TimedOut, false, "errors", true),
+        ] {
+            let (mut health, now) = (Health::default(), Instant::now());
+            (0..100).for_each(|_| health.record_fault(EngineFault::Refusal, now));
+            assert_eq!((health.condition(), health.needs_probe(now)), (Condition::Ready, true));
+            if has_output {
+                health.record_output(now);
             }
-            assert_eq!(health.record_probe(Probe::TimedOut, now), !works);
+            let seen = (health.record_probe(probe, now), health.condition().name());
+            assert_eq!(seen, (hangs, condition), "{probe:?}, {has_output}");
         }
     }
 

@@ -25,10 +25,9 @@ pub(crate) use address::AddressForm;
 use address::AddressTable;
 pub use backend::Backend;
 pub(crate) use backend::{EngineRank, PoolPod};
-pub(crate) use health::Condition;
+pub(crate) use health::{Condition, OpenRequest};
 pub use monitor::SCRAPE_INTERVAL;
-pub(crate) use monitor::is_failure;
-pub(crate) use state::{LiveState, LoadGuard, Work};
+pub(crate) use state::{LiveState, LoadGuard};
 use workers::WorkerList;
 
 /// Interval at which the list of workers is refreshed.
@@ -122,7 +121,7 @@ impl Fleet {
         let check = async |engine: Arc<Backend>| {
             let call = self.http.send(&engine.address, EngineCall::get(CHECK_PATH));
             let status = timeout(CHECK_TIMEOUT, call).await.ok()?.ok()?.status();
-            (!is_failure(status)).then_some(engine)
+            (!status.is_server_error()).then_some(engine)
         };
         let checks = self.all().into_iter().filter(|engine| lost.contains(&engine.worker)).map(check);
         let mut answering = HashSet::new();

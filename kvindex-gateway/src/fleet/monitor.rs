@@ -1,20 +1,19 @@
-//! Watches the engines: reads their metrics, which include the requests of other replicas, and probes ejected ones.
+//! Watches the engines: reads their metrics, which include the requests of other replicas, and probes doubtful ones.
 
 use axum::http::StatusCode;
-use kvindex_engines::{EngineCall, EngineError, EngineMetrics};
+use kvindex_engines::{EngineCall, EngineError, EngineFault, EngineMetrics, ResponsePiece, ResponseReader};
 use serde_json::json;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep_until, timeout};
 
-use super::health::{Condition, Probe, STALE_TIME, Scrape};
+use super::health::{Condition, PROBE_TIMEOUT, Probe, STALE_TIME, Scrape};
 use super::{Backend, Fleet};
 
 /// Time between two scrapes of an engine.
 pub const SCRAPE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time limit of a probe, and maximum size of its response.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum size of the response to a probe.
 const MAX_PROBE_BYTES: usize = 1 << 20;
 
 impl Fleet {
@@ -52,7 +51,7 @@ impl Fleet {
         let call =
             self.http.fetch(&engine.address, EngineCall::get(EngineMetrics::PATH), EngineMetrics::MAX_BYTES);
         let scrape = match timeout(STALE_TIME, call).await {
-            Ok(Ok((status, page))) if !is_failure(status) => {
+            Ok(Ok((status, page))) if !status.is_server_error() => {
                 let metrics = EngineMetrics::parse(std::str::from_utf8(&page).unwrap_or_default());
                 engine.state.set_reported_load(metrics, self.mean_tokens());
                 Scrape::Answered(metrics)
@@ -64,12 +63,13 @@ impl Fleet {
         engine.state.health.lock().record_scrape(scrape, Instant::now());
     }
 
-    /// Asks an ejected engine for one token. Its health route would not tell whether it computes.
+    /// Asks a suspected or ejected engine for two tokens. Its health route would not tell whether it computes.
     async fn probe_if_due(&self, engine: &Backend) {
-        if !engine.state.health.lock().begin_probe(Instant::now()) {
+        let Ok(_probing) = engine.state.probing.try_lock() else { return };
+        if !engine.state.health.lock().needs_probe(Instant::now()) {
             return;
         }
-        let mut body = json!({"prompt": "a", "max_tokens": 1});
+        let mut body = json!({"prompt": "a", "max_tokens": 2, "stream": true});
         let served = engine.model.served.as_ref().and_then(|served| served.names.first());
         if let Some(name) = served.or(engine.model.indexed.as_ref()) {
             body["model"] = name.as_str().into();
@@ -78,7 +78,7 @@ impl Fleet {
         let call = call.with_headers(engine.state.credentials.lock().clone());
         let probe =
             match timeout(PROBE_TIMEOUT, self.http.fetch(&engine.address, call, MAX_PROBE_BYTES)).await {
-                Ok(Ok((status, _))) if !is_failure(status) => Probe::Answered,
+                Ok(Ok((status, body))) => judge_probe(status, &body),
                 Ok(_) => Probe::Failed,
                 Err(_) => Probe::TimedOut,
             };
@@ -105,7 +105,17 @@ impl Fleet {
     }
 }
 
-/// Returns true for a status that shows a fault of the engine. 501 only says that it lacks a feature.
-pub(crate) fn is_failure(status: StatusCode) -> bool {
-    status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
+fn judge_probe(status: StatusCode, body: &[u8]) -> Probe {
+    let fault = match ResponseReader::default().read(body) {
+        _ if status == StatusCode::NOT_FOUND => None,
+        _ if !status.is_success() => EngineFault::of_status(status),
+        ResponsePiece::Output => return Probe::Served,
+        ResponsePiece::Failure(fault) => fault,
+        ResponsePiece::Filler => None,
+    };
+    match fault {
+        Some(EngineFault::Error) => Probe::Failed,
+        Some(EngineFault::Refusal) => Probe::Overloaded,
+        None => Probe::Rejected,
+    }
 }

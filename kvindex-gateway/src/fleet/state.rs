@@ -1,14 +1,14 @@
 //! What this process knows about the engine at one address: its load and its health.
 
 use axum::http::HeaderMap;
-use kvindex_engines::EngineMetrics;
+use kvindex_engines::{EngineFault, EngineMetrics};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-use super::health::{Condition, Health, Unanswered};
+use super::health::{Condition, Health, OpenRequest};
 use crate::choose::{DECODE_COST, OtherLoad};
 
 /// Time that a slow engine needs for a prompt token.
@@ -21,8 +21,9 @@ pub(crate) struct LiveState {
     pub(super) health: Mutex<Health>,
     /// Notified each time that a probe shows the engine to hang.
     pub(super) hangs: Notify,
-    /// Held during a scrape.
+    /// Held during a scrape, and during a probe.
     pub(super) scraping: tokio::sync::Mutex<()>,
+    pub(super) probing: tokio::sync::Mutex<()>,
     /// The name of the condition that was last logged.
     pub(super) logged_condition: Mutex<Option<&'static str>>,
     /// The credential that the engine has accepted last. Without one it could only refuse a probe.
@@ -38,8 +39,8 @@ struct Load {
     /// From the engine's metrics.
     waiting: u64,
     other: OtherLoad,
-    /// Halved with each tick. An error counts like a request, or an engine that fails at once would look idle.
-    recent_errors: u64,
+    /// Halved with each tick. A fault counts like a request, or an engine that fails at once would look idle.
+    recent_faults: u64,
     last_chosen: Option<Instant>,
 }
 
@@ -51,22 +52,16 @@ pub(crate) struct RenderLoad {
     pub(crate) bytes: usize,
 }
 
-/// The work of a request for one engine.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Work {
-    /// The value of the rank header.
-    pub(crate) rank: Option<u32>,
-    /// Prompt tokens that are not computed yet.
-    pub(crate) queued: u64,
-    /// Length of the prompt, while a lack of output counts as a stall.
-    pub(crate) watched_tokens: Option<u64>,
-    pub(crate) is_streamed: bool,
-}
-
 #[derive(Debug)]
 struct OwnRequest {
-    work: Work,
+    /// The value of the rank header.
+    rank: Option<u32>,
+    /// Prompt tokens that are probably not computed yet.
+    queued: u64,
+    /// `None` if the engine has nothing to compute.
+    watched: Option<OpenRequest>,
     sent_at: Instant,
+    /// Whether it was sent on trial, and has no output yet.
     is_trial: bool,
 }
 
@@ -78,11 +73,19 @@ pub(crate) struct LoadGuard {
 }
 
 impl LiveState {
-    pub(crate) fn add_request(self: &Arc<Self>, work: Work) -> LoadGuard {
-        let (is_trial, sent_at) = (self.condition() == Condition::OnTrial, Instant::now());
+    /// Adds a request to the load. Its silence counts toward a stall if it `computes`.
+    pub(crate) fn add_request(
+        self: &Arc<Self>,
+        request: OpenRequest,
+        rank: Option<u32>,
+        computes: bool,
+    ) -> LoadGuard {
+        let is_trial = computes && self.condition() == Condition::OnTrial;
+        let (queued, watched, sent_at) =
+            (request.uncached_tokens, computes.then_some(request), Instant::now());
         let mut load = self.load.lock();
         let id = load.requests.last_key_value().map_or(0, |(last, _)| last + 1);
-        load.requests.insert(id, OwnRequest { work, sent_at, is_trial });
+        load.requests.insert(id, OwnRequest { rank, queued, watched, sent_at, is_trial });
         load.last_chosen = Some(sent_at);
         LoadGuard { state: Arc::clone(self), id }
     }
@@ -90,15 +93,15 @@ impl LiveState {
     /// Returns the prompt tokens to compute, and the number of requests; those of other routers too.
     pub(crate) fn queued_and_running(&self) -> (u64, u64) {
         let load = self.load.lock();
-        let queued: u64 = load.requests.values().map(|request| request.work.queued).sum();
-        (queued + load.other.queued, load.requests.len() as u64 + load.other.running + load.recent_errors)
+        let queued: u64 = load.requests.values().map(|request| request.queued).sum();
+        (queued + load.other.queued, load.requests.len() as u64 + load.other.running + load.recent_faults)
     }
 
     /// Returns the cost of the requests that this process has directed to one rank, in tokens.
     pub(crate) fn rank_cost(&self, rank: u32) -> u64 {
         let load = self.load.lock();
-        let at_rank = load.requests.values().filter(|request| request.work.rank == Some(rank));
-        at_rank.map(|request| request.work.queued + DECODE_COST).sum()
+        let at_rank = load.requests.values().filter(|request| request.rank == Some(rank));
+        at_rank.map(|request| request.queued + DECODE_COST).sum()
     }
 
     /// Returns the number of requests that this process has sent and that have not ended.
@@ -124,15 +127,24 @@ impl LiveState {
         self.load.lock().requests.values().any(|request| request.is_trial)
     }
 
-    /// Resolves when a probe shows that the engine hangs.
-    pub(crate) async fn hanging(&self) {
-        self.hangs.notified().await;
+    /// Resolves when a probe shows that the engine hangs, and such a request cannot be close to its end.
+    pub(crate) async fn hanging(&self, is_streamed: bool) {
+        loop {
+            self.hangs.notified().await;
+            if self.health.lock().expects_output(is_streamed) {
+                return;
+            }
+        }
     }
 
-    /// Records a server error, a broken connection or a timeout.
-    pub(crate) fn record_error(&self) {
-        self.load.lock().recent_errors += 1;
-        self.health.lock().record_error(Instant::now());
+    pub(crate) fn record_fault(&self, fault: EngineFault) {
+        self.load.lock().recent_faults += 1;
+        self.health.lock().record_fault(fault, Instant::now());
+    }
+
+    /// Records a response that has ended without an error.
+    pub(crate) fn record_success(&self) {
+        self.health.lock().record_success();
     }
 
     pub(crate) fn record_unreachable(&self) {
@@ -144,9 +156,11 @@ impl LiveState {
         let (waiting, running) = (metrics.waiting.unwrap_or(0), metrics.running.unwrap_or(0));
         let mut load = self.load.lock();
         // A response that is not streamed does not show the end of its prefill.
-        for OwnRequest { work, sent_at, .. } in load.requests.values_mut() {
-            if !work.is_streamed && waiting == 0 && sent_at.elapsed() > PREFILL_TIME * work.queued as u32 {
-                work.queued = 0;
+        for request in
+            load.requests.values_mut().filter(|request| !request.watched.is_some_and(|it| it.is_streamed))
+        {
+            if waiting == 0 && request.sent_at.elapsed() > PREFILL_TIME * request.queued as u32 {
+                request.queued = 0;
             }
         }
         load.waiting = waiting;
@@ -156,35 +170,28 @@ impl LiveState {
     /// Lets `elapsed` pass, and checks for a stall.
     pub(super) fn tick(&self, elapsed: Duration) {
         let mut load = self.load.lock();
-        load.recent_errors /= 2;
-        let works = || load.requests.values().map(|request| request.work);
-        let unanswered = Unanswered {
-            streamed: works().filter(|work| work.is_streamed).filter_map(|work| work.watched_tokens).max(),
-            all: works().filter_map(|work| work.watched_tokens).max(),
-        };
-        if self.health.lock().tick(unanswered, elapsed, Instant::now()) {
-            // These requests may never end. They must not eject the engine again when it is back.
-            for request in load.requests.values_mut() {
-                (request.work.watched_tokens, request.is_trial) = (None, false);
-            }
+        load.recent_faults /= 2;
+        let watched = Vec::from_iter(load.requests.values().filter_map(|request| request.watched));
+        let mut health = self.health.lock();
+        health.tick(&watched, elapsed, Instant::now());
+        if health.condition() != Condition::OnTrial {
+            // A failed trial may never end, and must not block the next one.
+            load.requests.values_mut().for_each(|request| request.is_trial = false);
         }
     }
 }
 
 impl LoadGuard {
-    /// Records the first output for the request: its prompt is computed, and the engine works.
-    pub(crate) fn record_answer(&self) {
+    /// Records output for the request: its prompt is computed, and the engine works.
+    pub(crate) fn record_output(&self) {
         if let Some(request) = self.state.load.lock().requests.get_mut(&self.id) {
-            (request.work.queued, request.work.watched_tokens, request.is_trial) = (0, None, false);
+            request.queued = 0;
+            request.is_trial = false;
+            request.watched = request
+                .watched
+                .map(|it| OpenRequest { is_streamed: it.is_streamed, ..OpenRequest::default() });
         }
-        let mut health = self.state.health.lock();
-        health.record_work();
-        health.record_success();
-    }
-
-    /// Records later output.
-    pub(crate) fn record_work(&self) {
-        self.state.health.lock().record_work();
+        self.state.health.lock().record_output(Instant::now());
     }
 }
 

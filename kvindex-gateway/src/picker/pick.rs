@@ -1,7 +1,8 @@
 //! Picks the endpoint for one request with the pipeline, and tells the pipeline what the gateway then did.
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use kvindex_engines::ModelSelection;
+use kvindex_engines::{EngineFault, ModelSelection};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::Picker;
@@ -30,14 +31,8 @@ const TEST_SERVED: &str = "x-conformance-test-served-endpoint";
 pub(super) struct OpenPick {
     /// The picked engine, then its fallbacks.
     destinations: Vec<Arc<Backend>>,
-    flight: InFlight,
+    pub(super) flight: InFlight,
     explanation: HeaderList,
-}
-
-impl OpenPick {
-    pub(super) fn on_piece(&mut self, piece: &[u8]) {
-        self.flight.on_piece(piece);
-    }
 }
 
 impl Picker {
@@ -66,10 +61,7 @@ impl Picker {
         let explains = self.options.gateway.explain_headers && sent.header(EXPLAIN).is_some();
         let explanation = if explains { record.headers() } else { Vec::new() };
         pipeline.status.record_pick(record, &request);
-        let mut body = request.body;
-        if let Some(body) = body.as_mut().filter(|_| pipeline.needs_report(&matched, &route)) {
-            body.request_report();
-        }
+        let body = pipeline.body_for(&request, &matched, &route);
         let addresses = Vec::from_iter(destinations.iter().map(|engine| engine.address.authority.as_str()));
         exchange.forward(
             &addresses.join(","),
@@ -86,12 +78,13 @@ impl Picker {
         request: &ClientRequest,
     ) -> Result<ModelSelection<Arc<Backend>>, Refusal> {
         let mut engines = self.pipeline.fleet.all();
-        let (has_engines, selection) =
-            (!engines.is_empty(), sent.header(TEST_SELECTION).filter(|_| self.options.test_headers));
-        engines.retain(|engine| {
-            sent.subset.as_ref().is_none_or(|subset| subset.iter().any(|name| is_named(engine, name)))
-                && selection.is_none_or(|list| list.split(',').any(|name| is_named(engine, name.trim())))
-        });
+        let has_engines = !engines.is_empty();
+        if let Some(subset) = &sent.subset {
+            retain_named(&mut engines, subset.iter().map(String::as_str));
+        }
+        if let Some(list) = sent.header(TEST_SELECTION).filter(|_| self.options.test_headers) {
+            retain_named(&mut engines, list.split(',').map(str::trim));
+        }
         if has_engines && engines.is_empty() {
             return Err(Refusal::new(503, "empty_subset", "no engine of the gateway's subset is ready"));
         }
@@ -151,9 +144,11 @@ impl Picker {
             }
             Some(position) => {
                 status.count_served("fallback");
-                // The gateway tries the engines in order, so those before have failed.
-                pick.destinations[..position].iter().for_each(|engine| engine.state.record_error());
-                pick.flight.move_to(Some(Arc::clone(&pick.destinations[position])));
+                // The gateway tries the engines in order. It does not tell whether those before are broken or full.
+                pick.destinations[..position]
+                    .iter()
+                    .for_each(|engine| engine.state.record_fault(EngineFault::Refusal));
+                pick.flight.move_to(&pick.destinations[position]);
             }
             None => {
                 let (count, picked) = (status.count_served("other"), &pick.destinations[0].address.authority);
@@ -162,7 +157,10 @@ impl Picker {
                         "the gateway ignored the pick; check that its route uses this picker's pool";
                     tracing::warn!(picked, served, count, message);
                 }
-                pick.flight.move_to(self.pipeline.fleet.all().into_iter().find(is_served));
+                match self.pipeline.fleet.all().into_iter().find(is_served) {
+                    Some(engine) => pick.flight.move_to(&engine),
+                    None => pick.flight.abandon(),
+                }
             }
         }
     }
@@ -187,10 +185,14 @@ fn headers_to_read(request: &GatewayRequest) -> HeaderMap {
     headers
 }
 
-/// Returns true if `name` is the engine's address, with or without the port.
-fn is_named(engine: &Backend, name: &str) -> bool {
-    let address = &engine.address.authority;
-    address == name || address.rsplit_once(':').is_some_and(|(host, _)| host.trim_matches(['[', ']']) == name)
+/// Keeps the engines whose address is among `names`, with or without its port.
+fn retain_named<'a>(engines: &mut Vec<Arc<Backend>>, names: impl Iterator<Item = &'a str>) {
+    let names = HashSet::<&str>::from_iter(names);
+    engines.retain(|engine| {
+        let address = engine.address.authority.as_str();
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host.trim_matches(['[', ']']));
+        names.contains(address) || names.contains(host)
+    });
 }
 
 /// Returns the headers that tell the engine, or the proxy in front of it, the rest of the choice.

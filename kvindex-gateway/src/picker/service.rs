@@ -114,12 +114,12 @@ impl GatewayStream {
                 self.exchange.respond(headers.unwrap_or_default());
             }
             Some(ExchangeEvent::ResponsePiece(piece)) => {
-                self.pick.iter_mut().for_each(|pick| pick.on_piece(&piece));
+                self.pick.iter_mut().for_each(|pick| pick.flight.on_piece(&piece));
             }
         }
         if let Some(mut pick) = self.pick.take_if(|_| self.exchange.response_has_ended) {
-            // A gateway may not send the body. The end of the response then stands for its first token.
-            pick.on_piece(&[]);
+            // A gateway may not send the body. The end of the response then stands for its output.
+            pick.flight.on_output();
         }
         Ok(())
     }

@@ -16,6 +16,9 @@ use crate::choose::EngineRole;
 const REMEMBERED: usize = 1 << 18;
 /// Number of a request's keys that are looked up, from its end.
 const MAX_LOOKUPS: usize = 4096;
+/// A rank whose match is this much shorter than the longest still holds the prompt. The end of a query may have tokens
+/// of the template that the whole prompt lacks.
+const TOLERANCE_BLOCKS: u64 = 2;
 
 /// An engine's address, and the value of the rank header.
 pub(super) type Destination = (String, Option<u32>);
@@ -86,13 +89,22 @@ impl LastRoutes {
 }
 
 impl Affinity {
+    /// Expects the prompt's `tokens` at `destination`, whatever is remembered.
+    pub(super) fn follow(&mut self, destination: Destination, tokens: u64) {
+        self.last = Some((destination, tokens));
+    }
+
     /// Adds the estimate to one of the ranks with the longest match. The whole prompt has `tokens`.
     pub(super) fn apply(&self, ranks: &mut [RankMatch<'_>], tokens: u64) {
         let has_prefill = ranks.iter().any(|rank| rank.engine.role != EngineRole::Decode);
         let computes = |rank: &RankMatch<'_>| !has_prefill || rank.engine.role != EngineRole::Decode;
-        let longest = ranks.iter().filter(|rank| computes(rank)).map(|rank| rank.matched).max().unwrap_or(0);
-        let mut holders =
-            Vec::from_iter(ranks.iter_mut().filter(|rank| computes(rank) && rank.matched == longest));
+        // Not `matched`, in which a suspect stream counts half.
+        let length = |rank: &RankMatch<'_>| rank.row.map_or(0, |row| row.matched_tokens);
+        let tolerance =
+            |rank: &RankMatch<'_>| rank.row.map_or(0, |row| TOLERANCE_BLOCKS * u64::from(row.block_size));
+        let longest = ranks.iter().filter(|rank| computes(rank)).map(length).max().unwrap_or(0);
+        let is_holder = |rank: &RankMatch<'_>| computes(rank) && length(rank) + tolerance(rank) >= longest;
+        let mut holders = Vec::from_iter(ranks.iter_mut().filter(|rank| is_holder(rank)));
         let beyond_answer = |tokens: u64| tokens.saturating_sub(self.queried_tokens.max(longest));
         if let Some(((address, header), last_tokens)) = &self.last
             && let Some(holder) = holders.iter_mut().find(|rank| rank.is_at(address, *header))

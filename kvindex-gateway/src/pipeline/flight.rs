@@ -5,7 +5,7 @@
 
 use axum::http::{HeaderMap, StatusCode};
 use kvindex_client::{Client, Routed, v1};
-use kvindex_engines::Api;
+use kvindex_engines::{Api, EngineFault, RequestBody, ResponsePiece, ResponseReader};
 use std::sync::Arc;
 
 use super::Pipeline;
@@ -14,8 +14,7 @@ use super::caller::Caller;
 use super::matching::MatchedPrompt;
 use super::request::ClientRequest;
 use super::route::{Route, RouteTarget};
-use super::usage::{ResponseEnds, is_server_error_event};
-use crate::fleet::{Backend, LoadGuard, Work, is_failure};
+use crate::fleet::{Backend, LoadGuard, OpenRequest};
 
 /// A request at its engines. Dropping it releases their load, and reports the request to the index.
 #[derive(Debug)]
@@ -27,9 +26,12 @@ pub(crate) struct InFlight {
     /// `None` once an engine has accepted or refused the request.
     unconfirmed: Option<Unconfirmed>,
     report: Option<v1::ReportRouteRequest>,
-    response: ResponseEnds,
+    response: ResponseReader,
+    has_output: bool,
+    /// What the engine that computes the prompt has to do.
+    prompt: OpenRequest,
     /// Whether the response tells about the engines' health.
-    is_work: bool,
+    computes: bool,
     /// Whether the response's usage is that of a decode engine, which has loaded the prompt from its peer.
     is_pair: bool,
     /// Whether the response has an id that later requests may name, until that id is known.
@@ -39,6 +41,7 @@ pub(crate) struct InFlight {
 #[derive(Debug)]
 struct Stage {
     engine: Arc<Backend>,
+    rank: Option<u32>,
     load: LoadGuard,
 }
 
@@ -47,8 +50,8 @@ struct Stage {
 struct Unconfirmed {
     routed: RoutedPrompts,
     affinity: Option<Affinity>,
-    destination: Destination,
-    uncached_tokens: u64,
+    /// Where the prompt is computed.
+    prefill: Destination,
     credentials: HeaderMap,
 }
 
@@ -67,11 +70,13 @@ impl Pipeline {
         sends_rank: bool,
     ) -> InFlight {
         let (prefill, is_pair) = (&route.prefill, route.decode.is_some());
-        let uncached_tokens = matched.tokens.saturating_sub(prefill.cached);
-        let stage = |(target, queued): (&RouteTarget, u64)| {
-            let watched_tokens = matched.caller.map(|_| matched.tokens);
-            let work = Work { rank: target.rank, queued, watched_tokens, is_streamed: request.is_streamed() };
-            Stage { engine: Arc::clone(&target.engine), load: target.engine.state.add_request(work) }
+        let cached_tokens = prefill.cached.min(matched.tokens);
+        let uncached_tokens = matched.tokens - cached_tokens;
+        let prompt = OpenRequest { is_streamed: request.is_streamed(), uncached_tokens, cached_tokens };
+        // The decode engine waits for the prompt, and does not compute it.
+        let loaded = OpenRequest { uncached_tokens: 0, cached_tokens: matched.tokens, ..prompt };
+        let stage = |(target, work): (&RouteTarget, _)| {
+            Stage::new(&target.engine, target.rank, work, request.computes)
         };
         // A match is about one rank.
         let row_of = |target: &RouteTarget| {
@@ -79,21 +84,40 @@ impl Pipeline {
         };
         InFlight {
             pipeline: Arc::clone(self),
-            stages: route.targets().zip([uncached_tokens, 0]).map(stage).collect(),
+            stages: route.targets().zip([prompt, loaded]).map(stage).collect(),
             caller: matched.caller,
             unconfirmed: Some(Unconfirmed {
                 routed: self.count_as_cached(matched, route.targets().filter_map(row_of)),
                 affinity: matched.affinity.clone(),
-                destination: (prefill.engine.address.authority.clone(), prefill.rank),
-                uncached_tokens,
+                prefill: (prefill.engine.address.authority.clone(), prefill.rank),
                 credentials: request.credentials.clone(),
             }),
-            report: route_report(matched, prefill, row_of(prefill)).filter(|_| request.is_work),
-            response: ResponseEnds::default(),
-            is_work: request.is_work,
+            report: route_report(matched, prefill, row_of(prefill)).filter(|_| request.computes),
+            response: ResponseReader::default(),
+            has_output: false,
+            prompt,
+            computes: request.computes,
             is_pair,
             awaits_id: request.api == Ok(Api::Responses),
         }
+    }
+
+    /// Returns the request's fields for the engines of `route`.
+    pub(crate) fn body_for(
+        &self,
+        request: &ClientRequest,
+        matched: &MatchedPrompt,
+        route: &Route,
+    ) -> Option<RequestBody> {
+        let mut body = request.body.clone()?;
+        if self.needs_report(matched, route) {
+            body.request_report();
+        }
+        if let (Ok(Api::SglangGenerate), Some(rank), None) = (request.api, route.prefill.rank, &route.decode)
+        {
+            body.set_rank(rank);
+        }
+        Some(body)
     }
 
     /// Counts the prompt as cached at these streams until they announce it.
@@ -134,6 +158,16 @@ fn route_report(
     Some(report).filter(|report| !report.worker_id.is_empty())
 }
 
+impl Stage {
+    fn new(engine: &Arc<Backend>, rank: Option<u32>, request: OpenRequest, computes: bool) -> Self {
+        Self { engine: Arc::clone(engine), rank, load: engine.state.add_request(request, rank, computes) }
+    }
+
+    fn destination(&self) -> Destination {
+        (self.engine.address.authority.clone(), self.rank)
+    }
+}
+
 impl InFlight {
     /// Records the status of the response. Returns false if the engine has refused the request; the client must learn
     /// nothing about the choice then.
@@ -145,7 +179,7 @@ impl InFlight {
         if is_accepted {
             self.confirm();
         } else {
-            self.end(is_failure(status));
+            self.fail(EngineFault::of_status(status));
         }
         is_accepted
     }
@@ -159,36 +193,41 @@ impl InFlight {
             stage.engine.state.credentials.lock().clone_from(&unconfirmed.credentials);
         }
         if let Some(affinity) = &unconfirmed.affinity {
-            self.pipeline.last_routes.record(affinity, &unconfirmed.destination);
-            self.pipeline.fleet.record_accepted(unconfirmed.uncached_tokens);
+            self.pipeline.last_routes.record(affinity, &unconfirmed.prefill);
+            self.pipeline.fleet.record_accepted(self.prompt.uncached_tokens);
         }
     }
 
     /// Reads a piece of an accepted response.
     pub(crate) fn on_piece(&mut self, piece: &[u8]) {
-        let had_output = self.response.has_output();
-        if !had_output && is_server_error_event(piece) {
-            return self.end(true);
+        match self.response.read(piece) {
+            ResponsePiece::Filler => {}
+            ResponsePiece::Output => self.on_output(),
+            ResponsePiece::Failure(fault) => self.fail(fault),
         }
-        self.response.read(piece);
         if self.awaits_id
             && let (Some(id), Some(stage)) = (self.response.id(), self.stages.last())
         {
-            self.pipeline.stored_responses.record(&id, &stage.engine);
+            self.pipeline.stored_responses.record(&id, stage.destination());
             self.awaits_id = false;
         }
-        if self.is_work && had_output {
-            self.stages.iter().for_each(|stage| stage.load.record_work());
-        } else if self.is_work && self.response.has_output() {
+    }
+
+    /// Records that the engines have computed something for the request.
+    pub(crate) fn on_output(&mut self) {
+        if self.computes {
+            self.has_output = true;
             self.end_prefill();
-            self.stages.iter().for_each(|stage| stage.load.record_answer());
+            self.stages.iter().for_each(|stage| stage.load.record_output());
         }
     }
 
     /// Records that the prefill engine of a pair has computed the prompt.
     pub(crate) fn end_prefill(&mut self) {
         if self.stages.len() > 1 {
-            self.stages.remove(0).load.record_answer();
+            let prefill = self.stages.remove(0);
+            prefill.load.record_output();
+            prefill.engine.state.record_success();
         }
     }
 
@@ -203,40 +242,44 @@ impl InFlight {
     }
 
     /// Moves the request to the engine that a gateway has used in place of the chosen one.
-    pub(crate) fn move_to(&mut self, engine: Option<Arc<Backend>>) {
-        // A sample can only be reported for a known rank.
-        match (
-            &mut self.report,
-            engine.as_ref().filter(|engine| !engine.has_ranks() && !engine.worker.is_empty()),
-        ) {
-            (Some(report), Some(engine)) => {
-                report.worker_id.clone_from(&engine.worker);
-                report.dp_rank = engine.ranks.first().map_or(0, |rank| rank.dp_rank);
-            }
-            (report, _) => *report = None,
+    pub(crate) fn move_to(&mut self, engine: &Arc<Backend>) {
+        let rank = self.stages.first().and_then(|stage| stage.rank);
+        let stage = Stage::new(engine, rank, self.prompt, self.computes);
+        // A report is about one stream.
+        self.report.take_if(|_| engine.has_ranks() || engine.worker.is_empty());
+        if let Some(report) = &mut self.report {
+            report.worker_id.clone_from(&engine.worker);
+            report.dp_rank = engine.ranks.first().map_or(0, |rank| rank.dp_rank);
         }
-        self.unconfirmed = self.unconfirmed.take().zip(engine.as_ref()).map(|(before, engine)| Unconfirmed {
-            routed: RoutedPrompts(self.pipeline.client.clone(), Vec::new()),
-            destination: (engine.address.authority.clone(), before.destination.1),
-            ..before
-        });
-        let stage = |engine: Arc<Backend>| Stage { load: engine.state.add_request(Work::default()), engine };
-        self.stages = Vec::from_iter(engine.map(stage));
+        if let Some(unconfirmed) = &mut self.unconfirmed {
+            unconfirmed.routed.withdraw();
+            unconfirmed.prefill = stage.destination();
+        }
+        self.stages = vec![stage];
     }
 
-    /// Ends the request without an answer. An error counts against all its engines; a probe clears a healthy one.
-    pub(crate) fn end(&mut self, is_error: bool) {
+    /// Ends a request that an unknown engine serves.
+    pub(crate) fn abandon(&mut self) {
+        self.fail(None);
+        self.report = None;
+    }
+
+    /// Ends the request without a complete answer. A fault counts against all its engines; a probe clears a healthy one.
+    pub(crate) fn fail(&mut self, fault: Option<EngineFault>) {
         for stage in self.stages.drain(..) {
-            if is_error && self.is_work {
-                stage.engine.state.record_error();
+            if let Some(fault) = fault.filter(|_| self.computes) {
+                stage.engine.state.record_fault(fault);
             }
         }
-        (self.unconfirmed, self.report) = (None, None);
+        self.unconfirmed = None;
     }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
+        if self.has_output {
+            self.stages.iter().for_each(|stage| stage.engine.state.record_success());
+        }
         let (Some(mut report), Some(usage)) = (self.report.take(), self.response.usage()) else { return };
         let reporting_workers = &self.pipeline.reporting_workers;
         if usage.cached.is_some() && !self.is_pair {
@@ -251,8 +294,14 @@ impl Drop for InFlight {
     }
 }
 
+impl RoutedPrompts {
+    fn withdraw(&mut self) {
+        self.1.drain(..).for_each(|routed| self.0.not_routed(routed));
+    }
+}
+
 impl Drop for RoutedPrompts {
     fn drop(&mut self) {
-        self.1.drain(..).for_each(|routed| self.0.not_routed(routed));
+        self.withdraw();
     }
 }

@@ -17,6 +17,8 @@ use crate::fleet::Backend;
 
 /// A query has at most this many tokens of a prompt. Sending and hashing millions would delay the queries of others.
 pub(crate) const MAX_QUERY_TOKENS: usize = 1 << 18;
+/// A prompt counts as at most this many tokens. An estimate has no other bound.
+const MAX_PROMPT_TOKENS: u64 = 1 << 21;
 /// A request that is not understood counts as at most this many tokens. A large one is mostly sound or images.
 const MAX_OTHER_TOKENS: u64 = 32_768;
 
@@ -35,7 +37,8 @@ pub(crate) enum Outcome {
 
 impl Outcome {
     /// The reasons for [`Outcome::Blind`].
-    pub(crate) const BLIND_REASONS: [&str; 14] = [
+    pub(crate) const BLIND_REASONS: [&str; 15] = [
+        "stored_prompt",
         "multimodal",
         "too_large",
         "hidden_identity",
@@ -146,13 +149,21 @@ impl Pipeline {
             selection.model.as_ref().and_then(|model| self.fleet.hashing(model, &selection.engines[0]));
         let credentials = request.credentials.clone();
         let job = RenderJob { request: Arc::new(prompt), credentials, scope: caller.scope, hashing };
-        let queried_tokens =
-            self.find_matches(&job, selection, &mut matched).await.unwrap_or_else(|reason| {
-                matched.outcome = Outcome::Blind(reason);
-                0
-            });
-        let last_routes = &self.last_routes;
-        matched.affinity = Some(last_routes.affinity(caller, &job.request, &matched, queried_tokens));
+        // Only the engine that serves the request can put a stored response in front of its input.
+        let is_stored = request.body.as_ref().is_some_and(|body| body.raw("previous_response_id").is_some());
+        let found = if is_stored {
+            Err("stored_prompt")
+        } else {
+            self.find_matches(&job, selection, &mut matched).await
+        };
+        if let Err(reason) = found {
+            matched.outcome = Outcome::Blind(reason);
+        }
+        let mut affinity = self.last_routes.affinity(caller, &job.request, &matched, found.unwrap_or(0));
+        if let Some(owner @ (_, Some(_))) = &request.owner {
+            affinity.follow(owner.clone(), matched.tokens);
+        }
+        matched.affinity = Some(affinity);
         matched
     }
 
@@ -227,14 +238,17 @@ impl PromptQuery {
                 let tokens = known.hashes.len() as u64 * u64::from(known.block_size);
                 Ok(Self {
                     tokens,
-                    total_tokens: tokens.max(known.total_tokens + request.other_tokens),
+                    total_tokens: tokens
+                        .max(known.total_tokens + request.other_tokens)
+                        .min(MAX_PROMPT_TOKENS),
                     outcome: Outcome::Partial("known_beginning"),
                     forms: vec![as_hashes(known.hashes, known.block_size)],
                 })
             }
             Rendered::Ids(ids) if ids.is_empty() => Err("tokenizer_rejected"),
             Rendered::Ids(ids) => {
-                let total_tokens = request.estimated_tokens(Some(ids.len() as u64 / 4));
+                let total_tokens =
+                    request.estimated_tokens(Some(ids.len() as u64 / 4)).min(MAX_PROMPT_TOKENS);
                 let is_cut = ids.len() > 4 * MAX_QUERY_TOKENS;
                 // A copy, so that the rest can be freed.
                 let ids = if is_cut { Bytes::copy_from_slice(&ids[..4 * MAX_QUERY_TOKENS]) } else { ids };

@@ -18,7 +18,6 @@ mod request;
 mod route;
 mod stored_responses;
 mod unknown_prefixes;
-mod usage;
 
 use kvindex_client::Client;
 use kvindex_engines::EngineAddress;
@@ -42,7 +41,6 @@ pub(crate) use request::{ClientRequest, RequestHead};
 pub(crate) use route::{Route, RouteTarget};
 use stored_responses::StoredResponses;
 use unknown_prefixes::UnknownPrefixes;
-pub(crate) use usage::is_server_error_event;
 
 /// Default time for which a short prompt waits for its token ids.
 pub const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);

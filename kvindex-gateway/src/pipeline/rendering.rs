@@ -89,11 +89,10 @@ impl Rendering {
 
     /// Returns what is known about a prompt by its deadline. `engines` must not be empty.
     pub(super) async fn render(self: &Arc<Self>, job: RenderJob, engines: &[Arc<Backend>]) -> Rendered {
-        let Some(bytes) = job.request.bytes_to_render() else {
-            // The request has its ids or can have none, so this calls no engine.
-            let ids = self.renderer.token_ids(&job.request, &engines[0].address, &job.credentials).await;
+        if let Some(ids) = job.request.ids_without_engine() {
             return ids.map_or_else(|error| Rendered::Missing(error.name()), Rendered::Ids);
-        };
+        }
+        let bytes = job.request.bytes_to_render().unwrap_or(0);
         let is_long = job.request.outline.end.bytes >= LONG_BYTES;
         let mut known =
             job.hashing.and_then(|hashing| self.memory.recall(job.scope, &job.request.outline, hashing));

@@ -2,16 +2,19 @@
 
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
-use kvindex_engines::{Api, RequestBody, large_work};
+use kvindex_engines::{Api, MAX_MODEL_BYTES, RequestBody, large_work};
 use std::time::Instant;
 
 use super::Pipeline;
+use super::affinity::Destination;
 use super::caller::CREDENTIAL_HEADERS;
 use super::stored_responses::named_response;
 use crate::refusal::Refusal;
 
 /// A longer `x-request-id` is not logged.
 const MAX_REQUEST_ID_BYTES: usize = 256;
+/// The ends of the paths that an engine's HTTP server answers by itself.
+const TOKENIZER_PATHS: [&str; 3] = ["tokenize", "/count_tokens", "/render"];
 
 /// What a front knows about a request besides its body. Some gateways send neither method nor path.
 #[derive(Debug, Clone, Copy)]
@@ -34,11 +37,11 @@ pub(crate) struct ClientRequest {
     pub(crate) api: Result<Api, &'static str>,
     pub(super) body_bytes: usize,
     /// Whether the request makes an engine compute. Only such a request tells whether the engine works.
-    pub(super) is_work: bool,
+    pub(super) computes: bool,
     pub(super) model: Option<String>,
     pub(super) credentials: HeaderMap,
-    /// The address of the engine that has the stored response which the request names.
-    pub(super) owner: Option<String>,
+    /// Where the stored response is that the request names.
+    pub(super) owner: Option<Destination>,
     pub(crate) id: Option<String>,
     pub(crate) arrived: Instant,
 }
@@ -48,6 +51,15 @@ impl RequestHead<'_> {
 
     fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
+    }
+
+    fn is_for_tokenizer(&self) -> bool {
+        let path = self.path.and_then(|path| path.split('?').next()).unwrap_or_default();
+        TOKENIZER_PATHS.iter().any(|end| path.ends_with(end))
+    }
+
+    fn has_form(&self) -> bool {
+        self.header("content-type").is_some_and(|kind| kind.starts_with("multipart/form-data"))
     }
 
     /// Returns true if an engine would read the body as JSON.
@@ -69,17 +81,17 @@ impl RequestHead<'_> {
 }
 
 impl ClientRequest {
-    pub(super) fn is_streamed(&self) -> bool {
+    pub(crate) fn is_streamed(&self) -> bool {
         self.body.as_ref().is_some_and(RequestBody::is_streamed)
     }
 }
 
 impl Pipeline {
-    /// Reads a request. `text` returns its body, and is called only if that must be JSON.
+    /// Reads a request. `text` returns its body, and is called only for JSON and forms.
     pub(crate) async fn read(
         &self,
         head: RequestHead<'_>,
-        text: impl FnOnce() -> Bytes,
+        text: impl Fn() -> Bytes,
     ) -> Result<ClientRequest, Refusal> {
         let arrived = Instant::now();
         let is_post = head.method.map_or(head.body_bytes > 0, |method| method == "POST");
@@ -87,15 +99,19 @@ impl Pipeline {
         let parse = || -> Result<_, Refusal> {
             let body = (api_of_path.is_some() || head.has_json()).then(|| head.parse(&text())).transpose()?;
             let api = if head.path.is_some() { api_of_path } else { body.as_ref().and_then(Api::of_body) };
-            Ok((body, api))
+            let model = match &body {
+                None if head.has_form() => model_of_form(&text()),
+                body => body.as_ref().and_then(RequestBody::model),
+            };
+            Ok((body, api, model))
         };
-        let (body, api) = large_work::run(head.body_bytes, parse).await?;
+        let (body, api, model) = large_work::run(head.body_bytes, parse).await?;
         let credentials = head.headers.iter().filter(|(name, _)| CREDENTIAL_HEADERS.contains(&name.as_str()));
         let mut request = ClientRequest {
             api: api.ok_or(if head.is_upgrade { "upgrade" } else { "other_route" }),
             body_bytes: head.body_bytes,
-            is_work: is_post && head.body_bytes > 0,
-            model: body.as_ref().and_then(RequestBody::model),
+            computes: is_post && head.body_bytes > 0 && !head.is_for_tokenizer(),
+            model,
             credentials: credentials.map(|(name, value)| (name.clone(), value.clone())).collect(),
             owner: None,
             id: head.header("x-request-id").filter(|id| id.len() <= MAX_REQUEST_ID_BYTES).map(str::to_owned),
@@ -106,5 +122,28 @@ impl Pipeline {
             request.owner = self.stored_responses.find(&id, &request, &self.fleet).await;
         }
         Ok(request)
+    }
+}
+
+/// Returns the field `model` of a form, such as that of a transcription (RFC 7578).
+fn model_of_form(form: &[u8]) -> Option<String> {
+    let mut lines = form.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
+    lines.find(|line| line.eq_ignore_ascii_case(br#"content-disposition: form-data; name="model""#))?;
+    lines.find(|line| line.is_empty())?;
+    String::from_utf8(lines.next().filter(|name| name.len() <= MAX_MODEL_BYTES)?.into()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn model_is_read_from_a_form() {
+        let part = |name, value| {
+            format!("--a\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n")
+        };
+        let file = part("file", "\r\n\r\nmodel");
+        assert_eq!(model_of_form(file.as_bytes()), None);
+        assert_eq!(model_of_form((file + &part("model", "whisper")).as_bytes()).as_deref(), Some("whisper"));
     }
 }

@@ -41,7 +41,7 @@ pub(super) struct RankMatch<'a> {
     pub(super) engine: &'a Arc<Backend>,
     /// `None` if the engine has one rank.
     pub(super) header: Option<u32>,
-    row: Option<&'a v1::WorkerMatch>,
+    pub(super) row: Option<&'a v1::WorkerMatch>,
     /// By the index, and beyond that by affinity.
     pub(super) matched: u64,
     pub(super) estimated: u64,

@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::affinity::Destination;
 use super::request::ClientRequest;
 use crate::choose::EngineRole;
 use crate::fleet::{Backend, Condition, Fleet};
@@ -28,8 +29,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct StoredResponses {
-    /// The engine's address for each id.
-    owners: Cache<String, String>,
+    owners: Cache<String, Destination>,
     searches: Semaphore,
 }
 
@@ -55,14 +55,14 @@ fn is_valid(id: &str) -> bool {
 }
 
 impl StoredResponses {
-    pub(super) fn record(&self, id: &str, engine: &Backend) {
+    pub(super) fn record(&self, id: &str, owner: Destination) {
         if is_valid(id) {
-            self.owners.insert(id.into(), engine.address.authority.clone());
+            self.owners.insert(id.into(), owner);
         }
     }
 
-    /// Returns the address of the engine that has a response. The engines get the request's credential.
-    pub(super) async fn find(&self, id: &str, request: &ClientRequest, fleet: &Fleet) -> Option<String> {
+    /// Returns the engine that has a response. The engines get the request's credential.
+    pub(super) async fn find(&self, id: &str, request: &ClientRequest, fleet: &Fleet) -> Option<Destination> {
         if let Some(owner) = self.owners.get(id) {
             return Some(owner);
         }
@@ -90,9 +90,9 @@ impl StoredResponses {
                 }
             }
         };
-        let owner = timeout(SEARCH_TIMEOUT, search).await.ok()??;
-        self.record(id, &owner);
-        Some(owner.address.authority.clone())
+        let owner = (timeout(SEARCH_TIMEOUT, search).await.ok()??.address.authority.clone(), None);
+        self.record(id, owner.clone());
+        Some(owner)
     }
 }
 

@@ -31,7 +31,7 @@ impl Default for UnknownPrefixes {
 
 impl Pipeline {
     /// Returns true if the engine should report this request's cache hit.
-    pub(crate) fn needs_report(&self, matched: &MatchedPrompt, route: &Route) -> bool {
+    pub(super) fn needs_report(&self, matched: &MatchedPrompt, route: &Route) -> bool {
         // Both engines of a pair get the same request.
         let accepts = |target: &RouteTarget| {
             let ranks = &target.engine.ranks;

@@ -1,23 +1,30 @@
-//! Sends a request to the engines of one route, and waits for the first byte of the response's body.
+//! Sends a request to the engines of one route, and waits for the first output.
 //!
-//! An engine sends the headers of a stream before it computes anything. So only the first byte shows that it works, and
-//! until then the request can still go to another engine.
+//! An engine sends the headers of a stream, and maybe some events, before it computes anything. Only output shows that it
+//! works, and until then the request can still go to another engine.
 
-use axum::body::{Body, Bytes};
+use axum::body::{Body, BodyDataStream, Bytes};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
-use kvindex_engines::{Api, EngineAddress, EngineCall, EngineError, RequestBody, TRANSFER};
+use kvindex_engines::{
+    Api, EngineAddress, EngineCall, EngineError, EngineFault, RequestBody, ResponsePiece, ResponseReader,
+    TRANSFER,
+};
 use serde_json::Value;
 use std::fmt;
+use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Router;
-use crate::fleet::is_failure;
 use crate::headers::{DECODE, PREFILL, RANK, is_reserved};
-use crate::pipeline::{InFlight, Route, RouteTarget, is_server_error_event};
+use crate::pipeline::{InFlight, Route, RouteTarget};
 use crate::refusal::{MAX_BODY, Refusal};
+
+/// Limits on what is held back before the first output. A client or a proxy may need those bytes as a sign of life.
+const MAX_HELD_TIME: Duration = Duration::from_secs(15);
+const MAX_HELD_BYTES: usize = 32 << 10;
 
 /// Hop-by-hop headers (RFC 9110, 7.6.1), which are not forwarded. Headers named by `connection` are removed too.
 const HOP_BY_HOP: [HeaderName; 10] = [
@@ -42,6 +49,7 @@ pub(super) struct Attempt<'a> {
     pub(super) call: EngineCall,
     /// The API and the fields of the request, for a pair of engines.
     pub(super) prompt: Option<(Api, RequestBody)>,
+    pub(super) is_streamed: bool,
     /// Whether another engine could take the request. If not, it stays at an engine that seems to hang.
     pub(super) may_leave: bool,
 }
@@ -52,7 +60,7 @@ pub(super) enum Failure {
     /// The request was not sent.
     Unreachable(String),
     /// The engine's own error.
-    ServerError(Response),
+    Fault(EngineFault, Response),
     /// A probe shows that the engine hangs.
     Hanging,
     /// A timeout or a broken connection. The request may be its cause, and do the same at all other engines.
@@ -65,15 +73,19 @@ impl Failure {
     /// Returns the maximum number of further attempts.
     pub(super) fn max_retries(&self) -> usize {
         match self {
-            Self::Unreachable(_) | Self::ServerError(_) | Self::Hanging => usize::MAX,
+            Self::Unreachable(_) | Self::Fault(..) | Self::Hanging => usize::MAX,
             Self::NoAnswer(_) => 1,
             Self::Final(_) => 0,
         }
     }
 
-    /// Returns true if the failure counts toward the ejection of its engine.
-    pub(super) fn is_engine_error(&self) -> bool {
-        matches!(self, Self::ServerError(_) | Self::NoAnswer(_))
+    /// Returns what counts against the engine.
+    pub(super) fn fault(&self) -> Option<EngineFault> {
+        match self {
+            Self::Fault(fault, _) => Some(*fault),
+            Self::NoAnswer(_) => Some(EngineFault::Error),
+            Self::Unreachable(_) | Self::Hanging | Self::Final(_) => None,
+        }
     }
 }
 
@@ -82,7 +94,7 @@ impl fmt::Display for Failure {
         match self {
             Self::Unreachable(text) | Self::NoAnswer(text) => f.write_str(text),
             Self::Hanging => f.write_str("the engine hangs"),
-            Self::ServerError(response) | Self::Final(response) => {
+            Self::Fault(_, response) | Self::Final(response) => {
                 write!(f, "error with status {}", response.status())
             }
         }
@@ -92,7 +104,7 @@ impl fmt::Display for Failure {
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         match self {
-            Self::ServerError(response) | Self::Final(response) => response,
+            Self::Fault(_, response) | Self::Final(response) => response,
             other => Refusal::new(503, "engine_failed", other.to_string()).into_response(),
         }
     }
@@ -124,17 +136,15 @@ impl Attempt<'_> {
             }
         }
         let mut call = std::mem::take(&mut self.call);
-        (call.body, self.prompt) =
-            (Bytes::from_owner(OutgoingBody { text: call.body, _writing: writing }), None);
+        call.body = Bytes::from_owner(OutgoingBody { text: call.body, _writing: writing });
+        // The fields share the memory of the body.
+        self.prompt = None;
         let Some(proxy) = router.options.proxy.as_ref().filter(|_| route.decode.is_some()) else {
             return self.send(route.responder(), call).await;
         };
         // No retry: another pair would use the same proxy, and the error does not tell which engine failed.
         let proxy = EngineAddress { authority: proxy.to_string(), is_https: false };
-        self.exchange(&proxy, call).await.map_err(|failure| match failure {
-            Failure::ServerError(response) => Failure::Final(response),
-            other => Failure::Final(other.into_response()),
-        })
+        self.exchange(&proxy, call).await.map_err(|failure| Failure::Final(failure.into_response()))
     }
 
     /// Has the prefill engine compute the prompt, and adds where its blocks can be read to the request: vLLM's protocol.
@@ -157,7 +167,7 @@ impl Attempt<'_> {
         let engine = &target.engine;
         let sent = tokio::select! {
             sent = self.exchange(&engine.address, call) => sent,
-            () = engine.state.hanging(), if self.may_leave => Err(Failure::Hanging),
+            () = engine.state.hanging(self.is_streamed), if self.may_leave => Err(Failure::Hanging),
         };
         if let Err(Failure::Unreachable(_)) = sent {
             engine.state.record_unreachable();
@@ -167,19 +177,21 @@ impl Attempt<'_> {
 
     async fn exchange(&self, address: &EngineAddress, call: EngineCall) -> Result<Response, Failure> {
         let (http, limit) = (&self.router.pipeline.fleet.http, self.router.options.answer_timeout);
-        let first_byte = async {
+        let first_output = async {
             let (mut head, body) = http.send(address, call).await?.into_parts();
             head.headers = without_hop_by_hop(&head.headers);
             let mut rest = Body::new(body).into_data_stream();
-            let first =
-                rest.next().await.transpose().map_err(|error| EngineError::Broken(error.to_string()))?;
-            let has_failed = is_failure(head.status) || first.as_deref().is_some_and(is_server_error_event);
-            let body = Body::from_stream(stream::iter(first.map(Ok)).chain(rest));
-            Ok((Response::from_parts(head, body), has_failed))
+            let (start, fault) = if head.status.is_success() {
+                read_until_output(&mut rest).await.map_err(|error| EngineError::Broken(error.to_string()))?
+            } else {
+                (Bytes::new(), EngineFault::of_status(head.status))
+            };
+            let body = Body::from_stream(stream::iter([Ok(start)]).chain(rest));
+            Ok((Response::from_parts(head, body), fault))
         };
-        match timeout(limit, first_byte).await {
-            Ok(Ok((response, false))) => Ok(response),
-            Ok(Ok((response, true))) => Err(Failure::ServerError(response)),
+        match timeout(limit, first_output).await {
+            Ok(Ok((response, None))) => Ok(response),
+            Ok(Ok((response, Some(fault)))) => Err(Failure::Fault(fault, response)),
             Ok(Err(error @ EngineError::Unreachable(_))) => Err(Failure::Unreachable(error.to_string())),
             Ok(Err(error)) => Err(Failure::NoAnswer(error.to_string())),
             Err(_) => {
@@ -187,6 +199,25 @@ impl Attempt<'_> {
             }
         }
     }
+}
+
+/// Returns the start of a body, and the fault if it ends in an error.
+async fn read_until_output(body: &mut BodyDataStream) -> Result<(Bytes, Option<EngineFault>), axum::Error> {
+    let (mut reader, mut start, mut deadline) = (ResponseReader::default(), Vec::new(), None);
+    while start.len() < MAX_HELD_BYTES {
+        let next = match deadline {
+            Some(deadline) => timeout_at(deadline, body.next()).await.ok().flatten(),
+            None => body.next().await,
+        };
+        let Some(piece) = next.transpose()? else { break };
+        start.extend_from_slice(&piece);
+        match reader.read(&piece) {
+            ResponsePiece::Filler => deadline = deadline.or(Some(Instant::now() + MAX_HELD_TIME)),
+            ResponsePiece::Output => break,
+            ResponsePiece::Failure(fault) => return Ok((start.into(), fault)),
+        }
+    }
+    Ok((start.into(), None))
 }
 
 /// Returns the request that computes the prompt, and keeps its blocks for the decode engine.

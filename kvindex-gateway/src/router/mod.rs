@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use hyper::body::Body as _;
 use kvindex_client::Client;
-use kvindex_engines::{Api, EngineCall, RequestBody};
+use kvindex_engines::{Api, EngineCall, EngineFault, RequestBody};
 use kvindex_server::net::HostPort;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -45,7 +45,7 @@ pub struct RouterOptions {
     /// Proxy that calls the pair of a prefill-decode group; it gets the pair in headers. `None`: the
     /// router calls both engines.
     pub proxy: Option<HostPort>,
-    /// Maximum time until the first byte of a response's body; without streaming that is the whole response. After it,
+    /// Maximum time until a response's first token; without streaming that is the whole response. After it,
     /// one other engine is tried. At most [`IDLE_TIMEOUT`](crate::IDLE_TIMEOUT).
     pub answer_timeout: Duration,
 }
@@ -110,6 +110,7 @@ impl Router {
             .route("/v1/models", get(models))
             .route("/healthz", get(async || "ok\n"))
             .fallback(unknown_route)
+            .method_not_allowed_fallback(unknown_route)
             .with_state(Arc::clone(&self));
         let server = Server { routes, tls: None, budget: Arc::clone(&self.pipeline.budget) };
         supervisor.run(&self.pipeline.client, server.serve(listener, shutdown)).await
@@ -182,10 +183,7 @@ impl Router {
         let sends_rank = route.decode.is_none() || self.options.proxy.is_none();
         let mut flight = self.pipeline.dispatch(request, matched, route, sends_rank);
         let explanation = self.explanation(request, matched, route);
-        let mut body = request.body.clone();
-        if let Some(body) = body.as_mut().filter(|_| self.pipeline.needs_report(matched, route)) {
-            body.request_report();
-        }
+        let body = self.pipeline.body_for(request, matched, route);
         let changed = body.as_ref().and_then(RequestBody::changed_text);
         let copies = 1 + usize::from(changed.is_some()) + usize::from(route.decode.is_some());
         let overhead = 2 * body.as_ref().map_or(0, RequestBody::overhead_bytes);
@@ -193,7 +191,15 @@ impl Router {
         lease.wait_for(Wait::Engine);
         let call = EngineCall { body: changed.unwrap_or_else(|| call.body.clone()), ..call.clone() };
         let prompt = request.api.ok().zip(body);
-        let attempt = Attempt { router: self, route, flight: &mut flight, call, prompt, may_leave };
+        let attempt = Attempt {
+            router: self,
+            route,
+            flight: &mut flight,
+            call,
+            prompt,
+            is_streamed: request.is_streamed(),
+            may_leave,
+        };
         let release_unless_cheap = || {
             // Only a retry needs the request now. That must not cost other requests their memory.
             if self.pipeline.budget.held_bytes() > self.pipeline.budget.max_bytes() / 4 {
@@ -205,7 +211,7 @@ impl Router {
             Ok(response) => Ok(pass_on(response, flight, explanation)),
             Err(failure) => {
                 let engine = flight.first_engine().unwrap_or(&route.prefill.engine).clone();
-                flight.end(failure.is_engine_error());
+                flight.fail(failure.fault());
                 Err((failure, engine))
             }
         }
@@ -246,7 +252,13 @@ fn pass_on(mut response: Response, mut flight: InFlight, explanation: HeaderList
     for (name, value) in explanation {
         insert(response.headers_mut(), name, &value);
     }
-    let read = move |piece: Result<Bytes, axum::Error>| piece.inspect(|piece| flight.on_piece(piece));
+    let read = move |piece: Result<Bytes, axum::Error>| {
+        match &piece {
+            Ok(piece) => flight.on_piece(piece),
+            Err(_) => flight.fail(Some(EngineFault::Error)),
+        }
+        piece
+    };
     response.map(|body| Body::from_stream(body.into_data_stream().map(read)))
 }
 
@@ -292,7 +304,7 @@ async fn unknown_route(State(router): State<Arc<Router>>, request: Request) -> R
         Refusal::new(
             404,
             "other_route",
-            format!("the router does not forward this path; send prompts to {paths}"),
+            format!("the router does not forward this method and path; POST prompts to {paths}"),
         )
     };
     router.pipeline.status.record_refusal(&refusal);

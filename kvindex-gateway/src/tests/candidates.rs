@@ -8,6 +8,7 @@ use super::rig::{ENGINE, FRONTS, Front, Rig, prompt, until, with};
 use crate::testbed::gateway_options;
 
 const KEY: &str = "Bearer key";
+const SERVER_ERROR: (u16, &str) = (500, "");
 
 /// Returns the address of the engine that has served a prompt which only the first engine has cached.
 async fn served_by(rig: &Rig) -> String {
@@ -23,24 +24,31 @@ async fn rig_with_cached_prompt(front: Front) -> Rig {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failing_engine_costs_no_request_and_returns_after_a_probe() {
-    let run = async |front| {
-        let rig = rig_with_cached_prompt(front).await;
+async fn engine_that_fails_in_any_way_is_ejected_and_returns_after_a_probe() {
+    let run = async |(front, failure)| {
+        let (rig, case) = (rig_with_cached_prompt(front).await, format!("{front:?}, {failure:?}"));
         let (failing, other) = (&rig.engines[0], &rig.engines[1]);
-        failing.script.fails.store(true, Ordering::Relaxed);
+        *failing.script.failure.lock() = Some(failure);
         // Another caller each time, so that the routed prompt does not count at the other engine.
         for caller in ["a", "b", "c"] {
-            assert_eq!(rig.condition(failing), "ready", "{front:?}");
             let reply = rig.post(caller, &prompt(&"c".repeat(4800))).await;
-            assert_eq!((reply.status, reply.header(ENGINE)), (200, &*other.address), "{front:?}");
+            // A gateway retries only by the status.
+            if front == Front::Router || failure.0 >= 500 {
+                assert_eq!((reply.status, reply.header(ENGINE)), (200, &*other.address), "{case}");
+            }
         }
-        assert_eq!([failing, other].map(|engine| rig.condition(engine)), ["errors", "ready"], "{front:?}");
-        failing.script.fails.store(false, Ordering::Relaxed);
-        until("a probe is answered", || rig.condition(failing) == "on_trial").await;
-        assert_eq!(served_by(&rig).await, failing.address);
-        until("the trial has passed", || rig.condition(failing) == "ready").await;
+        // A probe with status 404 proves nothing, so such an engine is soon on trial.
+        until(&case, || rig.condition(failing) != "ready").await;
+        assert_eq!(rig.condition(other), "ready", "{case}");
+        *failing.script.failure.lock() = None;
+        until(&case, || rig.condition(failing) == "on_trial").await;
+        assert_eq!(served_by(&rig).await, failing.address, "{case}");
+        until(&case, || rig.condition(failing) == "ready").await;
     };
-    join_all(FRONTS.map(run)).await;
+    let events =
+        ["data: {\"error\": {\"code\": 500}}\n\n", "event: message_start\n\nevent: error\ndata: {}\n\n"];
+    let failures = [SERVER_ERROR, (503, ""), (429, ""), (404, ""), (200, events[0]), (200, events[1])];
+    join_all(FRONTS.into_iter().flat_map(|front| failures.map(|failure| (front, failure))).map(run)).await;
 }
 
 /// Without a credential, the probe would be refused, and the failing engine would return.
@@ -50,7 +58,7 @@ async fn probe_has_the_credential_that_the_engine_has_accepted() {
         let rig = rig_with_cached_prompt(front).await;
         let script = &rig.engines[0].script;
         assert_eq!(served_by(&rig).await, rig.engines[0].address);
-        script.fails.store(true, Ordering::Relaxed);
+        *script.failure.lock() = Some(SERVER_ERROR);
         for caller in ["a", "b", "c"] {
             rig.post(caller, &prompt(&"c".repeat(4800))).await;
         }
@@ -67,11 +75,11 @@ async fn errors_of_clients_eject_nothing_and_those_of_all_engines_leave_one() {
             assert_eq!(rig.post(KEY, &with(prompt("a"), "answer", "invalid")).await.status, 400);
         }
         assert!(rig.engines.iter().all(|engine| rig.condition(engine) == "ready"), "{front:?}");
-        rig.engines.iter().for_each(|engine| engine.script.fails.store(true, Ordering::Relaxed));
+        rig.engines.iter().for_each(|engine| *engine.script.failure.lock() = Some(SERVER_ERROR));
         for _ in 0..10 {
             assert_eq!(rig.post(KEY, &prompt("a")).await.status, 500, "{front:?}: the engine's own error");
         }
-        rig.engines.iter().for_each(|engine| engine.script.fails.store(false, Ordering::Relaxed));
+        rig.engines.iter().for_each(|engine| *engine.script.failure.lock() = None);
         assert_eq!(rig.post(KEY, &prompt("a")).await.status, 200, "{front:?}");
     }
 }
@@ -110,5 +118,21 @@ async fn stored_response_is_found_by_every_replica() {
             }
             rig.use_new_front().await;
         }
+    }
+}
+
+/// Regression test: the prefill engine of a pair is idle while the other decodes, and was ejected for it.
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_that_serves_probes_is_not_ejected_for_a_silent_request() {
+    let rig = rig_with_cached_prompt(Front::Router).await;
+    let (engine, silent) = (&rig.engines[0], with(prompt(&"c".repeat(320)), "answer", "never"));
+    *engine.script.metrics.lock() = "vllm:num_requests_running 0";
+    let is_probed = || {
+        assert_eq!(rig.condition(engine), "ready");
+        engine.script.prompts.load(Ordering::Relaxed) == 3
+    };
+    tokio::select! {
+        reply = rig.post(KEY, &silent) => panic!("{reply:?}"),
+        () = until("two probes are served", is_probed) => {}
     }
 }

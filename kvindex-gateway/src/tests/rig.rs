@@ -17,7 +17,7 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -199,10 +199,11 @@ pub(super) struct ScriptedEngine {
 pub(super) struct Script {
     address: String,
     tokenize_calls: AtomicUsize,
+    pub(super) prompts: AtomicUsize,
     /// The tokenizer waits while a test holds this lock.
     pub(super) tokenizer: tokio::sync::Mutex<()>,
-    /// Whether all prompts get status 500.
-    pub(super) fails: AtomicBool,
+    /// The status and the body with which all prompts fail.
+    pub(super) failure: parking_lot::Mutex<Option<(u16, &'static str)>>,
     pub(super) last_credential: parking_lot::Mutex<String>,
     pub(super) metrics: parking_lot::Mutex<&'static str>,
 }
@@ -255,12 +256,16 @@ async fn complete(
     headers: HeaderMap,
     Json(request): Json<Value>,
 ) -> Response {
+    script.prompts.fetch_add(1, Ordering::Relaxed);
     let credential = headers.get("authorization").map_or("", |key| key.to_str().unwrap());
     *script.last_credential.lock() = credential.into();
+    if let Some((status, body)) = *script.failure.lock() {
+        return (StatusCode::from_u16(status).unwrap(), [(ENGINE, script.address.clone())], body)
+            .into_response();
+    }
     let endless = stream::repeat(Ok::<_, Infallible>(Bytes::from(vec![b'.'; 16 << 10])));
     let response = match request["answer"].as_str() {
         _ if credential == WRONG_KEY => StatusCode::UNAUTHORIZED.into_response(),
-        _ if script.fails.load(Ordering::Relaxed) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
         Some("invalid") => StatusCode::BAD_REQUEST.into_response(),
         Some("never") => pending().await,
         Some("endless") => Body::from_stream(endless).into_response(),

@@ -416,7 +416,7 @@ groups:
     rules:
       - alert: KvindexPicksBlind
         expr: |
-          sum by (namespace, job) (rate(kvindex_picker_blind_total{reason!~"multimodal|too_large|hidden_identity"}[5m]))
+          sum by (namespace, job) (rate(kvindex_picker_blind_total{reason!~"multimodal|too_large|hidden_identity|stored_prompt"}[5m]))
             / sum by (namespace, job) (rate(kvindex_picker_pick_duration_seconds_count[5m])) > 0.1
         for: 10m
         labels:

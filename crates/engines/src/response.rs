@@ -1,0 +1,199 @@
+//! Reads an engine's response while it passes, without parsing it: its first token, its errors, its id and its usage.
+//!
+//! Generated text can contain neither a JSON key nor a line of the stream, because its quotes and line ends are escaped.
+
+use http::StatusCode;
+
+/// Number of bytes kept from the start of a response, and from its end. Engines put the id and the usage there.
+const HEAD_BYTES: usize = 1024;
+const TAIL_BYTES: usize = 4096;
+/// Streams of Messages and Responses begin with events that an engine sends before it has computed anything.
+const OPENING_EVENTS: [&str; 2] = ["event: message_start", "event: response.created"];
+const LATER_EVENTS: [&str; 4] =
+    ["event: content_block", "event: message_delta", "event: response.output", "event: response.completed"];
+/// The ends of complete streams.
+const LAST_EVENTS: [&str; 3] = ["data: [DONE]", "message_stop", "response.completed"];
+/// The starts of the lines with which a stream reports an error.
+const ERROR_EVENTS: [&str; 4] =
+    [r#"data: {"error""#, r#"data: {"object":"error""#, "event: error", "event: response.failed"];
+
+/// An answer that another engine might not have given.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EngineFault {
+    /// A server error.
+    Error,
+    /// Status 404, 429 or 503. A healthy engine sends these for an unknown model, or when its queue is full.
+    Refusal,
+}
+
+/// What a piece of a response shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResponsePiece {
+    /// Nothing: an opening event, or a comment that keeps the connection open.
+    Filler,
+    /// The engine has computed something.
+    Output,
+    /// The stream ends with an error; `None` if the request is its cause.
+    Failure(Option<EngineFault>),
+}
+
+/// The tokens of a prompt by the engine's own count.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PromptUsage {
+    /// All tokens, also the cached ones.
+    pub tokens: Option<u64>,
+    /// Tokens that the engine had cached.
+    pub cached: Option<u64>,
+    /// Whether no later event can change the numbers.
+    pub is_final: bool,
+}
+
+/// Follows a response with a 2xx status, in at most 9 KiB.
+#[derive(Debug, Default)]
+pub struct ResponseReader {
+    head: Vec<u8>,
+    tail: Vec<u8>,
+    has_output: bool,
+}
+
+impl EngineFault {
+    /// Returns the fault that a status shows. 501 only says that engines lack a feature.
+    #[must_use]
+    pub fn of_status(status: StatusCode) -> Option<Self> {
+        match status.as_u16() {
+            404 | 429 | 503 => Some(Self::Refusal),
+            500 | 502.. => Some(Self::Error),
+            _ => None,
+        }
+    }
+
+    fn of_event(event: &str) -> Option<Self> {
+        let code = number_after(event, r#""code":"#)
+            .and_then(|code| StatusCode::from_u16(code.try_into().ok()?).ok());
+        match code {
+            Some(status) => Self::of_status(status),
+            None if event.contains("invalid_request") => None,
+            None if event.contains("overloaded") || event.contains("rate_limit") => Some(Self::Refusal),
+            None => Some(Self::Error),
+        }
+    }
+}
+
+/// Returns the number after the last occurrence of a key.
+fn number_after(text: &str, key: &str) -> Option<u64> {
+    text.rsplit_once(key)?.1.trim_start().split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+}
+
+impl ResponseReader {
+    /// Reads the next piece of the body. O(1): only its last 4 KiB are searched.
+    pub fn read(&mut self, piece: &[u8]) -> ResponsePiece {
+        let end = &piece[piece.len().saturating_sub(TAIL_BYTES)..];
+        let lines = || end.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty());
+        if end.len() == piece.len() && lines().all(|line| line.starts_with(b": ") || line == b":") {
+            return ResponsePiece::Filler;
+        }
+        self.keep(piece);
+        if lines().any(|line| ERROR_EVENTS.iter().any(|event| line.starts_with(event.as_bytes()))) {
+            return ResponsePiece::Failure(EngineFault::of_event(&String::from_utf8_lossy(end)));
+        }
+        if !self.has_output {
+            let has_opening = OPENING_EVENTS.iter().any(|event| self.head.starts_with(event.as_bytes()));
+            let text = String::from_utf8_lossy(&self.tail);
+            self.has_output = !has_opening || LATER_EVENTS.iter().any(|event| text.contains(event));
+        }
+        if self.has_output { ResponsePiece::Output } else { ResponsePiece::Filler }
+    }
+
+    fn keep(&mut self, piece: &[u8]) {
+        self.head.extend_from_slice(&piece[..piece.len().min(HEAD_BYTES - self.head.len())]);
+        self.tail.extend_from_slice(&piece[piece.len().saturating_sub(TAIL_BYTES)..]);
+        if self.tail.len() > 2 * TAIL_BYTES {
+            self.tail.drain(..self.tail.len() - TAIL_BYTES);
+        }
+    }
+
+    /// Returns the first id in the response.
+    #[must_use]
+    pub fn id(&self) -> Option<String> {
+        let head = String::from_utf8_lossy(&self.head);
+        let (id, _) = head.split_once(r#""id":"#)?.1.trim_start().strip_prefix('"')?.split_once('"')?;
+        Some(id.into())
+    }
+
+    /// Returns `None` if the engine has not served a prompt: a stream may have only an error, and a client may leave
+    /// before the first token.
+    #[must_use]
+    pub fn usage(&self) -> Option<PromptUsage> {
+        let (head, tail) = (String::from_utf8_lossy(&self.head), String::from_utf8_lossy(&self.tail));
+        let number = |key| number_after(&tail, key).or_else(|| number_after(&head, key));
+        // Messages does not count these in `input_tokens`.
+        let read = number(r#""cache_read_input_tokens":"#);
+        let created = number(r#""cache_creation_input_tokens":"#);
+        let with_cache = |tokens: u64| read.into_iter().chain(created).fold(tokens, u64::saturating_add);
+        let usage = PromptUsage {
+            tokens: number(r#""prompt_tokens":"#).or(number(r#""input_tokens":"#).map(with_cache)),
+            cached: number(r#""cached_tokens":"#).or(read),
+            is_final: !tail.contains("\n\n") || LAST_EVENTS.iter().any(|event| tail.contains(event)),
+        };
+        let has_text = [r#""choices""#, r#""delta""#].iter().any(|key| tail.contains(key));
+        (self.has_output && (has_text || usage.tokens.is_some())).then_some(usage)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ResponsePiece::{Failure, Filler, Output};
+    use super::*;
+
+    /// Returns the reader, and what the last piece has shown.
+    fn read(pieces: &[&str]) -> (ResponseReader, Option<ResponsePiece>) {
+        let mut reader = ResponseReader::default();
+        let shown = pieces.iter().fold(None, |_, piece| Some(reader.read(piece.as_bytes())));
+        (reader, shown)
+    }
+
+    #[test]
+    fn usage_of_every_api_is_read() {
+        let start = "event: message_start\ndata: {\"usage\":{\"input_tokens\":26,\"cache_read_input_tokens\":64}}\n\n";
+        let deltas = "event: content_block_delta\ndata: {\"delta\":{}}\n\n".repeat(1000);
+        for pieces in [
+            &[r#"{"usage":{"prompt_tokens":90,"prompt_tokens_details":{"cached_tokens": 64}}}"#][..],
+            &[r#"{"usage":{"input_tokens":90,"input_tokens_details":{"cached_tokens":64}}}"#],
+            &[
+                r#"{"usage":{"input_tokens":10,"cache_read_input_tokens":64,"cache_creation_input_tokens":16}}"#,
+            ],
+            &[r#"{"text":"\"cached_tokens\":7","meta_info":{"prompt_tok"#, r#"ens":90,"cached_tokens":64}}"#],
+            &[start, &deltas, "event: message_stop\n\n"],
+        ] {
+            let expected = PromptUsage { tokens: Some(90), cached: Some(64), is_final: true };
+            assert_eq!(read(pieces).0.usage(), Some(expected), "{}", pieces[0]);
+        }
+        assert_eq!(read(&[start]).0.usage(), None, "the client left before the first token");
+        assert_eq!(read(&["data: {\"choices\":[]}\n\n"]).0.usage(), Some(PromptUsage::default()));
+    }
+
+    #[test]
+    fn only_output_counts_as_output() {
+        let created = "event: response.created\ndata: {\"response\":{\"id\": \"resp_1\"}}\n\n";
+        let (token, comment) = ("data: {\"text\":\"\\nevent: error\"}\n\n", ": keep-alive\n\n");
+        let error = |code: u16| format!("data: {{\"error\": {{\"code\": {code}}}}}\n\n");
+        for (pieces, expected) in [
+            (&[token][..], Output),
+            (&[token, comment], Filler),
+            (&[comment, created], Filler),
+            (&[created, "event: response.out", "put_item.added\n"], Output),
+            (&[&error(400)], Failure(None)),
+            (&[&error(503)], Failure(Some(EngineFault::Refusal))),
+            (&[&(token.to_owned() + &error(500))], Failure(Some(EngineFault::Error))),
+            (
+                &["event: error\ndata: {\"error\":{\"type\":\"internal_error\"}}\n\n"],
+                Failure(Some(EngineFault::Error)),
+            ),
+            (&["event: error\ndata: {\"error\":{\"type\":\"invalid_request_error\"}}\n\n"], Failure(None)),
+            (&[created, "event: response.failed\ndata: {}\n\n"], Failure(Some(EngineFault::Error))),
+        ] {
+            assert_eq!(read(pieces).1, Some(expected), "{pieces:?}");
+        }
+        assert_eq!(read(&[comment, created]).0.id().as_deref(), Some("resp_1"));
+    }
+}
