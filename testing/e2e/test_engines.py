@@ -223,6 +223,23 @@ def test_a_node_that_starts_late_or_restarts_replays_the_cache(engine, node, pro
 
 
 @both_engines
+def test_hits_has_the_engines_counts_since_the_registration(engine, node, prompt):
+    observer, tokens = Observer(engine, node), engine.token_ids(*prompt())
+    observer.send(*prompt())
+    engine.register(node)
+    until("the history is replayed", lambda: observer.match(tokens)["matched_tokens"])
+    until("the node has read the counters", lambda: node.workers()[0]["served"])
+
+    def hits():
+        return node.call("/v1/hits")["models"][0]
+
+    assert (hits()["computed_tokens"], hits()["engines"]) == (0, None)
+    answer = observer.send(*prompt())
+    counted = until("the node has read them again", lambda: hits()["engines"])
+    assert (counted["prompt_tokens"], counted["cached_tokens"]) == (prompt_tokens(answer), cached_tokens(answer))
+
+
+@both_engines
 def test_a_cleared_cache_has_no_matches(engine, node, prompt):
     observer = observe(engine, node)
     assert_miss(observer.check(*prompt()))

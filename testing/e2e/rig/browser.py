@@ -56,6 +56,7 @@ class Browser:
         """Fills in the fields with these ids, and submits the form with this id."""
         for name, value in fields.items():
             self.run("document.getElementById(arguments[0]).value = arguments[1]", name, value)
+            self.run("document.getElementById(arguments[0]).dispatchEvent(new Event('change'))", name)
         self.run("document.getElementById(arguments[0]).requestSubmit()", form)
 
     def wait_for(self, selector, text):
