@@ -211,7 +211,7 @@ fn unmatched_requests(counts: &HitCounts) -> Option<HitFinding> {
             "{} of the prompt tokens were routed without a match, mostly because of {reason}.",
             percent(share)
         ),
-        remedy: "docs/picker.md explains each reason.",
+        remedy: "docs/routing.md explains each reason.",
     })
 }
 
