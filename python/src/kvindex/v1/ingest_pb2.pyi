@@ -78,10 +78,12 @@ class StreamSource(_message.Message):
     def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ...) -> None: ...
 
 class RegisterResponse(_message.Message):
-    __slots__ = ("outcome",)
+    __slots__ = ("outcome", "worker_id")
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     outcome: str
-    def __init__(self, outcome: _Optional[str] = ...) -> None: ...
+    worker_id: str
+    def __init__(self, outcome: _Optional[str] = ..., worker_id: _Optional[str] = ...) -> None: ...
 
 class UnregisterRequest(_message.Message):
     __slots__ = ("worker_id",)
@@ -106,6 +108,20 @@ class ClearResponse(_message.Message):
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     blocks: int
     def __init__(self, blocks: _Optional[int] = ...) -> None: ...
+
+class DrainRequest(_message.Message):
+    __slots__ = ("worker_id", "undrain")
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    UNDRAIN_FIELD_NUMBER: _ClassVar[int]
+    worker_id: str
+    undrain: bool
+    def __init__(self, worker_id: _Optional[str] = ..., undrain: bool = ...) -> None: ...
+
+class DrainResponse(_message.Message):
+    __slots__ = ("changed",)
+    CHANGED_FIELD_NUMBER: _ClassVar[int]
+    changed: bool
+    def __init__(self, changed: bool = ...) -> None: ...
 
 class PublishRequest(_message.Message):
     __slots__ = ("worker_id", "dp_rank", "generation", "seq", "payload", "events")
