@@ -17,7 +17,7 @@ from statistics import median
 import pytest
 
 from rig import IS_FULL, processes, tools, web
-from rig.engines import BLOCK_SIZE, CHAT, MESSAGES, MODEL, RESPONSES, Vllm
+from rig.engines import BLOCK_SIZE, CHAT, COMPLETIONS, MESSAGES, MODEL, RESPONSES, Vllm
 from rig.gateway import FORWARD_TIME, PATIENT, Envoy, Fronts, Picker
 from rig.node import Node
 from rig.processes import until
@@ -28,6 +28,7 @@ pytestmark = pytest.mark.needs(tools.VLLM, tools.MODEL_FILES, tools.ENVOY)
 
 DEADLINES = () if IS_FULL else PATIENT
 FRONTS = "picker", "router"
+SCRAPE_SECONDS = 1
 # No two prompts of a run are equal.
 seeds = count()
 
@@ -270,8 +271,10 @@ def test_a_long_prefill_ejects_nothing(fleet, fronts, record):
         began, response = time.monotonic(), fronts.send(front, *question(prefix))
         assert response.readline()
         seconds = time.monotonic() - began
-        # An engine that shows no progress is ejected after 4 s, and 0.5 ms for each token.
-        assert seconds > 4 + 0.0005 * prompt_tokens(read(response)) + 3, "the prefill is long enough"
+        # Without progress, an engine is probed after 2 s and 0.5 ms for each token. The probe has 3 s.
+        assert seconds > 2 + 0.0005 * prompt_tokens(read(response)) + 3 + 2 * SCRAPE_SECONDS, (
+            "the prefill is long enough"
+        )
 
     prompts = []
     for engine in fleet.engines[:2]:
@@ -290,7 +293,9 @@ RATE, COUNTED_SECONDS = 10, 60 if IS_FULL else 10
 CLIENT_SECONDS = 10
 # How to cause each fault, and the seconds after which failures count. `killed` is last, because a restart takes long.
 FAULTS = {
-    "500": (lambda engine: engine.fail_paths({CHAT: 500}), 5),
+    "500": (lambda engine: engine.fail_paths({CHAT: 500, COMPLETIONS: 500}), 5),
+    # The engine still serves the probe, which is a completion.
+    "500_for_chats": (lambda engine: engine.fail_paths({CHAT: 500}), 5),
     # The HTTP server still answers health checks, serves metrics, and begins responses.
     "hanging": (lambda engine: engine.signal_core(signal.SIGSTOP), 15),
     "stopped": (lambda engine: os.killpg(engine.process.pid, signal.SIGSTOP), 15),
