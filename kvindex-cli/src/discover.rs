@@ -58,8 +58,8 @@ fn survey_error(error: SurveyError) -> anyhow::Error {
 }
 
 /// What a running node does if its settings match no engine.
-pub(crate) const NO_ENGINES_NOTE: &str =
-    "a node with these settings keeps its workers for one discovery.resync, then unregisters them";
+pub(crate) const NO_ENGINES_NOTE: &str = "a node also asks the pods that --explain names; if none is an engine, it keeps its workers for one \
+     discovery.resync, then unregisters them";
 
 fn as_text(survey: &Survey, explain: bool) -> String {
     let Survey { server, namespace, selection, pods, .. } = survey;

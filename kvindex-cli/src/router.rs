@@ -91,7 +91,7 @@ enum RouterCommand {
     /// Run the router: the APIs of OpenAI and Anthropic in front of the engines registered in an index
     Serve(Box<RouterServeArgs>),
     /// Run a simulated engine and register it in an index
-    Engine(SimulatedEngineArgs),
+    Engine(Box<SimulatedEngineArgs>),
     /// Start an index, simulated engines and a router, and send requests to show how they are routed
     Try,
 }
@@ -174,7 +174,7 @@ pub(crate) fn run(args: RouterArgs, format: Output) -> anyhow::Result<ExitCode> 
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
     match args.command {
         RouterCommand::Serve(args) => runtime.block_on(serve(*args, format))?,
-        RouterCommand::Engine(args) => runtime.block_on(engine(args))?,
+        RouterCommand::Engine(args) => runtime.block_on(engine(*args))?,
         RouterCommand::Try => {
             crate::output::line(&(runtime.block_on(try_out::aggregate())? + "\n"))?;
             crate::output::line(&runtime.block_on(try_out::prefill_decode())?)?;

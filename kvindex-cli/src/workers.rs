@@ -148,7 +148,7 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
     match format {
         Output::Json => output::json_line(&response)?,
         Output::Table => {
-            output::line(&format!("{}: {}", printable::name(&response.worker_id), response.outcome))?
+            output::line(&format!("{}: {}", printable::name(&response.worker_id), response.outcome))?;
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -1,4 +1,4 @@
-//! Asks an engine what it serves. No request has a body, or changes the engine.
+//! Asks an engine what it serves. No request changes the engine, or makes it compute.
 //!
 //! The address may belong to another service, or to an engine that lies. So every response and every value has a limit,
 //! and no error contains text of a response.
@@ -277,6 +277,8 @@ fn is_passing_failure(status: StatusCode) -> bool {
 #[derive(Deserialize)]
 struct ServerInfo {
     version: Option<String>,
+    /// The name at the start. After an update of the weights, `/v1/models` has only their path.
+    served_model_name: Option<String>,
     /// The JSON text of the flag.
     kv_events_config: Option<String>,
     /// Missing in older releases.
@@ -315,6 +317,10 @@ impl EngineDescription {
         self.kind = Some(EngineKind::Sglang);
         self.events = event_sources::of_sglang(info.kv_events_config.as_deref(), summary, ranks);
         self.block_size = summary.and_then(|summary| summary.block_size).or(info.page_size);
+        let names = &mut self.models.served.names;
+        if let Some(name) = info.served_model_name.filter(|name| is_name(name) && !names.contains(name)) {
+            names.insert(0, name);
+        }
         self.version = info.version;
         self.machines = info.nnodes;
         self.cache_tokens = info.max_total_num_tokens;

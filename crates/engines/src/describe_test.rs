@@ -49,6 +49,7 @@ async fn vllm_is_followed_only_on_its_own_host() {
             "9": {"endpoint": "tcp://127.0.0.1:40001", "replay_endpoint": null},
             "10": {"endpoint": "tcp://169.254.169.254:80"},
             "11": {"endpoint": "ipc:///run/other.sock"},
+            "12": {"endpoint": "tcp://0.0.0.0:5557"},
         },
         "/v1/messages/render": 400,
         "/metrics": "vllm:num_requests_waiting 0\n\
@@ -61,6 +62,7 @@ async fn vllm_is_followed_only_on_its_own_host() {
         "9 1 tcp://localhost:40001 -",
         "10 2 - -",
         "11 3 - -",
+        "12 4 - -",
     ];
     assert_eq!(sources(&description), expected);
     assert_eq!((description.kind, description.version.as_deref()), (Some(EngineKind::Vllm), Some("0.35.0")));
@@ -84,6 +86,15 @@ async fn ranks_of_sglang_use_the_next_ports() {
         assert_eq!(sources(&description), expected, "{path}");
         assert_eq!(description.role, Some("decode"));
     }
+}
+
+#[tokio::test]
+async fn model_of_sglang_keeps_its_name_when_the_weights_are_updated() {
+    let routes = json!({
+        "/v1/models": {"data": [{"id": "/checkpoints/200", "owned_by": "sglang"}]},
+        "/server_info": {"dp_size": 1, "served_model_name": "llama"},
+    });
+    assert_eq!(described(routes).await.unwrap().models.first_name(), Some("llama"));
 }
 
 #[tokio::test]

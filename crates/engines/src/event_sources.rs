@@ -94,7 +94,15 @@ pub(crate) fn of_vllm(mut publishers: BTreeMap<u32, PublisherConfig>) -> Option<
     publishers.retain(|_, config| {
         config.enable_kv_cache_events != Some(false) && config.publisher.as_deref() != Some("null")
     });
-    let sources = (0..).zip(&publishers).map(|(position, (rank, config))| config.source(*rank, position, 0));
+    let source = |(position, (rank, config)): (u32, (&u32, &PublisherConfig))| {
+        let mut source = config.source(*rank, position, 0);
+        // vLLM binds only `*` and `::`, and connects to this address.
+        source
+            .publisher
+            .take_if(|_| config.endpoint.as_ref().is_some_and(|text| text.contains("//0.0.0.0:")));
+        source
+    };
+    let sources = (0..).zip(&publishers).map(source);
     publishers.keys().all(|rank| *rank < MAX_DP_RANKS).then(|| sources.collect())
 }
 

@@ -173,7 +173,8 @@ impl OutlineBuilder {
             }
             Some(r#""system""# | r#""developer""# | r#""user""#) => {}
             _ if !self.outline.has_history => {
-                (self.outline.has_history, self.outline.first_turn) = (true, start)
+                self.outline.has_history = true;
+                self.outline.first_turn = start;
             }
             _ => {}
         }

@@ -33,7 +33,7 @@ pub(super) async fn check(config: &Config, findings: &mut Findings) {
         }
     };
     for worker in &config.workers {
-        match engines.complete(worker).await {
+        match engines.complete(worker, None).await {
             Ok(worker) => check_streams(&worker, findings).await,
             Err(error) => {
                 let what = format!("worker {}: {error}", worker.spec.id);

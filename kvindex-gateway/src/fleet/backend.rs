@@ -231,13 +231,13 @@ mod tests {
     #[tokio::test]
     async fn each_rank_is_behind_the_address_that_reaches_it() {
         let leader = worker("a", "10.0.0.1:1", &[(0, None), (1, None)]);
-        let group = [worker("b", "10.0.0.1:1", &[(2, None)]), leader.clone()];
+        let group = [worker("b", "10.0.0.1:1", &[(2, None)]), leader];
         let with_ports = [worker("a", "10.0.0.1:1", &[(4, Some(1)), (5, Some(2))])];
         for (workers, ports, expected, case) in [
             (&group[..], &[][..], "1=b2+a0+a1", "a headless follower"),
             (&group, &[7], "7=b2+a0+a1", "the same behind a sidecar"),
-            (&[leader.clone()], &[1, 2], "1=a0 2=a1", "the pool has a port for each rank"),
-            (&[leader], &[1, 2, 3], "1=a0+a1 2= 3=", "other ports"),
+            (&group[1..], &[1, 2], "1=a0 2=a1", "the pool has a port for each rank"),
+            (&group[1..], &[1, 2, 3], "1=a0+a1 2= 3=", "other ports"),
             (&with_ports, &[], "1=a4 2=a5", "the worker has a port for each rank"),
             (&with_ports, &[2], "2=a5", "the pod uses one of them"),
             (&with_ports, &[7, 8], "7=a4 8=a5", "the same behind a sidecar"),

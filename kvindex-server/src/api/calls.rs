@@ -277,10 +277,12 @@ impl Api {
         if !definition.from_engine.is_empty() {
             // First, so that the node calls no host that the caller may not register.
             self.check_registration(caller, &definition)?;
+            let registered = self.node.registered_worker(&definition.spec.id).map(|known| known.definition);
             // Not `Unavailable`, which would make clients avoid this node.
-            definition = Box::pin(self.engines.complete(&definition)).await.map_err(|error| {
-                ApiError::for_field(ApiErrorKind::Precondition, error.field, error.message)
-            })?;
+            definition =
+                Box::pin(self.engines.complete(&definition, registered.as_ref())).await.map_err(|error| {
+                    ApiError::for_field(ApiErrorKind::Precondition, error.field, error.message)
+                })?;
         }
         let guard = caller.lock_registration(&definition.spec.tenant).await;
         self.check_registration(caller, &definition)?;

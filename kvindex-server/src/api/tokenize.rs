@@ -5,8 +5,8 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use kvindex_core::{Tokens, WorkerId};
 use kvindex_engines::{
-    Api as EngineApi, EngineAddress, EngineModel, ModelSelection, PartialPrompt, PromptError, PromptRequest,
-    RequestBody, select_model,
+    Api as EngineApi, EngineAddress, EngineModel, MAX_RENDERED_BYTES, ModelSelection, PartialPrompt,
+    PromptError, PromptRequest, RequestBody, select_model,
 };
 use kvindex_proto::v1;
 use serde_json::json;
@@ -17,8 +17,6 @@ use super::Api;
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Resource, Right};
 
-/// Maximum size of a request that an engine renders: a million tokens.
-const MAX_RENDERED_BYTES: usize = 4 << 20;
 /// Time limit for one engine, and number of engines tried. Both attempts fit into a client's default timeout, unless
 /// the prompt is long.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,6 +37,7 @@ const REFUSED_FIELDS: [(&str, &str); 3] = [
 struct RenderingEngine {
     worker: WorkerId,
     model: EngineModel,
+    by_tenant: bool,
     /// Its address, and the headers for calls to it.
     target: Option<(EngineAddress, HeaderMap)>,
 }
@@ -58,6 +57,12 @@ impl Api {
         let (api, mut body) = read_body(request)?;
         let name = body.model();
         let ModelSelection { engines, model, adapter } = self.select_engines(tenant, name.as_deref())?;
+        if let (None, Some(name), [_, ..]) = (&model, &name, engines.as_slice())
+            && engines.iter().all(|engine| engine.model.served.is_some())
+        {
+            let message = format!("{name:?} belongs to several models of the index; name one of them");
+            return Err(ApiError::invalid("model", message));
+        }
         let (Some(model), Some(first)) = (model, engines.first()) else {
             return Err(self.model_error(tenant, name.as_deref()));
         };
@@ -104,7 +109,12 @@ impl Api {
                 };
                 let target =
                     worker.engine_address().map(|address| (address, self.engines.headers_for(worker)));
-                engines.push(RenderingEngine { worker: worker.spec.id.clone(), model, target });
+                engines.push(RenderingEngine {
+                    worker: worker.spec.id.clone(),
+                    model,
+                    by_tenant: worker.by_tenant,
+                    target,
+                });
             }
         });
         for engine in &mut engines {
@@ -148,11 +158,11 @@ impl Api {
         engines: &[RenderingEngine],
     ) -> Result<Bytes, ApiError> {
         let bytes = prompt.bytes_to_render().unwrap_or(0);
-        if bytes > MAX_RENDERED_BYTES {
-            return Err(ApiError::over_limit("request", "bytes of text", bytes, MAX_RENDERED_BYTES));
-        }
         let timeout = ENGINE_TIMEOUT + Duration::from_micros(MICROS_PER_BYTE * bytes as u64);
-        let targets: Vec<_> = match self.render_services.get(model) {
+        // A tenant's own model may have the name of the operator's.
+        let service =
+            self.render_services.get(model).filter(|_| engines.iter().any(|engine| !engine.by_tenant));
+        let targets: Vec<_> = match service {
             Some(service) => vec![(service.clone(), self.engines.operator_headers())],
             None => engines.iter().filter_map(|engine| engine.target.clone()).take(MAX_ATTEMPTS).collect(),
         };
@@ -223,7 +233,8 @@ fn served_name<'a>(model: &'a EngineModel, name: &'a str) -> &'a str {
 }
 
 fn invalid_prompt(error: &PromptError) -> ApiError {
-    ApiError::invalid("request", error.to_string())
+    let kind = if *error == PromptError::TooLarge { ApiErrorKind::TooLarge } else { ApiErrorKind::Invalid };
+    ApiError::for_field(kind, "request", error.to_string())
 }
 
 /// Returns what to do about an engine's error, beyond what its own text says.

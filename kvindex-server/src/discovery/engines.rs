@@ -103,8 +103,7 @@ fn selected_by(pod: &Pod, services: Option<&BTreeSet<&ObjectName>>, config: &Dis
 
 /// Returns a worker with only an id and an address, if the pod's engine can be asked what it serves.
 fn candidate(pod: &EnginePod<'_>, report: &mut PodReport) -> Option<WorkerDefinition> {
-    let has_no_ranks = pod.layout().is_some_and(|layout| layout.local == Some(0));
-    let address = pod.http_address().filter(|_| !pod.is_follower() && !has_no_ranks)?;
+    let address = pod.http_address().filter(|_| !pod.is_follower())?;
     if matches!(report.verdict, Verdict::NoPort { .. } | Verdict::Refused { .. }) {
         report.notes.push(format!("a node also asks the engine at {address}"));
     }

@@ -103,6 +103,10 @@ impl Reconciler {
         self.cluster.as_ref()
     }
 
+    pub(crate) fn known_worker(&self, worker: &WorkerId) -> Option<WorkerDefinition> {
+        self.node.registered_worker(worker).map(|known| known.definition)
+    }
+
     pub(crate) fn known_workers(&self) -> Vec<RegisteredWorker> {
         self.node.registered_workers()
     }

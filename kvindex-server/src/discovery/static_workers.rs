@@ -156,7 +156,8 @@ impl StaticWorkers {
     /// changes that have failed.
     async fn apply_asked(&self) -> Vec<FailedChange> {
         let ask = |worker: WorkerDefinition| async move {
-            let completed = self.engines.complete(&worker).await;
+            let registered = self.reconciler.known_worker(&worker.spec.id);
+            let completed = self.engines.complete(&worker, registered.as_ref()).await;
             completed.map_err(|error| FailedChange { worker: worker.spec.id, reason: error.to_string() })
         };
         let mut pending = self.to_register.clone();

@@ -75,18 +75,22 @@ impl Engines {
         HeaderMap::clone(&self.credentials.load())
     }
 
-    /// Fills the fields that a definition leaves to its engine. A definition that does not need the engine is returned
-    /// unchanged if the engine does not respond; the poller completes it later.
+    /// Fills the fields that a definition leaves to its engine. If the engine does not respond and the definition does not
+    /// need it, they stay as in the `registered` worker, so that it keeps its blocks; the poller completes them later.
     ///
     /// # Errors
     /// Returns an error with the remedy if the engine does not tell what the definition needs.
-    pub async fn complete(&self, worker: &WorkerDefinition) -> Result<WorkerDefinition, FieldError> {
+    pub async fn complete(
+        &self,
+        worker: &WorkerDefinition,
+        registered: Option<&WorkerDefinition>,
+    ) -> Result<WorkerDefinition, FieldError> {
         let Some(address) = worker.engine_address().filter(|_| !worker.from_engine.is_empty()) else {
             return Ok(worker.clone());
         };
         match describe(&self.client, &address, &self.headers_for(worker)).await {
             Ok(told) => worker.completed(&told),
-            Err(_) if !worker.needs_engine() => Ok(worker.clone()),
+            Err(_) if !worker.needs_engine() => Ok(worker.with_told_fields_of(registered)),
             Err(error) => {
                 let remedy = remedy(&error, worker);
                 let message = format!("{address}: {error}; {remedy}, or give --model and --endpoint");

@@ -33,7 +33,7 @@ const DESCRIBE_INTERVAL: Duration = Duration::from_secs(60);
 const DESCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Least time between two readings of an engine's counters. Its page of metrics is large.
 const COUNTERS_INTERVAL: Duration = Duration::from_secs(8);
-/// Number of engines that are asked at the same time. As many again may be asked whose last poll has failed, so that
+/// Number of engines that are asked at the same time. As many again may be asked whose last poll has failed or hung, so that
 /// engines which hang do not delay the others.
 const MAX_CONCURRENT_POLLS: usize = 32;
 /// Time for which changes of workers are collected, because each comparison reads all workers.
@@ -110,6 +110,10 @@ impl Poller {
 
     async fn poll_forever(&self, worker: WorkerDefinition, address: EngineAddress) {
         let report = self.node.engine_report(&worker.spec.id).as_deref().cloned().unwrap_or_default();
+        if report.description.is_some() && !worker.from_engine.is_empty() {
+            // The worker was just updated. An engine that keeps changing its answer must not flood the log.
+            sleep(NAMES_INTERVAL).await;
+        }
         let mut poll = WorkerPoll {
             poller: self,
             worker,
@@ -123,7 +127,8 @@ impl Poller {
         loop {
             let slots = if has_failed { &self.slots_after_failure } else { &self.slots };
             let slot = slots.acquire().await;
-            has_failed = !poll.run().await;
+            let began = Instant::now();
+            has_failed = !poll.run().await || began.elapsed() >= DESCRIBE_TIMEOUT;
             drop(slot);
             // Varied, so that workers which were registered together are not asked together.
             sleep(NAMES_INTERVAL.mul_f32(0.8 + 0.4 * fastrand::f32())).await;

@@ -1,4 +1,4 @@
-//! Plain HTTP/1 calls to engines and pool masters.
+//! Plain HTTP/1 calls to pool masters.
 
 use axum::body::{Body, Bytes};
 use axum::http::{Request, StatusCode};

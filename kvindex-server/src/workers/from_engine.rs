@@ -52,6 +52,27 @@ impl WorkerDefinition {
             || self.from_engine.contains(&EngineField::Streams) && self.streams.is_empty()
     }
 
+    /// Returns the definition with what its engine has told for the `registered` worker, if that has the same address.
+    pub(crate) fn with_told_fields_of(&self, registered: Option<&Self>) -> Self {
+        let mut kept = self.clone();
+        let Some(registered) = registered.filter(|it| it.spec.address == self.spec.address) else {
+            return kept;
+        };
+        for field in self.from_engine.intersection(&registered.from_engine) {
+            match field {
+                EngineField::Model => kept.spec.model.clone_from(&registered.spec.model),
+                EngineField::Engine => kept.spec.engine = registered.spec.engine,
+                EngineField::EngineVersion => {
+                    kept.spec.engine_version.clone_from(&registered.spec.engine_version)
+                }
+                EngineField::Role => kept.spec.role.clone_from(&registered.spec.role),
+                EngineField::Streams => kept.streams.clone_from(&registered.streams),
+            }
+        }
+        kept.rank_routing = registered.rank_routing;
+        kept
+    }
+
     /// Returns the definition with the engine's values in the fields that are left to it.
     ///
     /// # Errors
@@ -74,14 +95,16 @@ impl WorkerDefinition {
                 {
                     completed.streams.clear();
                 }
-                EngineField::Streams => {
-                    completed.streams = told_streams(told, &engine)?;
-                    let is_local =
-                        told.events.iter().flatten().any(|source| source.rank_header != source.rank);
-                    completed.rank_routing =
-                        if is_local { RankRouting::LocalHeader } else { RankRouting::GlobalHeader };
-                }
+                EngineField::Streams => completed.streams = told_streams(told, &engine)?,
             }
+        }
+        // Also for written streams, because no field sets the header. Discovery has its own rules.
+        let sources = told.events.as_deref().unwrap_or_default();
+        let ranks = completed.streams.iter().map(|stream| stream.dp_rank.0);
+        if self.spec.pod.is_none() && sources.iter().map(|source| source.rank).eq(ranks) {
+            let is_local = sources.iter().any(|source| source.rank_header != source.rank);
+            completed.rank_routing =
+                if is_local { RankRouting::LocalHeader } else { RankRouting::GlobalHeader };
         }
         completed.check_hash_profile()?;
         Ok(completed)

@@ -232,6 +232,7 @@ impl RawWorker {
             (true, true) if !self.replay_endpoint.is_empty() => {
                 return Err(FieldError::new("replay_endpoint", "needs endpoint"));
             }
+            (true, true) if !self.topic.is_empty() => return Err(FieldError::new("topic", "needs endpoint")),
             (true, true) if self.data_parallel_size > 1 => {
                 return Err(FieldError::new("data_parallel_size", "needs endpoint"));
             }

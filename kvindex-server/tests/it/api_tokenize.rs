@@ -106,7 +106,7 @@ async fn the_prompt_has_the_indexed_model_the_adapter_and_the_salt() {
 async fn refused_requests_name_the_remedy_and_are_not_rendered() {
     let (engine, mut server) = (Engine::start().await, Server::start().await);
     engine.register(&mut server).await;
-    let long = json!({"prompt": "a".repeat(4 << 20)}).to_string();
+    let long = json!({"prompt": "a".repeat(8 << 20)}).to_string();
     for (request, api, status, part) in [
         (r#"{"messages": [], "chat_templat\u0065": "{{ 1 }}"}"#, "", 400, "remove chat_template"),
         (

@@ -115,6 +115,25 @@ async fn server_with_some_of_the_ranks_gets_its_own_rank_headers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn written_streams_get_the_rank_header_and_told_fields_outlast_a_silent_engine() {
+    let (engine, mut server) = (HttpEngine::start().await, Server::start().await);
+    engine.set("/kv_event_sources", json!({"2": {"endpoint": "tcp://*:2"}}));
+    let stream = v1::StreamSource { dp_rank: 2, endpoint: "tcp://127.0.0.1:7".into(), ..Default::default() };
+    let request = v1::RegisterRequest {
+        model: "mine".into(),
+        streams: vec![stream],
+        replace: true,
+        ..engine.request()
+    };
+    for outcome in ["created", "unchanged"] {
+        assert_eq!(server.ingest.register(request.clone()).await.unwrap().into_inner().outcome, outcome);
+        assert_eq!(summary(&server.running), "mine 0.34.0 :7");
+        assert_eq!(listed(&mut server).await.streams[0].rank_header, Some(0));
+        engine.set("/v1/models", Value::Null);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn refusal_names_the_flag_to_add() {
     let mut server = Server::start().await;
     for (path, response, remedy) in [

@@ -254,6 +254,7 @@ impl ControlFlow {
 }
 
 /// How a command ends.
+#[derive(Clone, Copy)]
 enum CommandResult {
     Test(Truth),
     Program,
