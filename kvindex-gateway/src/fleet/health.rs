@@ -94,7 +94,7 @@ pub(crate) struct OpenRequest {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Verdict {
+enum Standing {
     #[default]
     Serving,
     Suspected {
@@ -109,7 +109,7 @@ enum Verdict {
 
 #[derive(Debug, Default)]
 pub(super) struct Health {
-    verdict: Verdict,
+    standing: Standing,
     /// Errors, and ejections, since the last successful request.
     errors: u32,
     ejections: u32,
@@ -127,10 +127,10 @@ pub(super) struct Health {
 
 impl Health {
     pub(super) fn condition(&self) -> Condition {
-        match (self.verdict, self.stale_since) {
+        match (self.standing, self.stale_since) {
             _ if self.is_unreachable => Condition::Unreachable,
             _ if self.metrics.is_some_and(|(metrics, _)| metrics.is_asleep) => Condition::Asleep,
-            (Verdict::Ejected { since, reason, .. }, _) => Condition::Failing { since, reason },
+            (Standing::Ejected { since, reason, .. }, _) => Condition::Failing { since, reason },
             (_, Some(since)) => Condition::Failing { since, reason: "stale_metrics" },
             _ if self.ejections > 0 => Condition::OnTrial,
             _ => Condition::Ready,
@@ -146,7 +146,7 @@ impl Health {
 
     /// Records a response that has ended without an error.
     pub(super) fn record_success(&mut self) {
-        if !matches!(self.verdict, Verdict::Ejected { .. }) {
+        if !matches!(self.standing, Standing::Ejected { .. }) {
             self.errors = 0;
             self.ejections = 0;
         }
@@ -214,10 +214,10 @@ impl Health {
     }
 
     pub(super) fn needs_probe(&self, now: Instant) -> bool {
-        match self.verdict {
-            Verdict::Serving => false,
-            Verdict::Suspected { .. } => true,
-            Verdict::Ejected { first_probe, .. } => now >= first_probe,
+        match self.standing {
+            Standing::Serving => false,
+            Standing::Suspected { .. } => true,
+            Standing::Ejected { first_probe, .. } => now >= first_probe,
         }
     }
 
@@ -227,15 +227,15 @@ impl Health {
         let has_passed = match probe {
             Probe::Served => true,
             // The trial decides then.
-            Probe::Rejected => is_busy || matches!(self.verdict, Verdict::Ejected { .. }),
+            Probe::Rejected => is_busy || matches!(self.standing, Standing::Ejected { .. }),
             Probe::Overloaded | Probe::TimedOut => is_busy,
             Probe::Failed => false,
         };
         if has_passed {
-            self.verdict = Verdict::Serving;
+            self.standing = Standing::Serving;
             self.silence = Duration::ZERO;
             self.prefill_time = Duration::ZERO;
-        } else if let Verdict::Suspected { reason } = self.verdict {
+        } else if let Standing::Suspected { reason } = self.standing {
             self.eject(reason, now);
         }
         probe == Probe::TimedOut && !has_passed
@@ -246,16 +246,16 @@ impl Health {
     }
 
     fn suspect(&mut self, reason: &'static str) {
-        if self.verdict == Verdict::Serving {
-            self.verdict = Verdict::Suspected { reason };
+        if self.standing == Standing::Serving {
+            self.standing = Standing::Suspected { reason };
         }
     }
 
     /// The pauses before the first probe are 0, 1, 3, 7 and 15 s.
     fn eject(&mut self, reason: &'static str, now: Instant) {
-        if !matches!(self.verdict, Verdict::Ejected { .. }) {
+        if !matches!(self.standing, Standing::Ejected { .. }) {
             let pause = Duration::from_secs((1 << self.ejections.min(8)) - 1).min(MAX_PROBE_PAUSE);
-            self.verdict = Verdict::Ejected { since: now, reason, first_probe: now + pause };
+            self.standing = Standing::Ejected { since: now, reason, first_probe: now + pause };
             self.ejections = self.ejections.saturating_add(1);
         }
     }

@@ -144,10 +144,15 @@ impl Picker {
             }
             Some(position) => {
                 status.count_served("fallback");
-                // The gateway tries the engines in order. It does not tell whether those before are broken or full.
-                pick.destinations[..position]
-                    .iter()
-                    .for_each(|engine| engine.state.record_fault(EngineFault::Refusal));
+                // The gateway tries the engines in order, and does not tell their status. One with a queue may be full.
+                for engine in &pick.destinations[..position] {
+                    let has_queue = engine.state.waiting_requests() > 0;
+                    engine.state.record_fault(if has_queue {
+                        EngineFault::Refusal
+                    } else {
+                        EngineFault::Error
+                    });
+                }
                 pick.flight.move_to(&pick.destinations[position]);
             }
             None => {

@@ -52,7 +52,14 @@ fn read_types(folder: &Path, types: &mut BTreeMap<String, Vec<PathBuf>>) {
 
 #[test]
 fn no_crate_has_two_types_with_one_name() {
-    for folder in ["kvindex-core", "kvindex-server", "kvindex-client", "kvindex-cli", "kvindex-gateway"] {
+    for folder in [
+        "kvindex-core",
+        "kvindex-server",
+        "kvindex-client",
+        "kvindex-cli",
+        "kvindex-gateway",
+        "crates/engines",
+    ] {
         let mut types = BTreeMap::new();
         read_types(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder).join("src"), &mut types);
         assert!(types.len() > 10, "{folder}: {types:?}");
