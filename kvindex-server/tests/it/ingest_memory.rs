@@ -260,14 +260,19 @@ fn queue_of_a_blocked_thread_is_limited_across_reconnects() {
     const BATCHES: usize = 24;
     let _exclusive = exclusive();
     let (blocked, mut peer) = Blocked::start(0);
-    let (large, counters) = (batch(1, &padded(20 * MIB)), blocked.ingest.counters());
+    // Five of these exceed twice the limit. With smaller ones the queue may be full before, and libzmq stops reading.
+    let (large, counters) = (batch(1, &padded(30 * MIB)), blocked.ingest.counters());
+    let held = || counters.zeromq_bytes.get() as usize;
     for _ in 0..BATCHES / 2 {
+        let before = held();
         peer.send(&large, 2);
+        // A connection that ends between two checks is counted only by its page faults, and reused memory has none.
+        wait("the batches are counted", || held() >= before + 59 * MIB || peer.0.peer_addr().is_err());
         let _ = peer.0.shutdown(Shutdown::Write);
         peer.assert_closed();
         peer = Peer::accept(&blocked.listener, "PUB");
+        wait("within twice the limit", || held() <= 130 * MIB);
     }
-    wait("within twice the limit", || counters.zeromq_bytes.get() <= 130 * MIB as u64);
     blocked.released.store(true, Ordering::Relaxed);
     drop(peer);
     wait("the queue is read", || counters.zeromq_bytes.get() == 0);
