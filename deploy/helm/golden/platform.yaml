@@ -898,7 +898,7 @@ spec:
       rules:
         - alert: KvindexPicksBlind
           expr: |
-            sum by (namespace, job) (rate(kvindex_picker_blind_total{reason!~"multimodal|too_large|hidden_identity"}[5m]))
+            sum by (namespace, job) (rate(kvindex_picker_blind_total{reason!~"multimodal|too_large|hidden_identity|stored_prompt"}[5m]))
               / sum by (namespace, job) (rate(kvindex_picker_pick_duration_seconds_count[5m])) > 0.1
           for: 10m
           labels:
@@ -938,6 +938,15 @@ spec:
             summary: "The picker {{ $labels.instance }} has no ready endpoint"
             description: "It answers all requests with 503."
             runbook_url: https://runbooks.example/kvindex#kvindexpickerwithoutendpoints
+        - alert: KvindexEndpointsFailing
+          expr: 'max by (namespace, job) (kvindex_picker_failing_endpoints) > 0'
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: "The pickers have ejected {{ $value }} ready endpoints"
+            description: "These engines fail, hang or are unreachable. The others get their requests."
+            runbook_url: https://runbooks.example/kvindex#kvindexendpointsfailing
         - alert: KvindexPickerDown
           expr: 'up{job=~".*kvindex.*-picker"} == 0'
           for: 5m
