@@ -63,7 +63,7 @@ impl WorkerDefinition {
                 EngineField::Model => kept.spec.model.clone_from(&registered.spec.model),
                 EngineField::Engine => kept.spec.engine = registered.spec.engine,
                 EngineField::EngineVersion => {
-                    kept.spec.engine_version.clone_from(&registered.spec.engine_version)
+                    kept.spec.engine_version.clone_from(&registered.spec.engine_version);
                 }
                 EngineField::Role => kept.spec.role.clone_from(&registered.spec.role),
                 EngineField::Streams => kept.streams.clone_from(&registered.streams),
