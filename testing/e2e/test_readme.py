@@ -19,6 +19,15 @@ README = Path(__file__).parents[2] / "README.md"
 MODEL, HOST = "Qwen/Qwen3-8B", "10.0.0.7"
 
 
+@pytest.fixture
+def own_network():
+    """The README's ports are fixed, and endpoints of earlier tests may still listen on them."""
+    with open("/proc/thread-self/ns/net") as shared:
+        processes.isolate_network()
+        yield
+        os.setns(shared, os.CLONE_NEWNET)
+
+
 def add_loopback_address(address):
     set_interface_address = 0x8916  # SIOCSIFADDR
     with socket.socket() as any_socket:
@@ -27,7 +36,7 @@ def add_loopback_address(address):
 
 
 @pytest.mark.needs(tools.VLLM, tools.MODEL_FILES)
-def test_connect_your_engines(folder):
+def test_connect_your_engines(own_network, folder):
     section = README.read_text().split("## Connect your engines")[1].split("\n## ")[0]
     serve, commands = re.findall(r"```sh\n(.*?)```", section, re.S)
     assert "`kvindex serve`" in section

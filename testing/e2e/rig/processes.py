@@ -20,7 +20,7 @@ ports = count(20000)
 
 
 def isolate_network():
-    """Moves this process into a new network namespace with only loopback. Call it before any thread starts."""
+    """Moves this thread into a new network namespace with only loopback. Call it first before any thread starts."""
     user, group = os.geteuid(), os.getegid()
     os.unshare(os.CLONE_NEWNET | (os.CLONE_NEWUSER if user else 0))
     if user:
