@@ -5,7 +5,8 @@
 
 use axum::http::{HeaderMap, StatusCode};
 use kvindex_client::{Client, Routed, v1};
-use kvindex_engines::{Api, EngineFault, RequestBody, ResponsePiece, ResponseReader};
+use kvindex_engines::{Api, EngineFault, PromptUsage, RequestBody, ResponsePiece, ResponseReader};
+use quick_cache::sync::Cache;
 use std::sync::Arc;
 
 use super::Pipeline;
@@ -281,17 +282,22 @@ impl Drop for InFlight {
             self.stages.iter().for_each(|stage| stage.engine.state.record_success());
         }
         let (Some(mut report), Some(usage)) = (self.report.take(), self.response.usage()) else { return };
-        let reporting_workers = &self.pipeline.reporting_workers;
-        if usage.cached.is_some() && !self.is_pair {
-            reporting_workers.insert(report.worker_id.clone(), ());
+        if !self.is_pair {
+            report.cached_tokens = cached_tokens(usage, &report.worker_id, &self.pipeline.reporting_workers);
         }
-        // Engines omit `cached_tokens` if it is disabled, and many also if it is 0.
-        let is_zero =
-            usage.is_final && usage.tokens.is_some() && reporting_workers.get(&report.worker_id).is_some();
-        report.cached_tokens = usage.cached.or(is_zero.then_some(0)).filter(|_| !self.is_pair);
         report.prompt_tokens = usage.tokens.or(report.prompt_tokens);
         self.pipeline.client.report_route(report);
     }
+}
+
+/// Engines omit `cached_tokens` if it is disabled, and many also if it is 0. So a final usage without it means 0 once the
+/// worker has returned the field.
+fn cached_tokens(usage: PromptUsage, worker: &str, reporting_workers: &Cache<String, ()>) -> Option<u64> {
+    if usage.cached.is_some() {
+        reporting_workers.insert(worker.to_owned(), ());
+        return usage.cached;
+    }
+    (usage.is_final && usage.tokens.is_some() && reporting_workers.get(worker).is_some()).then_some(0)
 }
 
 impl RoutedPrompts {
@@ -303,5 +309,26 @@ impl RoutedPrompts {
 impl Drop for RoutedPrompts {
     fn drop(&mut self) {
         self.withdraw();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_field_means_zero_only_in_the_final_usage_of_an_engine_that_has_sent_it() {
+        let (known, without) =
+            (Cache::new(100), PromptUsage { tokens: Some(90), cached: None, is_final: true });
+        for (worker, usage, expected) in [
+            ("a", without, None),
+            ("a", PromptUsage { cached: Some(64), ..without }, Some(64)),
+            ("a", without, Some(0)),
+            ("a", PromptUsage { is_final: false, ..without }, None),
+            ("a", PromptUsage { tokens: None, ..without }, None),
+            ("b", without, None),
+        ] {
+            assert_eq!(cached_tokens(usage, worker, &known), expected, "{worker}: {usage:?}");
+        }
     }
 }
