@@ -604,6 +604,26 @@ tests:
               description: 'The node is disconnected from its peers or overloaded.'
               runbook_url: 'docs/runbook.md#kvindexanswersold'
               summary: 'Local answers of 10.0.0.1:9590 are 1.8M ms out of date'
+  - name: one node differs from the leader of one shard
+    interval: 1m
+    input_series:
+      - series: 'kvindex_shard_diverged{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",shard="3"}'
+        values: '0x10 1x50'
+      - series: 'kvindex_shard_diverged{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",shard="4"}'
+        values: '0x60'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: KvindexNodesDiverged
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-peers'
+              namespace: 'ai-inference'
+              severity: 'warning'
+              shard: '3'
+            exp_annotations:
+              description: 'Nodes that applied the same entries have different digests, so their answers may differ.'
+              runbook_url: 'docs/runbook.md#kvindexnodesdiverged'
+              summary: 'Nodes hold different data of shard 3'
   - name: two new terms per minute
     interval: 1m
     input_series:

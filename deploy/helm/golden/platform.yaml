@@ -778,6 +778,15 @@ spec:
             summary: "Local answers of {{ $labels.instance }} are {{ $value | humanize }} ms out of date"
             description: "The node is disconnected from its peers or overloaded."
             runbook_url: https://runbooks.example/kvindex#kvindexanswersold
+        - alert: KvindexNodesDiverged
+          expr: 'max by (namespace, job, shard) (kvindex_shard_diverged) == 1'
+          for: 1m
+          labels:
+            severity: warning
+          annotations:
+            summary: "Nodes hold different data of shard {{ $labels.shard }}"
+            description: "Nodes that applied the same entries have different digests, so their answers may differ."
+            runbook_url: https://runbooks.example/kvindex#kvindexnodesdiverged
         - alert: KvindexFrequentElections
           expr: 'max by (namespace, job) (sum by (namespace, job, shard) (changes(kvindex_shard_term[15m]))) > 15'
           for: 5m

@@ -6,10 +6,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use openraft::{EntryPayload, Membership};
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::container::{Packer, unpack};
 use super::envelope::{ClusterId, Envelope, Refusal};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::raft::{LogEntry, LogId, Payload, SnapshotMeta, StoredMembership, Vote};
+use super::snapshot::format::{Frame, Reader, Writer, verify};
+use super::snapshot::{MemorySnapshotStore, SnapshotStore};
 use super::wire::{Request, Response};
 
 const ENVELOPE: Envelope = Envelope { cluster: ClusterId(0x1234), from: NodeId(1), shard: ShardId(3) };
@@ -123,56 +124,64 @@ fn truncated_messages_are_refused_and_changed_ones_never_panic() {
     }
 }
 
-fn snapshot() -> (SnapshotMeta, Bytes) {
-    let meta = SnapshotMeta {
-        last_log_id: Some(at(7, 9)),
-        last_membership: StoredMembership::new(Some(at(2, 1)), members()),
+fn frames() -> [Frame; 2] {
+    let first = Frame {
+        entries: Vec::new(),
+        applied: Some(at(7, 8).into()),
+        membership: (&StoredMembership::new(Some(at(2, 1)), members())).into(),
+        last: Some(crate::WorkerId::new("a").unwrap()),
+        piece: Bytes::from_static(b"first piece"),
     };
-    let mut packer = Packer::new(ShardId(3), &meta);
-    packer.push(b"first piece");
-    packer.push(&[0; 300]);
-    let bytes = packer.finish();
-    (meta, bytes)
+    let entries = vec![(at(7, 9).into(), Bytes::from_static(b"entry"))];
+    let last = Frame {
+        entries,
+        applied: Some(at(7, 9).into()),
+        last: None,
+        piece: vec![0; 300].into(),
+        ..first.clone()
+    };
+    [first, last]
 }
 
-#[test]
-fn shard_snapshot_version_1() {
-    let (meta, bytes) = snapshot();
+async fn snapshot() -> Bytes {
+    let file = MemorySnapshotStore::default().create(ShardId(3)).await.unwrap();
+    let mut writer = Writer::start(ShardId(3), &*file).await.unwrap();
+    for frame in frames() {
+        writer.write(&frame).await.unwrap();
+    }
+    let mut reader = Reader::start(ShardId(3), &*file).await.unwrap();
+    for frame in frames() {
+        assert_eq!(Frame::decode(&reader.next_block().await.unwrap()).unwrap(), frame);
+    }
+    file.read(0, file.size() as usize).await.unwrap()
+}
+
+async fn verified(bytes: &[u8], shard: u16) -> Result<SnapshotMeta, String> {
+    let file = MemorySnapshotStore::default().create(ShardId(shard)).await.unwrap();
+    file.append(Bytes::copy_from_slice(bytes)).await.unwrap();
+    verify(ShardId(shard), &*file).await.map_err(|error| error.to_string())
+}
+
+#[tokio::test]
+async fn shard_snapshot_version_1() {
+    let bytes = snapshot().await;
     golden("shard-snapshot-v1.bin", &bytes);
-    let (read, pieces) = unpack(ShardId(3), &bytes).unwrap();
-    assert_eq!(read, meta);
-    assert_eq!(pieces, [Bytes::from_static(b"first piece"), Bytes::from(vec![0; 300])]);
+    assert_eq!(verified(&bytes, 3).await, Ok(frames()[1].meta()));
 }
 
-#[test]
-fn damaged_foreign_and_newer_snapshots_are_refused() {
-    let (_, bytes) = snapshot();
+#[tokio::test]
+async fn damaged_foreign_and_newer_snapshots_are_refused() {
+    let bytes = snapshot().await;
     for place in 0..bytes.len() {
         let mut flipped = bytes.to_vec();
         flipped[place] ^= 1;
-        assert!(unpack(ShardId(3), &flipped.into()).is_err(), "changed byte {place} was accepted");
-        assert!(unpack(ShardId(3), &bytes.slice(..place)).is_err(), "truncation at {place} was accepted");
+        assert!(verified(&flipped, 3).await.is_err(), "changed byte {place} was accepted");
+        assert!(verified(&bytes[..place], 3).await.is_err(), "truncation at {place} was accepted");
     }
-    let error = |bytes: &[u8], shard: u16| {
-        unpack(ShardId(shard), &Bytes::copy_from_slice(bytes)).unwrap_err().to_string()
-    };
-    assert_eq!(error(b"something else", 3), "not a snapshot of a shard");
-    assert_eq!(error(&bytes, 4), "it belongs to shard 3");
+    assert_eq!(verified(b"something else", 3).await.unwrap_err(), "not a snapshot of a shard");
+    assert_eq!(verified(&bytes, 4).await.unwrap_err(), "it belongs to shard 3");
     let mut newer = bytes.to_vec();
     newer[8] = 9;
-    assert!(
-        error(&newer, 3)
-            .contains("has format version 9, this program reads up to 1: upgrade this node first")
-    );
-}
-
-#[test]
-fn short_snapshots_with_a_valid_checksum_are_refused() {
-    let whole = include_bytes!("../../tests/golden/shard-snapshot-v1.bin");
-    for length in 4..whole.len() - 8 {
-        let checksum = xxhash_rust::xxh3::xxh3_64(&whole[..length]).to_le_bytes();
-        let bytes = [&whole[..length], &checksum].concat();
-        let shard = ShardId(u16::from_le_bytes([bytes[10], bytes[11]]));
-        assert!(unpack(shard, &bytes.into()).is_err(), "{length} bytes were accepted");
-    }
+    let error = verified(&newer, 3).await.unwrap_err();
+    assert!(error.contains("has format version 9, this program reads up to 1: upgrade this node first"));
 }

@@ -6,6 +6,7 @@ use std::fmt::Debug;
 
 use super::command::ShardCommand;
 use super::ids::ShardId;
+use crate::ids::WorkerId;
 
 /// Position of an entry in a shard's log. The positions applied in a shard only increase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
@@ -14,6 +15,32 @@ pub struct LogPosition {
     pub term: u64,
     /// Index of the entry, from 0.
     pub index: u64,
+}
+
+/// The state of some consecutive workers of a shard.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Piece {
+    /// Last id that the piece covers. `None` for the last piece, which also holds the state that belongs to no worker.
+    pub last: Option<WorkerId>,
+    /// The state, for [`StateMachine::import`].
+    pub bytes: Bytes,
+}
+
+/// The ids that a [`Piece`] covers.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct WorkerRange {
+    /// Exclusive lower bound, if any.
+    pub after: Option<WorkerId>,
+    /// Inclusive upper bound, if any.
+    pub last: Option<WorkerId>,
+}
+
+impl WorkerRange {
+    /// Returns true if the id is in the range.
+    #[must_use]
+    pub fn contains(&self, worker: &WorkerId) -> bool {
+        self.after.as_ref() < Some(worker) && self.last.as_ref().is_none_or(|last| worker <= last)
+    }
 }
 
 /// The replicated state of a node, shared by all its shards. Calls for different shards may be concurrent; calls for
@@ -27,13 +54,28 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
     /// the entry would make its state differ from that of the other nodes.
     fn apply(&self, shard: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String>;
 
-    /// Returns the shard's state in pieces for [`StateMachine::import`]. The shard applies no entries until the last
-    /// piece is taken; other shards continue.
-    fn export(&self, shard: ShardId) -> Box<dyn Iterator<Item = Vec<u8>> + Send + '_>;
+    /// Exports the next workers whose ids are greater than `after`: up to `max_entries` index entries, but at least one
+    /// worker. The shard applies entries between two calls.
+    fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece;
 
-    /// Replaces the shard's state with exported pieces. `at` is the position of the last entry that they include.
+    /// Replaces all of the shard's workers in a range by those of a piece.
     ///
     /// # Errors
-    /// Returns the reason if the pieces cannot be used.
-    fn import(&self, shard: ShardId, at: LogPosition, pieces: Vec<Bytes>) -> Result<(), String>;
+    /// Returns the reason if the piece cannot be used.
+    fn import(&self, shard: ShardId, workers: &WorkerRange, piece: &Bytes) -> Result<(), String>;
+
+    /// Applies only the commands for workers up to `last`, of an entry that was applied between two pieces.
+    ///
+    /// # Errors
+    /// See [`StateMachine::apply`].
+    fn replay(
+        &self,
+        shard: ShardId,
+        at: LogPosition,
+        commands: Vec<ShardCommand>,
+        last: &WorkerId,
+    ) -> Result<(), String>;
+
+    /// Reports that a snapshot is imported completely. `at` is the position of its last entry.
+    fn imported(&self, shard: ShardId, at: LogPosition);
 }

@@ -1,15 +1,15 @@
 //! Sends a shard's requests to its replicas on other nodes.
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
-use openraft::EntryPayload;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, v2::RaftNetworkV2};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use openraft::type_config::TypeConfigExt;
+use openraft::{EntryPayload, StorageError};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -21,12 +21,12 @@ use super::acked_entries::AckedEntries;
 use super::envelope::{Envelope, ReplyError};
 use super::ids::{NodeAddress, NodeId};
 use super::raft::{LogEntry, LogId, Payload, Raft, StoredMembership, Vote};
-use super::state::ShardSnapshot;
+use super::snapshot::{ShardSnapshot, SnapshotFile, format};
 use super::transport::{Transport, TransportError};
 use super::wire::{Request, Response};
 
 /// Size of a snapshot part, in bytes.
-const SNAPSHOT_PART: usize = 1 << 20;
+const SNAPSHOT_PART: u64 = 1 << 20;
 
 /// Timeout of an append with entries, in heartbeat intervals and before the time for its size is added. The follower
 /// responds only after its disk has flushed. With a shorter timeout, the leader would send the same entries again
@@ -154,17 +154,22 @@ impl PeerLink {
         RPCError::Unreachable(Unreachable::new(&error))
     }
 
-    async fn send_snapshot(&self, vote: Vote, snapshot: Bytes, timeout: Duration) -> Result<Vote, CallError> {
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+        file: &dyn SnapshotFile,
+        timeout: Duration,
+    ) -> Result<Vote, CallError> {
         let transfer = self.network.transfers.fetch_add(1, Ordering::Relaxed);
-        let total = snapshot.len() as u64;
+        let total = file.size();
         let mut offset = 0;
         loop {
-            let end = (offset + SNAPSHOT_PART).min(snapshot.len());
-            let part = snapshot.slice(offset..end);
-            let request =
-                Request::Snapshot { vote: (&vote).into(), transfer, offset: offset as u64, total, part };
+            let end = (offset + SNAPSHOT_PART).min(total);
+            let part = file.read(offset, (end - offset) as usize).await;
+            let part = part.map_err(|error| CallError::Failed(error.to_string()))?;
+            let request = Request::Snapshot { vote: (&vote).into(), transfer, offset, total, part };
             match self.call(&request, timeout).await? {
-                Response::SnapshotTaken(None) if end < snapshot.len() => offset = end,
+                Response::SnapshotTaken(None) if end < total => offset = end,
                 Response::SnapshotTaken(Some(vote)) => return Ok(vote.into()),
                 Response::Failed(reason) => return Err(CallError::Failed(reason)),
                 // The receiver restarted, or another transfer replaced this one. openraft retries later.
@@ -183,7 +188,7 @@ impl RaftNetworkFactory<Raft> for Network {
 }
 
 impl RaftNetworkV2<Raft> for PeerLink {
-    type SnapshotData = Bytes;
+    type SnapshotData = Arc<dyn SnapshotFile>;
 
     async fn append_entries(
         &mut self,
@@ -235,7 +240,7 @@ impl RaftNetworkV2<Raft> for PeerLink {
         option: RPCOption,
     ) -> Result<SnapshotResponse<Raft>, StreamingError<Raft>> {
         let last = snapshot.meta.last_log_id;
-        let sending = self.send_snapshot(vote, snapshot.snapshot, option.hard_ttl()).boxed();
+        let sending = self.send_snapshot(vote, &*snapshot.snapshot, option.hard_ttl()).boxed();
         match select(sending, cancel.boxed()).await {
             Either::Left((Ok(answered), _)) => {
                 if answered == vote {
@@ -243,7 +248,16 @@ impl RaftNetworkV2<Raft> for PeerLink {
                 }
                 Ok(SnapshotResponse::new(answered))
             }
-            Either::Left((Err(error), _)) => Err(StreamingError::Network(NetworkError::new(&error))),
+            Either::Left((Err(error), _)) => {
+                // A damaged file would be rejected forever. This node stops instead, and finds the damage at its start.
+                if matches!(error, CallError::Failed(_))
+                    && let Err(damage) =
+                        format::verify(self.network.envelope.shard, &*snapshot.snapshot).await
+                {
+                    return Err(StorageError::read_snapshot(None, Raft::err_from_error(&damage)).into());
+                }
+                Err(StreamingError::Network(NetworkError::new(&error)))
+            }
             Either::Right((closed, _)) => Err(StreamingError::Closed(closed)),
         }
     }

@@ -19,7 +19,7 @@ use super::placement::shard_of;
 use super::progress::ShardLag;
 use super::settings::RaftSettings;
 use super::shard::{ProposeError, ReadError, ReadLevel, Shard, ShardDeps};
-use super::snapshot_store::SnapshotStore;
+use super::snapshot::SnapshotStore;
 use super::status::ShardStatus;
 use super::transport::Transport;
 use crate::ids::WorkerId;
@@ -115,6 +115,7 @@ impl Replica {
                        entries may be missing. The node must rejoin with an empty data directory and a new id";
             return Err(StartError::Damaged(why.into()));
         }
+        let build_lock = Arc::default();
         for shard in (0..self.identity.shards).map(ShardId) {
             let shard_deps = ShardDeps {
                 cluster: self.identity.cluster,
@@ -123,6 +124,7 @@ impl Replica {
                 settings,
                 log: logs.shard_log(shard).await?,
                 snapshots: Arc::clone(&snapshots),
+                build_lock: Arc::clone(&build_lock),
                 machine: Arc::clone(&machine),
                 transport: Arc::clone(&transport),
             };
@@ -386,16 +388,17 @@ impl Replica {
         taken.map_err(|reason| ProposeError::Refused { shard, reason })
     }
 
-    /// Takes a snapshot whenever a shard's log has grown by `snapshot_after` bytes. Runs until the future is dropped.
+    /// Takes a snapshot whenever a shard's log has grown by `snapshot_after` bytes and by the size of its last
+    /// snapshot. Runs until the future is dropped.
     pub async fn compact_logs(&self, settings: RaftSettings) {
         // Size of each log after its last snapshot, in bytes. The entries that are kept can be large.
         let mut baseline = vec![0; self.shards.len()];
         loop {
             sleep(Duration::from_secs(1)).await;
-            for (shard, baseline) in self.shards.iter().zip(&mut baseline) {
+            for (id, (shard, baseline)) in (0..).zip(self.shards.iter().zip(&mut baseline)) {
                 let bytes = shard.log_bytes();
                 *baseline = bytes.min(*baseline);
-                if bytes - *baseline > settings.snapshot_after {
+                if bytes - *baseline > settings.snapshot_threshold(ShardId(id), shard.snapshot_bytes()) {
                     *baseline = bytes;
                     // Fails only if the shard has stopped, which its status reports too.
                     let _ = shard.snapshot().await;

@@ -1,14 +1,14 @@
 //! Handles a shard's Raft requests from other nodes.
 
-use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use openraft::storage::Snapshot;
+use std::sync::Arc;
 
-use super::container::unpack;
 use super::ids::ShardId;
 use super::progress::LagTracker;
 use super::raft::{LogId, Raft, Vote};
-use super::state::{ShardState, run_blocking};
+use super::snapshot::{SnapshotFile, format};
+use super::state::ShardState;
 use super::wire::{Request, Response, WireVote};
 
 type RaftGroup = openraft::Raft<Raft, ShardState>;
@@ -60,13 +60,13 @@ pub(crate) async fn install_snapshot(
     group: &RaftGroup,
     shard: ShardId,
     vote: WireVote,
-    bytes: Bytes,
+    file: Arc<dyn SnapshotFile>,
 ) -> Response {
-    let meta = match run_blocking(|| unpack(shard, &bytes)) {
-        Ok((meta, _)) => meta,
+    let meta = match format::verify(shard, &*file).await {
+        Ok(meta) => meta,
         Err(error) => return Response::Failed(format!("cannot use the received snapshot: {error}")),
     };
-    match group.install_full_snapshot(vote.into(), Snapshot { meta, snapshot: bytes }).await {
+    match group.install_full_snapshot(vote.into(), Snapshot { meta, snapshot: file }).await {
         Ok(answer) => Response::SnapshotTaken(Some((&answer.vote).into())),
         Err(fatal) => Response::Failed(fatal.to_string()),
     }

@@ -13,8 +13,10 @@ pub struct RaftSettings {
     /// Minimum and maximum election timeout. A follower starts an election after a random time between them without a
     /// heartbeat. The maximum is also the duration of a leader's lease.
     pub election: (Duration, Duration),
-    /// Growth of the log since the last snapshot, in bytes, that triggers the next one.
+    /// Minimum growth of the log since the last snapshot, in bytes, that triggers the next one.
     pub snapshot_after: u64,
+    /// Number of index entries in a piece of a snapshot. The shard waits while a piece is exported, 40 ns per entry.
+    pub piece_entries: usize,
     /// Number of entries kept in the log although a snapshot contains them, for followers that are only slightly
     /// behind.
     pub keep_entries: u64,
@@ -31,6 +33,7 @@ impl Default for RaftSettings {
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
             snapshot_after: 64 << 20,
+            piece_entries: 200_000,
             keep_entries: 1000,
             install_timeout: Duration::from_secs(30),
             seed: 0,
@@ -60,8 +63,35 @@ impl RaftSettings {
         config.validate().map_err(|error| format!("invalid heartbeat or election timeout: {error}"))
     }
 
+    /// Returns the growth of the log that triggers a snapshot, in bytes. It is at least the size of the last snapshot,
+    /// so that snapshots cost no more than the log, and up to a quarter more, depending on node and shard.
+    pub(crate) fn snapshot_threshold(&self, shard: ShardId, last_snapshot: u64) -> u64 {
+        let minimum = self.snapshot_after.max(last_snapshot);
+        let random = xxhash_rust::xxh3::xxh3_64_with_seed(&shard.0.to_le_bytes(), self.seed);
+        minimum.saturating_add(minimum / 1024 * (random % 256))
+    }
+
     /// Returns a different seed for each shard, so that shards do not all hold elections at the same time.
     pub(crate) fn seed_of(&self, shard: ShardId) -> u64 {
         self.seed.rotate_left(u32::from(shard.0) % 63) ^ (u64::from(shard.0) << 48)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_threshold_follows_the_last_snapshot_and_differs_by_node_and_shard() {
+        let threshold = |seed, shard, last| {
+            RaftSettings { seed, ..RaftSettings::default() }.snapshot_threshold(ShardId(shard), last)
+        };
+        let mut distinct = std::collections::BTreeSet::new();
+        for (seed, shard) in (0..3).flat_map(|seed| (0..8).map(move |shard| (seed, shard))) {
+            assert!((64 << 20..80 << 20).contains(&threshold(seed, shard, 1000)));
+            assert!((4 << 30..5 << 30).contains(&threshold(seed, shard, 4 << 30)));
+            distinct.insert(threshold(seed, shard, 0));
+        }
+        assert!(distinct.len() > 16, "{distinct:?}");
     }
 }

@@ -18,7 +18,6 @@ use super::codec;
 use super::command::ShardCommand;
 use super::envelope::{ClusterId, Envelope};
 use super::ids::{NodeAddress, NodeId, ShardId};
-use super::incoming::IncomingSnapshot;
 use super::log_store::ShardLog;
 use super::machine::{LogPosition, StateMachine};
 use super::network::{Addresses, Network};
@@ -26,7 +25,8 @@ use super::progress::{LagTracker, ShardLag};
 use super::raft::{LogId, Payload, Raft};
 use super::replica::StartError;
 use super::settings::RaftSettings;
-use super::snapshot_store::SnapshotStore;
+use super::snapshot::incoming::{IncomingSnapshot, Received, Transfer};
+use super::snapshot::{SnapshotStore, Snapshots};
 use super::state::ShardState;
 use super::status::{MemberStatus, Role, ShardStatus, next_change};
 use super::transport::Transport;
@@ -100,6 +100,8 @@ pub(crate) struct ShardDeps {
     pub(crate) settings: RaftSettings,
     pub(crate) log: ShardLog,
     pub(crate) snapshots: Arc<dyn SnapshotStore>,
+    /// Held by the shard of this node that builds a snapshot.
+    pub(crate) build_lock: Arc<tokio::sync::Mutex<()>>,
     pub(crate) machine: Arc<dyn StateMachine>,
     pub(crate) transport: Arc<dyn Transport>,
 }
@@ -114,6 +116,7 @@ pub(crate) struct Shard {
     network: Network,
     progress: Arc<LagTracker>,
     incoming: IncomingSnapshot,
+    snapshots: Arc<Snapshots>,
 }
 
 impl Shard {
@@ -126,18 +129,33 @@ impl Shard {
     }
 
     async fn open(deps: ShardDeps) -> Result<Self, StartError> {
-        let ShardDeps { cluster, node, shard, settings, log, snapshots, machine, transport } = deps;
+        let ShardDeps { cluster, node, shard, settings, log, snapshots, build_lock, machine, transport } =
+            deps;
+        let incoming = IncomingSnapshot::new(shard, Arc::clone(&snapshots));
+        let snapshots = Arc::new(Snapshots::new(
+            shard,
+            Arc::clone(&machine),
+            snapshots,
+            settings.piece_entries,
+            build_lock,
+        ));
         let progress = Arc::new(LagTracker::default());
         let addresses = Addresses::default();
-        let state =
-            ShardState::open(shard, machine, snapshots, Arc::clone(&progress), addresses.clone()).await?;
+        let state = ShardState::open(
+            shard,
+            machine,
+            Arc::clone(&snapshots),
+            Arc::clone(&progress),
+            addresses.clone(),
+        )
+        .await?;
         let envelope = Envelope { cluster, from: node, shard };
         let network = Network::new(envelope, transport, addresses);
         let config = Arc::new(settings.raft_config(shard).map_err(StartError::Other)?);
         let raft = openraft::Raft::new(node, config, network.clone(), log.clone(), state);
         let raft = DeterministicRng::<openraft::TokioRuntime>::scope(settings.seed_of(shard), raft);
         let raft = raft.await.map_err(|error| StartError::Other(format!("{shard}: {error}")))?;
-        Ok(Self { id: shard, node, raft, log, network, progress, incoming: IncomingSnapshot::default() })
+        Ok(Self { id: shard, node, raft, log, network, progress, incoming, snapshots })
     }
 
     /// Initializes the shard with these voters. Has no effect if it is already initialized.
@@ -298,11 +316,12 @@ impl Shard {
                 super::serving::handle_raft(&self.raft, &self.progress, request).await
             }
             Request::Snapshot { vote, transfer, offset, total, part } => {
-                match self.incoming.add_part(from, transfer, offset, total, &part) {
-                    Err(()) => Response::SnapshotLost,
-                    Ok(None) => Response::SnapshotTaken(None),
-                    Ok(Some(bytes)) => {
-                        super::serving::install_snapshot(&self.raft, self.id, vote, bytes).await
+                match self.incoming.add_part(Transfer { from, number: transfer, total }, offset, part).await {
+                    Err(error) => Response::Failed(format!("cannot store the received snapshot: {error}")),
+                    Ok(Received::OutOfOrder) => Response::SnapshotLost,
+                    Ok(Received::Partial) => Response::SnapshotTaken(None),
+                    Ok(Received::Complete(file)) => {
+                        super::serving::install_snapshot(&self.raft, self.id, vote, file).await
                     }
                 }
             }
@@ -394,6 +413,11 @@ impl Shard {
         self.raft.trigger().snapshot().await.map_err(|error| error.to_string())
     }
 
+    /// Returns the size of the stored snapshot, in bytes.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        self.snapshots.current().map_or(0, |current| current.snapshot.size())
+    }
+
     /// Returns the size of the stored log, in bytes.
     pub(crate) fn log_bytes(&self) -> u64 {
         self.log.log_bytes()
@@ -402,6 +426,7 @@ impl Shard {
     pub(crate) async fn shutdown(&self) {
         // Fails only if the shard has already stopped.
         let _ = self.raft.shutdown().await;
+        self.snapshots.close().await;
     }
 }
 

@@ -1,8 +1,8 @@
 //! State machine for the tests: an index, and for each shard a counter of host commands.
 
 use bytes::Bytes;
-use kvindex_core::replication::{LogPosition, ShardCommand, ShardId, StateMachine};
-use kvindex_core::{Command, Index};
+use kvindex_core::replication::{LogPosition, Piece, ShardCommand, ShardId, StateMachine, WorkerRange};
+use kvindex_core::{Command, Index, WorkerId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
@@ -34,16 +34,21 @@ impl StateMachine for Counting {
         Ok(answer.into())
     }
 
-    fn export(&self, shard: ShardId) -> Box<dyn Iterator<Item = Vec<u8>> + Send + '_> {
-        let words = self.words.lock().get(&shard).cloned().unwrap_or_default();
-        Box::new(words.into_iter().map(String::into_bytes))
+    fn export(&self, shard: ShardId, _: Option<&WorkerId>, _: usize) -> Piece {
+        Piece { last: None, bytes: rmp_serde::to_vec(&self.words(shard.0)).unwrap().into() }
     }
 
-    fn import(&self, shard: ShardId, at: LogPosition, pieces: Vec<Bytes>) -> Result<(), String> {
-        self.applied.lock().insert(shard, at.index);
-        let words = pieces.into_iter().map(|piece| String::from_utf8(piece.to_vec()).unwrap());
-        self.words.lock().insert(shard, words.collect());
+    fn import(&self, shard: ShardId, _: &WorkerRange, piece: &Bytes) -> Result<(), String> {
+        self.words.lock().insert(shard, rmp_serde::from_slice(piece).unwrap());
         Ok(())
+    }
+
+    fn replay(&self, _: ShardId, _: LogPosition, _: Vec<ShardCommand>, _: &WorkerId) -> Result<(), String> {
+        Err("a snapshot of one piece has no entries".into())
+    }
+
+    fn imported(&self, shard: ShardId, at: LogPosition) {
+        self.applied.lock().insert(shard, at.index);
     }
 }
 

@@ -23,6 +23,8 @@ use crate::tasks::{TaskFailure, Tasks};
 
 /// Time limit for a change of a worker or node.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time between two comparisons of digests.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval of the readiness check.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -125,6 +127,7 @@ fn cluster_deps(
             standby: config.standby,
             raft,
             change_timeout: CHANGE_TIMEOUT,
+            checkpoint_interval: CHECKPOINT_INTERVAL,
         },
         node: Arc::clone(node),
         storage: Arc::new(DataDirectory {

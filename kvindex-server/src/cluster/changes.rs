@@ -201,7 +201,8 @@ impl Cluster {
             HostCommand::Worker(
                 WorkerChange::Publish { .. } | WorkerChange::Clear { .. } | WorkerChange::Drain { .. },
             )
-            | HostCommand::Directory(_) => None,
+            | HostCommand::Directory(_)
+            | HostCommand::Checkpoint(_) => None,
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
         let (_, answer) = replica.propose_as_leader(shard, entry, remaining).await?;

@@ -47,6 +47,8 @@ pub enum HostCommand {
     Worker(WorkerChange),
     /// Changes the directory of nodes; only in shard 0.
     Directory(DirectoryChange),
+    /// Makes every node record its digest of the shard. Carries the leader's previous record, for comparison.
+    Checkpoint(Option<super::Checkpoint>),
 }
 
 /// Request from one node to another.

@@ -28,7 +28,7 @@ type ByShard = Family<ShardLabels, Gauge>;
 pub(crate) fn registry(cluster: &Cluster) -> Registry {
     let mut registry = Registry::with_prefix("kvindex");
     nodes(&mut registry, cluster);
-    shards(&mut registry, &cluster.status());
+    shards(&mut registry, cluster);
     if let Some(replica) = cluster.replica() {
         let (proposals, log) = (replica.proposals(), replica.log_counters());
         let help = "Time from proposing a log entry on this node until it is applied here";
@@ -65,7 +65,8 @@ fn nodes(registry: &mut Registry, cluster: &Cluster) {
     registry.register("cluster_size", "Configured number of voting nodes", wanted);
 }
 
-fn shards(registry: &mut Registry, status: &[ShardStatus]) {
+fn shards(registry: &mut Registry, cluster: &Cluster) {
+    let status = &cluster.status();
     let mut put = |name: &str, help: &str, value: &dyn Fn(&ShardStatus) -> Option<u64>| {
         let family = ByShard::default();
         for shard in status {
@@ -82,6 +83,11 @@ fn shards(registry: &mut Registry, status: &[ShardStatus]) {
     put("shard_term", "Raft term of the shard, which increases with each election", &|shard| {
         Some(shard.term)
     });
+    put(
+        "shard_diverged",
+        "1 for shards whose digest differed from the leader's at the last comparison",
+        &|shard| Some(cluster.has_diverged(shard.shard).into()),
+    );
     put("shard_applied", "Index of the last log entry applied on this node", &|shard| shard.lag.applied);
     put("shard_behind_entries", "Committed log entries not yet applied on this node", &|shard| {
         Some(shard.lag.entries)

@@ -5,6 +5,7 @@ mod assignment;
 mod bootstrap;
 mod catch_up;
 mod changes;
+mod checkpoints;
 mod directory;
 mod discovery;
 mod eviction;
@@ -25,13 +26,14 @@ mod streams;
 mod transport;
 
 pub use changes::{ClusterError, PushError, WorkerError};
+pub use checkpoints::Checkpoint;
 pub use directory::{Directory, DirectoryAnswer, DirectoryChange, KnownNode};
 pub use identity::{IdentityError, NodeRecord};
 pub use link::LinkSettings;
 pub use messages::HostCommand;
 pub use service::{PeerHandler, PeerListener, serve_peers};
 pub use settings::ClusterSettings;
-pub use state_machine::ApplyObserver;
+pub use state_machine::{ApplyObserver, NodeStateMachine};
 pub use storage::{DataDirectory, NodeStorage, StorageError};
 pub use streams::{EngineStreams, Streams};
 pub use transport::GrpcTransport;
@@ -57,7 +59,6 @@ use kvindex_core::{StreamId, WorkerId};
 
 use crate::node::Node;
 use assignment::StreamAssignment;
-use state_machine::NodeStateMachine;
 
 /// Reason why a node cannot join or rejoin its cluster.
 #[derive(Debug, thiserror::Error)]
@@ -234,13 +235,14 @@ impl Cluster {
     /// Returns the tasks that join the cluster and then do the work of a member, with their names. The caller must run
     /// them. None of them returns; drop them to stop.
     #[must_use]
-    pub fn tasks(self: &Arc<Self>) -> [(&'static str, BoxFuture<'static, ()>); 5] {
+    pub fn tasks(self: &Arc<Self>) -> [(&'static str, BoxFuture<'static, ()>); 6] {
         self.register_freshness();
         [
             ("cluster bootstrap", bootstrap::run(Arc::clone(self)).boxed()),
             ("cluster membership", membership::run(Arc::clone(self)).boxed()),
             ("stream assignment", assignment::run(Arc::clone(self)).boxed()),
             ("eviction", eviction::run(Arc::clone(self)).boxed()),
+            ("digest comparison", checkpoints::run(Arc::clone(self)).boxed()),
             ("log compaction", Arc::clone(self).compact_logs().boxed()),
         ]
     }
@@ -261,7 +263,7 @@ impl Cluster {
             logs.accept_tail().map_err(StorageError::from)?;
         }
         let observed = match &self.observer {
-            Some(observer) => observer.wrap(Arc::clone(&machine) as _),
+            Some(observer) => observer.wrap(Arc::clone(&machine)),
             None => Arc::clone(&machine) as _,
         };
         let deps = ReplicaDeps {

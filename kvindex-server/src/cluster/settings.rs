@@ -22,4 +22,6 @@ pub struct ClusterSettings {
     pub raft: RaftSettings,
     /// Time limit for a change.
     pub change_timeout: Duration,
+    /// Time between two comparisons of the digests of a shard that changes.
+    pub checkpoint_interval: Duration,
 }

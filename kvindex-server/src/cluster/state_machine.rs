@@ -1,13 +1,17 @@
 //! A node's state machine: applies the shards' logs to the index, the workers and the directory of nodes.
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kvindex_core::WorkerId;
-use kvindex_core::replication::{LogPosition, ShardCommand, ShardId, StateMachine, shard_of};
+use kvindex_core::replication::{
+    LogPosition, Piece, ShardCommand, ShardId, StateMachine, WorkerRange, shard_of,
+};
 
+use super::checkpoints::{Checkpoint, Checkpoints};
 use super::directory::{Directory, DirectoryAnswer};
 use super::messages::HostCommand;
 use crate::node::{Node, RegisteredWorker};
@@ -15,26 +19,24 @@ use crate::node::{Node, RegisteredWorker};
 /// The shard that replicates the directory of nodes.
 pub(crate) const DIRECTORY_SHARD: ShardId = ShardId(0);
 
-/// Approximate number of entries in one piece of a snapshot. Each piece is read with the index lock held.
-const PIECE_ENTRIES: usize = 200_000;
-
 /// Wraps the state machine to observe all applied entries. Used by simulations.
 pub trait ApplyObserver: std::fmt::Debug + Send + Sync + 'static {
     /// Returns the state machine to use instead of `machine`. It must forward every call to `machine`.
-    fn wrap(&self, machine: Arc<dyn StateMachine>) -> Arc<dyn StateMachine>;
+    fn wrap(&self, machine: Arc<NodeStateMachine>) -> Arc<dyn StateMachine>;
 }
 
 /// The replicated state of one node.
 #[derive(Debug)]
-pub(crate) struct NodeStateMachine {
+pub struct NodeStateMachine {
     node: Arc<Node>,
     shards: u16,
     directory: RwLock<Directory>,
+    checkpoints: Mutex<BTreeMap<ShardId, Checkpoints>>,
     /// Incremented after workers or nodes have changed.
     changed: tokio::sync::watch::Sender<u64>,
 }
 
-/// First piece of a shard's snapshot: everything except the index.
+/// Everything of a piece except the index. A piece is this header as one line of JSON, and the index's export.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct SnapshotHeader {
     version: u32,
@@ -48,11 +50,12 @@ const VERSION: u32 = 1;
 impl NodeStateMachine {
     pub(crate) fn new(node: Arc<Node>, shards: u16) -> Self {
         let (changed, _) = tokio::sync::watch::channel(0);
-        Self { node, shards, directory: RwLock::default(), changed }
+        Self { node, shards, directory: RwLock::default(), checkpoints: Mutex::default(), changed }
     }
 
     /// Returns a copy of the directory of nodes.
-    pub(crate) fn directory(&self) -> Directory {
+    #[must_use]
+    pub fn directory(&self) -> Directory {
         self.directory.read().clone()
     }
 
@@ -61,22 +64,45 @@ impl NodeStateMachine {
         self.changed.subscribe()
     }
 
-    fn apply_host(&self, bytes: &[u8], at: LogPosition) -> Result<Bytes, String> {
-        let answer = match HostCommand::from_bytes(bytes)? {
-            HostCommand::Worker(change) => self.node.apply_change(change, at.index).to_bytes(),
+    pub(super) fn checkpoints(&self, shard: ShardId) -> Checkpoints {
+        self.checkpoints.lock().get(&shard).copied().unwrap_or_default()
+    }
+
+    fn record_change(&self, shard: ShardId) {
+        self.checkpoints.lock().entry(shard).or_default().record_change();
+    }
+
+    fn apply_host(&self, shard: ShardId, command: HostCommand, at: LogPosition) -> Bytes {
+        let answer = match command {
+            HostCommand::Worker(change) => {
+                self.record_change(shard);
+                self.node.apply_change(change, at.index).to_bytes()
+            }
+            HostCommand::Checkpoint(leader) => {
+                let digest = self.node.digest_of(|worker| shard_of(worker, self.shards) == shard);
+                let now = Checkpoint { index: at.index, digest };
+                self.checkpoints.lock().entry(shard).or_default().apply(shard, leader, now);
+                return Bytes::new();
+            }
             HostCommand::Directory(change) => {
                 let answer = self.directory.write().apply(change);
                 answer_bytes(answer)
             }
         };
         self.changed.send_modify(|version| *version += 1);
-        Ok(answer)
+        answer
     }
 
-    fn workers_of(&self, shard: ShardId) -> Vec<RegisteredWorker> {
-        let mut workers = self.node.registered_workers();
-        workers.retain(|worker| shard_of(&worker.definition.spec.id, self.shards) == shard);
-        workers
+    /// Returns the ids of a shard's workers in a range, in order.
+    fn workers_in(&self, shard: ShardId, range: &WorkerRange) -> Vec<WorkerId> {
+        let mut ids = Vec::new();
+        self.node.for_each_worker(|definition| {
+            let id = &definition.spec.id;
+            if range.contains(id) && shard_of(id, self.shards) == shard {
+                ids.push(id.clone());
+            }
+        });
+        ids
     }
 }
 
@@ -85,7 +111,10 @@ pub(crate) fn answer_bytes(answer: DirectoryAnswer) -> Bytes {
 }
 
 impl StateMachine for NodeStateMachine {
-    fn apply(&self, _: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String> {
+    fn apply(&self, shard: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String> {
+        if commands.iter().any(|command| matches!(command, ShardCommand::Index(_))) {
+            self.record_change(shard);
+        }
         let mut answer = Bytes::new();
         let mut index = Vec::with_capacity(commands.len());
         for command in commands {
@@ -93,7 +122,7 @@ impl StateMachine for NodeStateMachine {
                 ShardCommand::Index(command) => index.push(command),
                 ShardCommand::Host(bytes) => {
                     self.node.apply(&std::mem::take(&mut index));
-                    answer = self.apply_host(&bytes, at)?;
+                    answer = self.apply_host(shard, HostCommand::from_bytes(&bytes)?, at);
                 }
             }
         }
@@ -101,18 +130,21 @@ impl StateMachine for NodeStateMachine {
         Ok(answer)
     }
 
-    fn export(&self, shard: ShardId) -> Box<dyn Iterator<Item = Vec<u8>> + Send + '_> {
-        let workers = self.workers_of(shard);
-        let ids: Vec<WorkerId> = workers.iter().map(|worker| worker.definition.spec.id.clone()).collect();
-        let directory = (shard == DIRECTORY_SHARD).then(|| self.directory());
-        let header = SnapshotHeader { version: VERSION, workers, directory };
-        let first = serde_json::to_vec(&header).unwrap_or_default();
-        let index_pieces = self.node.export_parts(ids, PIECE_ENTRIES);
-        Box::new(std::iter::once(first).chain(index_pieces))
+    fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece {
+        let remaining = self.workers_in(shard, &WorkerRange { after: after.cloned(), last: None });
+        let count = remaining.len();
+        let (ids, index) = self.node.export_parts(remaining, max_entries).next().unwrap_or_default();
+        let last = ids.last().filter(|_| ids.len() < count).cloned();
+        let workers = ids.iter().filter_map(|id| self.node.registered_worker(id)).collect();
+        let directory = (shard == DIRECTORY_SHARD && last.is_none()).then(|| self.directory());
+        let header =
+            serde_json::to_vec(&SnapshotHeader { version: VERSION, workers, directory }).unwrap_or_default();
+        Piece { last, bytes: [&header[..], b"\n", &index].concat().into() }
     }
 
-    fn import(&self, shard: ShardId, _: LogPosition, pieces: Vec<Bytes>) -> Result<(), String> {
-        let (first, index_pieces) = pieces.split_first().ok_or("it is empty")?;
+    fn import(&self, shard: ShardId, workers: &WorkerRange, piece: &Bytes) -> Result<(), String> {
+        let end = piece.iter().position(|byte| *byte == b'\n').ok_or("the list of workers is missing")?;
+        let (first, index) = (&piece[..end], Some(piece.slice(end + 1..)).filter(|index| !index.is_empty()));
         let header: SnapshotHeader =
             serde_json::from_slice(first).map_err(|error| format!("invalid list of workers: {error}"))?;
         if header.version > VERSION {
@@ -121,14 +153,36 @@ impl StateMachine for NodeStateMachine {
                 "it has version {found}, this program reads up to {VERSION}: upgrade this node"
             ));
         }
-        let before: Vec<WorkerId> =
-            self.workers_of(shard).into_iter().map(|worker| worker.definition.spec.id).collect();
-        self.node.import_parts(&before, header.workers, index_pieces)?;
+        self.node.import_parts(&self.workers_in(shard, workers), header.workers, index.as_slice())?;
         if let Some(directory) = header.directory {
             *self.directory.write() = directory;
         }
-        self.changed.send_modify(|version| *version += 1);
         Ok(())
+    }
+
+    fn replay(
+        &self,
+        shard: ShardId,
+        at: LogPosition,
+        commands: Vec<ShardCommand>,
+        last: &WorkerId,
+    ) -> Result<(), String> {
+        let mut covered = Vec::new();
+        for command in commands {
+            let is_covered = match &command {
+                ShardCommand::Index(command) => command.worker() <= last,
+                ShardCommand::Host(bytes) => {
+                    matches!(HostCommand::from_bytes(bytes)?, HostCommand::Worker(change) if change.worker() <= last)
+                }
+            };
+            covered.extend(is_covered.then_some(command));
+        }
+        self.apply(shard, at, covered).map(drop)
+    }
+
+    fn imported(&self, shard: ShardId, _: LogPosition) {
+        self.record_change(shard);
+        self.changed.send_modify(|version| *version += 1);
     }
 }
 

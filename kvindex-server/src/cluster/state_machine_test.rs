@@ -1,4 +1,4 @@
-//! Tests of a panic while a log entry or a pushed batch is applied.
+//! Tests of the comparison of digests, and of a panic while a log entry or a pushed batch is applied.
 #![allow(clippy::unwrap_used)]
 
 use futures_util::FutureExt;
@@ -80,7 +80,7 @@ fn replicas_are_equal_after_a_panic_at_any_point_of_an_entry() {
     assert!(replicas.len() > 10, "{}", replicas.len());
     let restored = replica();
     restored
-        .import(SHARD, LogPosition::default(), replicas[0].export(SHARD).map(Bytes::from).collect())
+        .import(SHARD, &WorkerRange::default(), &replicas[0].export(SHARD, None, usize::MAX).bytes)
         .unwrap();
     for replica in &replicas {
         assert_eq!(matches(&replica.node, &PROMPT), [(0, TrustState::Rebuilding), (3, TrustState::Live)]);
@@ -121,4 +121,21 @@ fn second_panic_while_blocks_are_copied_costs_all_blocks_but_no_worker() {
         node.publish(batch("b", 1, &PROMPT)).unwrap();
         assert_eq!(matches(&node, &PROMPT)[1], (3, TrustState::Rebuilding));
     }
+}
+
+#[test]
+fn only_a_diverged_replica_reports_a_difference_and_checkpoints_then_stop() {
+    let [leader, equal, diverged, restored] = [(); 4].map(|()| replica());
+    diverged.node.publish(batch("a", 1, &[9])).unwrap();
+    leader.record_change(SHARD);
+    for index in [3, 4] {
+        let entry = ShardCommand::Host(leader.checkpoints(SHARD).next_command().unwrap().to_bytes());
+        // The restored replica has missed the first checkpoint.
+        for replica in [&leader, &equal, &diverged].into_iter().chain((index == 4).then_some(&restored)) {
+            replica.apply(SHARD, LogPosition { term: 1, index }, vec![entry.clone()]).unwrap();
+        }
+    }
+    let reports = [&leader, &equal, &diverged, &restored].map(|replica| replica.checkpoints(SHARD).diverged);
+    assert_eq!(reports, [false, false, true, false]);
+    assert_eq!(leader.checkpoints(SHARD).next_command(), None);
 }

@@ -8,26 +8,28 @@ use super::Node;
 use super::registry::RegisteredWorker;
 
 impl Node {
-    /// Returns exports of the index, each for a few of `workers`. Each one is created when the iterator reaches it.
+    /// Returns exports of the index, each with the workers that it holds: up to `part_entries` entries, but at least
+    /// one worker. Each one is created when the iterator reaches it.
     /// Meanwhile changes of the index wait, queries do not.
     pub(crate) fn export_parts(
         &self,
         workers: Vec<WorkerId>,
         part_entries: usize,
-    ) -> impl Iterator<Item = Vec<u8>> + Send + '_ {
+    ) -> impl Iterator<Item = (Vec<WorkerId>, Vec<u8>)> + Send + '_ {
         let mut left = workers.into_iter().peekable();
         std::iter::from_fn(move || {
             left.peek()?;
             Some(self.with_index(|index| {
                 let reader = index.reader();
                 let (mut part_workers, mut entries) = (Vec::new(), 0);
-                while entries < part_entries
-                    && let Some(worker) = left.next()
-                {
-                    entries += reader.entries_of(&worker);
+                while let Some(worker) = left.next_if(|worker| {
+                    entries += 1 + reader.entries_of(worker);
+                    part_workers.is_empty() || entries <= part_entries
+                }) {
                     part_workers.push(worker);
                 }
-                reader.export(&part_workers)
+                let bytes = reader.export(&part_workers);
+                (part_workers, bytes)
             }))
         })
     }

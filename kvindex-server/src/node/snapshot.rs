@@ -20,8 +20,8 @@ use super::registry::{RegisteredWorker, Registry};
 const MAGIC: [u8; 8] = *b"KVXNODE\x01";
 
 /// Approximate number of (block, owner) entries in a section. Changes of the index wait while a section is exported,
-/// for about 100 ms.
-const SECTION_ENTRIES: usize = 1_000_000;
+/// for about 10 ms.
+const SECTION_ENTRIES: usize = 200_000;
 
 /// A snapshot that could not be written.
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +80,7 @@ impl Node {
         let mut file = ChecksumWriter { file: to, sum: Xxh3::new(), written: 0 };
         file.write(&MAGIC)?;
         let workers = self.registered_workers().into_iter().map(|known| known.definition.spec.id);
-        for section in self.export_parts(workers.collect(), SECTION_ENTRIES) {
+        for (_, section) in self.export_parts(workers.collect(), SECTION_ENTRIES) {
             file.write_section(&section)?;
         }
         // Written last: on loading, exported workers whose registration differs from this list are dropped.

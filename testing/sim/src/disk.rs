@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvindex_core::replication::log_store::{LogBackend, LogChange, LogError, Mark, StoredShard};
-use kvindex_core::replication::{ShardId, SnapshotStore};
+use kvindex_core::replication::{ShardId, SnapshotFile, SnapshotStore};
 use kvindex_server::cluster::NodeRecord;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -356,20 +356,52 @@ impl LogBackend for OpenDisk {
     }
 }
 
+impl OpenDisk {
+    fn snapshot_file(&self, shard: ShardId, content: Vec<u8>) -> Arc<dyn SnapshotFile> {
+        Arc::new(OpenSnapshot { disk: self.clone(), shard, content: Mutex::new(content) })
+    }
+}
+
 impl SnapshotStore for OpenDisk {
-    fn save(&self, shard: ShardId, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
+    fn create(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Arc<dyn SnapshotFile>>> {
+        async move { Ok(self.snapshot_file(shard, Vec::new())) }.boxed()
+    }
+
+    fn load(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Option<Arc<dyn SnapshotFile>>>> {
         async move {
-            let saved = self.put(Write::Snapshot(shard, bytes), true).await;
-            saved.map_err(|error| io::Error::other(error.to_string()))
+            self.process.pause.wait().await;
+            let stored = self.disk.state.lock().written.snapshots.get(&shard).cloned();
+            Ok(stored.map(|bytes| self.snapshot_file(shard, bytes.into())))
         }
         .boxed()
     }
+}
 
-    fn load(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
-        async move {
-            self.process.pause.wait().await;
-            Ok(self.disk.state.lock().written.snapshots.get(&shard).cloned())
-        }
-        .boxed()
+/// A snapshot file. Writes take time; reads do not, so that an import is one step for the checker.
+#[derive(Debug)]
+struct OpenSnapshot {
+    disk: OpenDisk,
+    shard: ShardId,
+    content: Mutex<Vec<u8>>,
+}
+
+impl SnapshotFile for OpenSnapshot {
+    fn size(&self) -> u64 {
+        self.content.lock().len() as u64
+    }
+
+    fn read(&self, offset: u64, len: usize) -> BoxFuture<'_, io::Result<Bytes>> {
+        let bytes = Bytes::copy_from_slice(&self.content.lock()[offset as usize..][..len]);
+        async move { Ok(bytes) }.boxed()
+    }
+
+    fn append(&self, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        self.content.lock().extend_from_slice(&bytes);
+        async move { self.disk.wait_for_write().await.map_err(io::Error::other) }.boxed()
+    }
+
+    fn commit(&self) -> BoxFuture<'_, io::Result<()>> {
+        let write = Write::Snapshot(self.shard, self.content.lock().clone().into());
+        async move { self.disk.put(write, true).await.map_err(io::Error::other) }.boxed()
     }
 }

@@ -9,6 +9,7 @@ use kvindex_server::node::{Metrics, Node as Server};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
 use crate::disk::{Disk, OpenDisk};
 use crate::ingest;
@@ -22,6 +23,9 @@ use crate::world::World;
 
 /// Wall clock at the start of a run, in milliseconds since the Unix epoch.
 const WALL_MS: i64 = 1_700_000_000_000;
+
+/// Time between two comparisons of digests.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A running process.
 #[derive(Debug)]
@@ -147,6 +151,7 @@ fn build(world: &Arc<World>, node: &Node, process: &Arc<ProcessRun>, streams: in
             standby: plan.standby,
             raft: plan.settings(node.number, process.number),
             change_timeout: CHANGE_TIMEOUT,
+            checkpoint_interval: CHECKPOINT_INTERVAL,
         },
         node: Arc::clone(&server),
         storage: Arc::new(SimStorage { disk, checker }),
@@ -181,7 +186,20 @@ async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
     world.network.join(&running);
     ingest::start(&world, &node, &running, orders);
     process.add_tasks(running.cluster.tasks().map(|(_, task)| tokio::spawn(task)).into());
+    process.spawn(watch_digests(Arc::clone(&world), Arc::clone(&running)));
     process.spawn(supervise(world, node, running));
+}
+
+/// Fails the run if the node reports that its digest differs from a leader's.
+async fn watch_digests(world: Arc<World>, running: Arc<Running>) {
+    loop {
+        tokio::time::sleep(CHECKPOINT_INTERVAL / 2).await;
+        if let Some(shard) = world.shards().find(|shard| running.cluster.has_diverged(*shard)) {
+            world
+                .checker
+                .fail("no divergence reported", format!("node {} reports {shard}", running.process.node));
+        }
+    }
 }
 
 /// Ends the process when its log or a shard has failed, as the server does.

@@ -180,6 +180,8 @@ impl Plan {
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
             snapshot_after: self.snapshot_after,
+            // One worker in each piece, so that entries are applied between pieces.
+            piece_entries: 1,
             keep_entries: self.keep_entries,
             install_timeout: Duration::from_secs(3),
             seed: Rng::of(self.seed, &format!("elections of node {node} in life {run}")).next(),

@@ -2,8 +2,11 @@
 //! to the checker.
 
 use bytes::Bytes;
-use kvindex_core::replication::{LogPosition, ShardCommand, ShardId, StateMachine, encode};
-use kvindex_server::cluster;
+use kvindex_core::WorkerId;
+use kvindex_core::replication::{
+    LogPosition, Piece, ShardCommand, ShardId, StateMachine, WorkerRange, encode,
+};
+use kvindex_server::cluster::{self, NodeStateMachine};
 use kvindex_server::node::Node;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -26,7 +29,7 @@ pub(crate) struct ShardProgress {
 #[derive(Debug, Default)]
 struct RecorderState {
     progress: BTreeMap<ShardId, ShardProgress>,
-    machine: Option<Arc<dyn StateMachine>>,
+    machine: Option<Arc<NodeStateMachine>>,
 }
 
 /// Observer of one process.
@@ -75,12 +78,12 @@ impl Recorder {
         let Some(machine) = machine else { return };
         shards
             .into_iter()
-            .for_each(|(shard, progress)| self.with_replica(&*machine, shard, progress, &mut visit));
+            .for_each(|(shard, progress)| self.with_replica(&machine, shard, progress, &mut visit));
     }
 
     fn with_replica(
         &self,
-        machine: &dyn StateMachine,
+        machine: &NodeStateMachine,
         shard: ShardId,
         progress: ShardProgress,
         visit: impl FnOnce(&ShardReplica<'_>),
@@ -88,7 +91,10 @@ impl Recorder {
         let (node, run) = (self.process.node, self.process.number);
         // Changes in a killed process's memory do not matter.
         if !self.process.is_killed() {
-            self.node.with_index(|index| visit(&ShardReplica { node, run, shard, progress, machine, index }));
+            let workers = &self.node.registered_workers();
+            self.node.with_index(|index| {
+                visit(&ShardReplica { node, run, shard, progress, machine, workers, index })
+            });
         }
     }
 }
@@ -96,7 +102,7 @@ impl Recorder {
 /// A state machine with its observer.
 #[derive(Debug)]
 struct RecordedMachine {
-    machine: Arc<dyn StateMachine>,
+    machine: Arc<NodeStateMachine>,
     recorder: Arc<Recorder>,
 }
 
@@ -105,7 +111,7 @@ struct RecordedMachine {
 pub(crate) struct RecorderAdapter(pub Arc<Recorder>);
 
 impl cluster::ApplyObserver for RecorderAdapter {
-    fn wrap(&self, machine: Arc<dyn StateMachine>) -> Arc<dyn StateMachine> {
+    fn wrap(&self, machine: Arc<NodeStateMachine>) -> Arc<dyn StateMachine> {
         let recorder = Arc::clone(&self.0);
         *recorder.state.lock() =
             RecorderState { machine: Some(Arc::clone(&machine)), ..RecorderState::default() };
@@ -129,30 +135,45 @@ impl StateMachine for RecordedMachine {
             progress.chain = xxh3_64_with_seed(&entry, xxh3_64_with_seed(&words, progress.chain));
             (before, *progress)
         };
-        self.recorder.with_replica(&*self.machine, shard, progress, |replica| {
+        self.recorder.with_replica(&self.machine, shard, progress, |replica| {
             let positions = self.recorder.positions();
             self.recorder.checker.applied(&Applied { replica, at, before, commands: &recorded, positions });
         });
         Ok(answer)
     }
 
-    fn export(&self, shard: ShardId) -> Box<dyn Iterator<Item = Vec<u8>> + Send + '_> {
+    fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece {
         let progress = self.recorder.state.lock().progress.get(&shard).copied().unwrap_or_default();
         let checker = &self.recorder.checker;
-        self.recorder.with_replica(&*self.machine, shard, progress, |replica| checker.exported(replica));
-        self.machine.export(shard)
+        self.recorder.with_replica(&self.machine, shard, progress, |replica| checker.exported(replica));
+        self.machine.export(shard, after, max_entries)
     }
 
-    fn import(&self, shard: ShardId, at: LogPosition, mut pieces: Vec<Bytes>) -> Result<(), String> {
+    fn import(&self, shard: ShardId, workers: &WorkerRange, piece: &Bytes) -> Result<(), String> {
+        let mut piece = piece.clone();
         if self.recorder.mutation == Mutation::KeepOnImport {
-            pieces.truncate(1);
+            // The first line lists the workers, the rest has their blocks.
+            piece.truncate(piece.iter().take_while(|byte| **byte != b'\n').count() + 1);
         }
-        self.machine.import(shard, at, pieces)?;
+        self.machine.import(shard, workers, &piece)
+    }
+
+    fn replay(
+        &self,
+        shard: ShardId,
+        at: LogPosition,
+        commands: Vec<ShardCommand>,
+        last: &WorkerId,
+    ) -> Result<(), String> {
+        self.machine.replay(shard, at, commands, last)
+    }
+
+    fn imported(&self, shard: ShardId, at: LogPosition) {
+        self.machine.imported(shard, at);
         // The snapshot's last entry may not carry commands, for example a membership change.
         let progress = self.recorder.checker.progress(shard, at);
         self.recorder.state.lock().progress.insert(shard, progress);
         let checker = &self.recorder.checker;
-        self.recorder.with_replica(&*self.machine, shard, progress, |replica| checker.installed(replica, at));
-        Ok(())
+        self.recorder.with_replica(&self.machine, shard, progress, |replica| checker.installed(replica, at));
     }
 }

@@ -296,6 +296,15 @@ groups:
           summary: "Local answers of {{ $labels.instance }} are {{ $value | humanize }} ms out of date"
           description: "The node is disconnected from its peers or overloaded."
           runbook_url: docs/runbook.md#kvindexanswersold
+      - alert: KvindexNodesDiverged
+        expr: 'max by (namespace, job, shard) (kvindex_shard_diverged) == 1'
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Nodes hold different data of shard {{ $labels.shard }}"
+          description: "Nodes that applied the same entries have different digests, so their answers may differ."
+          runbook_url: docs/runbook.md#kvindexnodesdiverged
       - alert: KvindexFrequentElections
         expr: 'max by (namespace, job) (sum by (namespace, job, shard) (changes(kvindex_shard_term[15m]))) > 15'
         for: 5m

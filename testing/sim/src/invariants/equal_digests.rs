@@ -33,11 +33,16 @@ impl EqualDigests {
     }
 }
 
-/// Returns a digest of a shard's workers, streams and blocks, and of the first snapshot piece, which holds the state
-/// outside the index. The other pieces can encode the same data in several ways.
+/// Returns a digest of a shard's workers, streams and blocks, and of the directory for shard 0.
 fn replica_digest(replica: &ShardReplica<'_>, shards: u16) -> u64 {
     let (reader, shard) = (replica.index.reader(), replica.shard);
-    let mut bytes = replica.machine.export(shard).next().unwrap_or_default();
+    let registered: Vec<_> = replica
+        .workers
+        .iter()
+        .filter(|worker| shard_of(&worker.definition.spec.id, shards) == shard)
+        .collect();
+    let directory = (shard == ShardId(0)).then(|| replica.machine.directory());
+    let mut bytes = format!("{registered:?} {directory:?}").into_bytes();
     for worker in reader.workers().filter(|worker| shard_of(&worker.worker.id, shards) == shard) {
         bytes.extend_from_slice(format!("{:?}", (&worker.worker, &worker.streams)).as_bytes());
     }

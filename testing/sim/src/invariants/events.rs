@@ -1,8 +1,9 @@
 //! Events that the checker receives: applied entries, acknowledgements, queries, answers, and register operations.
 
-use kvindex_core::replication::{LogPosition, ReadLevel, ShardCommand, ShardId, StateMachine, shard_of};
+use kvindex_core::replication::{LogPosition, ReadLevel, ShardCommand, ShardId, shard_of};
 use kvindex_core::{BatchSeq, Command, Generation, Index, StreamId};
-use kvindex_server::cluster::HostCommand;
+use kvindex_server::cluster::{HostCommand, NodeStateMachine};
+use kvindex_server::node::RegisteredWorker;
 use std::collections::BTreeMap;
 
 use super::ledger::digest;
@@ -21,7 +22,9 @@ pub(crate) struct ShardReplica<'a> {
     /// Last applied entry.
     pub progress: ShardProgress,
     /// State machine that the node's shards are applied to.
-    pub machine: &'a dyn StateMachine,
+    pub machine: &'a NodeStateMachine,
+    /// The node's registered workers, of all shards.
+    pub workers: &'a [RegisteredWorker],
     /// The node's index, with the data of all shards.
     pub index: &'a Index,
 }

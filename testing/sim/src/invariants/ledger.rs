@@ -203,7 +203,8 @@ impl Ledger {
                 | WorkerChange::Update { .. }
                 | WorkerChange::Drain { .. },
             )
-            | HostCommand::Directory(_) => Vec::new(),
+            | HostCommand::Directory(_)
+            | HostCommand::Checkpoint(_) => Vec::new(),
         }
     }
 

@@ -1,0 +1,136 @@
+//! Stores snapshots as files. A new one is written under a temporary name and then renamed.
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::store::{SnapshotFile, SnapshotStore};
+use crate::replication::ShardId;
+
+/// A file is flushed after this many bytes. One large flush at the end would delay the flushes of the log.
+const FLUSH_BYTES: u64 = 4 << 20;
+
+/// Number of the next temporary file. A shard can build one snapshot while it receives another.
+static NEXT_TEMPORARY: AtomicU64 = AtomicU64::new(0);
+
+/// Stores snapshots as files `shard-N.snapshot` in one directory.
+#[derive(Debug, Clone)]
+pub struct FileSnapshotStore {
+    folder: PathBuf,
+}
+
+impl FileSnapshotStore {
+    /// Opens the store in `folder`. Creates the directory, and deletes temporary files of earlier processes.
+    ///
+    /// # Errors
+    /// Returns an error if the directory cannot be created or cleaned.
+    pub fn open(folder: &Path) -> io::Result<Self> {
+        fs::create_dir_all(folder)?;
+        for entry in fs::read_dir(folder)? {
+            let path = entry?.path();
+            if path.extension().is_some_and(|extension| extension == "tmp") {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(Self { folder: folder.to_path_buf() })
+    }
+
+    /// Returns the path of a shard's snapshot file.
+    #[must_use]
+    pub fn file(&self, shard: ShardId) -> PathBuf {
+        self.folder.join(format!("shard-{}.snapshot", shard.0))
+    }
+}
+
+impl SnapshotStore for FileSnapshotStore {
+    fn create(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Arc<dyn SnapshotFile>>> {
+        let path = self.file(shard);
+        let temporary =
+            path.with_extension(format!("{}.tmp", NEXT_TEMPORARY.fetch_add(1, Ordering::Relaxed)));
+        blocking(move || DiskFile::wrap(File::create_new(&temporary)?, path, Some(temporary)))
+    }
+
+    fn load(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Option<Arc<dyn SnapshotFile>>>> {
+        let path = self.file(shard);
+        blocking(move || match File::open(&path) {
+            Ok(file) => DiskFile::wrap(file, path, None).map(Some),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        })
+    }
+}
+
+#[derive(Debug)]
+struct DiskFile {
+    file: Arc<File>,
+    size: AtomicU64,
+    /// Path after the commit.
+    path: PathBuf,
+    /// Path before the commit; `None` for a loaded file.
+    temporary: Option<PathBuf>,
+}
+
+impl DiskFile {
+    fn wrap(file: File, path: PathBuf, temporary: Option<PathBuf>) -> io::Result<Arc<dyn SnapshotFile>> {
+        let size = AtomicU64::new(file.metadata()?.len());
+        Ok(Arc::new(Self { file: Arc::new(file), size, path, temporary }))
+    }
+}
+
+impl SnapshotFile for DiskFile {
+    fn size(&self) -> u64 {
+        self.size.load(Ordering::Relaxed)
+    }
+
+    fn read(&self, offset: u64, len: usize) -> BoxFuture<'_, io::Result<Bytes>> {
+        let file = Arc::clone(&self.file);
+        blocking(move || {
+            let mut bytes = vec![0; len];
+            file.read_exact_at(&mut bytes, offset)?;
+            Ok(bytes.into())
+        })
+    }
+
+    fn append(&self, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        let (file, len) = (Arc::clone(&self.file), bytes.len() as u64);
+        let offset = self.size.fetch_add(len, Ordering::Relaxed);
+        blocking(move || {
+            file.write_all_at(&bytes, offset)?;
+            if offset % FLUSH_BYTES + len >= FLUSH_BYTES { file.sync_data() } else { Ok(()) }
+        })
+    }
+
+    fn commit(&self) -> BoxFuture<'_, io::Result<()>> {
+        let (file, path, temporary) = (Arc::clone(&self.file), self.path.clone(), self.temporary.clone());
+        blocking(move || {
+            let Some(temporary) = temporary else { return Ok(()) };
+            file.sync_all()?;
+            fs::rename(temporary, &path)?;
+            // The rename is durable only after the folder is synced.
+            File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+        })
+    }
+}
+
+impl Drop for DiskFile {
+    fn drop(&mut self) {
+        if let Some(temporary) = &self.temporary {
+            // Fails after a commit, which has renamed the file.
+            let _ = fs::remove_file(temporary);
+        }
+    }
+}
+
+fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> BoxFuture<'static, io::Result<T>> {
+    tokio::task::spawn_blocking(work)
+        .map(|done| done.unwrap_or_else(|panic| Err(io::Error::other(panic))))
+        .boxed()
+}

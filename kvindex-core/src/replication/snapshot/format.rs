@@ -1,0 +1,158 @@
+//! Byte format of a shard's snapshot, on disk and between nodes.
+//!
+//! Layout, little-endian: `KVXSHARD`, version (u16), shard (u16), frames. A frame is its length (u32), a checksum
+//! (u64), and a [`Frame`] as msgpack in an LZ4 block with its size. The checksum is XXH3-64 of the block, seeded with
+//! the previous checksum, so that a missing frame is detected. The first seed is the shard.
+
+use bytes::{Buf, Bytes};
+use serde::{Deserialize, Serialize};
+use std::io;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::store::SnapshotFile;
+use crate::ids::WorkerId;
+use crate::replication::ShardId;
+use crate::replication::raft::SnapshotMeta;
+use crate::replication::state::run_blocking;
+use crate::replication::wire::{WirePosition, WireStoredMembership};
+
+const MAGIC: &[u8; 8] = b"KVXSHARD";
+const VERSION: u16 = 1;
+const HEADER_BYTES: usize = 12;
+const FRAME_HEADER_BYTES: usize = 12;
+/// LZ4 cannot compress by more than this factor.
+const MAX_RATIO: usize = 255;
+
+/// Why a snapshot cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReadError {
+    #[error("not a snapshot of a shard")]
+    NotASnapshot,
+    #[error("it has format version {0}, this program reads up to {VERSION}: upgrade this node first")]
+    Version(u16),
+    #[error("it belongs to {0}")]
+    OtherShard(ShardId),
+    #[error("damaged: {0}")]
+    Damaged(&'static str),
+    #[error("{0}")]
+    Rejected(String),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// One piece of the state, after the entries that were applied since the previous piece.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Frame {
+    pub(crate) entries: Vec<(WirePosition, Bytes)>,
+    /// Last applied entry when the piece was exported.
+    pub(crate) applied: Option<WirePosition>,
+    pub(crate) membership: WireStoredMembership,
+    /// Last worker that the piece covers; `None` in the last frame.
+    pub(crate) last: Option<WorkerId>,
+    pub(crate) piece: Bytes,
+}
+
+impl Frame {
+    pub(crate) fn meta(&self) -> SnapshotMeta {
+        SnapshotMeta {
+            last_log_id: self.applied.map(Into::into),
+            last_membership: self.membership.clone().into(),
+        }
+    }
+
+    pub(crate) fn decode(block: &[u8]) -> Result<Self, ReadError> {
+        let invalid = || ReadError::Damaged("a frame cannot be decoded");
+        let (size, packed) = lz4_flex::block::uncompressed_size(block).map_err(|_| invalid())?;
+        if size / MAX_RATIO > packed.len() {
+            return Err(invalid());
+        }
+        let bytes = lz4_flex::block::decompress(packed, size).map_err(|_| invalid())?;
+        rmp_serde::from_slice(&bytes).map_err(|_| invalid())
+    }
+}
+
+/// Writes frames to a file.
+pub(crate) struct Writer<'a> {
+    file: &'a dyn SnapshotFile,
+    checksum: u64,
+}
+
+impl<'a> Writer<'a> {
+    pub(crate) async fn start(shard: ShardId, file: &'a dyn SnapshotFile) -> io::Result<Self> {
+        file.append([&MAGIC[..], &VERSION.to_le_bytes(), &shard.0.to_le_bytes()].concat().into()).await?;
+        Ok(Self { file, checksum: shard.0.into() })
+    }
+
+    pub(crate) async fn write(&mut self, frame: &Frame) -> io::Result<()> {
+        let bytes = run_blocking(|| self.encode(frame))?;
+        self.file.append(bytes).await
+    }
+
+    fn encode(&mut self, frame: &Frame) -> io::Result<Bytes> {
+        let bytes = rmp_serde::to_vec(frame).map_err(io::Error::other)?;
+        if bytes.len() > i32::MAX as usize {
+            return Err(io::Error::other("one worker takes more than 2 GiB; lower limits.max_index"));
+        }
+        let block = lz4_flex::block::compress_prepend_size(&bytes);
+        self.checksum = xxh3_64_with_seed(&block, self.checksum);
+        Ok([&(block.len() as u32).to_le_bytes()[..], &self.checksum.to_le_bytes(), &block].concat().into())
+    }
+}
+
+/// Reads the frames of a file in order.
+pub(crate) struct Reader<'a> {
+    file: &'a dyn SnapshotFile,
+    offset: u64,
+    checksum: u64,
+}
+
+impl<'a> Reader<'a> {
+    pub(crate) async fn start(shard: ShardId, file: &'a dyn SnapshotFile) -> Result<Self, ReadError> {
+        let mut reader = Self { file, offset: 0, checksum: shard.0.into() };
+        let mut header = reader.take(HEADER_BYTES).await?;
+        if header.split_to(MAGIC.len()) != MAGIC[..] {
+            return Err(ReadError::NotASnapshot);
+        }
+        match (header.get_u16_le(), ShardId(header.get_u16_le())) {
+            (VERSION, found) if found == shard => Ok(reader),
+            (VERSION, found) => Err(ReadError::OtherShard(found)),
+            (version, _) => Err(ReadError::Version(version)),
+        }
+    }
+
+    /// Returns the next frame for [`Frame::decode`], with its checksum verified.
+    pub(crate) async fn next_block(&mut self) -> Result<Bytes, ReadError> {
+        let mut header = self.take(FRAME_HEADER_BYTES).await?;
+        let block = self.take(header.get_u32_le() as usize).await?;
+        self.checksum = xxh3_64_with_seed(&block, self.checksum);
+        if self.checksum == header.get_u64_le() {
+            Ok(block)
+        } else {
+            Err(ReadError::Damaged("wrong checksum"))
+        }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.offset == self.file.size()
+    }
+
+    async fn take(&mut self, len: usize) -> Result<Bytes, ReadError> {
+        if len as u64 > self.file.size() - self.offset {
+            return Err(ReadError::Damaged("truncated"));
+        }
+        let bytes = self.file.read(self.offset, len).await?;
+        self.offset += len as u64;
+        Ok(bytes)
+    }
+}
+
+/// Verifies all checksums and returns the snapshot's position and membership. Decodes only the last frame.
+pub(crate) async fn verify(shard: ShardId, file: &dyn SnapshotFile) -> Result<SnapshotMeta, ReadError> {
+    let mut reader = Reader::start(shard, file).await?;
+    let mut block = reader.next_block().await?;
+    while !reader.is_done() {
+        block = reader.next_block().await?;
+    }
+    let frame = run_blocking(|| Frame::decode(&block))?;
+    if frame.last.is_some() { Err(ReadError::Damaged("truncated")) } else { Ok(frame.meta()) }
+}

@@ -1,0 +1,237 @@
+//! Snapshots of a shard, built while the shard applies entries.
+//!
+//! Commands of different workers commute. So the workers are exported in order of id, one piece at a time, and the
+//! entries that are applied between two pieces are stored between them. An import replays these entries for the workers
+//! of earlier pieces. The result is the state at the position of the last piece.
+
+mod files;
+pub(super) mod format;
+pub(super) mod incoming;
+mod store;
+
+pub use files::FileSnapshotStore;
+pub use store::{MemorySnapshotStore, SnapshotFile, SnapshotStore};
+
+use bytes::Bytes;
+use openraft::storage::Snapshot;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::{Mutex, MutexGuard, Notify};
+
+use super::machine::{StateMachine, WorkerRange};
+use super::raft::{LogId, Raft, SnapshotMeta};
+use super::state::{position, run_blocking};
+use super::wire::WirePosition;
+use super::{NodeAddress, NodeId, ShardId, codec};
+use crate::ids::WorkerId;
+use format::{Frame, ReadError, Reader, Writer};
+
+pub(crate) type ShardSnapshot = Snapshot<
+    openraft::type_config::alias::CommittedLeaderIdOf<Raft>,
+    NodeId,
+    NodeAddress,
+    Arc<dyn SnapshotFile>,
+>;
+
+/// The shard waits for a slow disk once this many bytes of entries are not written to the snapshot yet.
+const MAX_BACKLOG_BYTES: usize = 32 << 20;
+
+/// Position of a shard's state. Locked while an entry is applied, a piece is exported or a snapshot is imported.
+#[derive(Debug, Default)]
+pub(crate) struct Applied {
+    pub(crate) meta: SnapshotMeta,
+    build: Build,
+}
+
+#[derive(Debug, Default)]
+enum Build {
+    #[default]
+    Idle,
+    /// No piece is exported yet.
+    Requested,
+    /// Holds the entries since the last piece, and their size.
+    Running { entries: Vec<(WirePosition, Bytes)>, bytes: usize },
+}
+
+impl Applied {
+    /// Adds an applied entry to the snapshot that is being built, if there is one.
+    pub(crate) fn record_entry(&mut self, at: LogId, entry: Bytes) {
+        if let Build::Running { entries, bytes } = &mut self.build {
+            *bytes += entry.len();
+            entries.push((at.into(), entry));
+        }
+    }
+}
+
+/// Builds, stores and imports the snapshots of one shard.
+#[derive(Debug)]
+pub(crate) struct Snapshots {
+    shard: ShardId,
+    machine: Arc<dyn StateMachine>,
+    store: Arc<dyn SnapshotStore>,
+    piece_entries: usize,
+    /// Shared by the shards of a node, so that one builds at a time.
+    build_lock: Arc<Mutex<()>>,
+    applied: Mutex<Applied>,
+    backlog_taken: Notify,
+    commit_lock: Mutex<()>,
+    current: parking_lot::Mutex<Option<ShardSnapshot>>,
+    closed: AtomicBool,
+}
+
+impl Snapshots {
+    pub(crate) fn new(
+        shard: ShardId,
+        machine: Arc<dyn StateMachine>,
+        store: Arc<dyn SnapshotStore>,
+        piece_entries: usize,
+        build_lock: Arc<Mutex<()>>,
+    ) -> Self {
+        Self {
+            shard,
+            machine,
+            store,
+            piece_entries,
+            build_lock,
+            applied: Mutex::default(),
+            backlog_taken: Notify::new(),
+            commit_lock: Mutex::default(),
+            current: parking_lot::Mutex::default(),
+            closed: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns the stored snapshot.
+    pub(crate) fn current(&self) -> Option<ShardSnapshot> {
+        self.current.lock().clone()
+    }
+
+    /// Locks the state to apply an entry. Waits while the backlog of a build is full.
+    pub(crate) async fn lock_for_apply(&self) -> MutexGuard<'_, Applied> {
+        loop {
+            let applied = self.applied.lock().await;
+            if !matches!(applied.build, Build::Running { bytes, .. } if bytes > MAX_BACKLOG_BYTES) {
+                return applied;
+            }
+            drop(applied);
+            self.backlog_taken.notified().await;
+        }
+    }
+
+    /// Announces a call of [`build`](Self::build). An import from now on cancels that build.
+    pub(crate) async fn request_build(&self) {
+        self.applied.lock().await.build = Build::Requested;
+    }
+
+    /// Builds and stores a snapshot. A cancelled build returns one without a position, which openraft ignores.
+    pub(crate) async fn build(&self) -> io::Result<ShardSnapshot> {
+        let _one_shard = self.build_lock.lock().await;
+        let written = self.write().await;
+        self.applied.lock().await.build = Build::Idle;
+        self.backlog_taken.notify_one();
+        let snapshot = written?;
+        if snapshot.meta.last_log_id.is_some() {
+            self.commit(snapshot.clone()).await?;
+        }
+        Ok(snapshot)
+    }
+
+    async fn write(&self) -> io::Result<ShardSnapshot> {
+        let file = self.store.create(self.shard).await?;
+        let mut writer = Writer::start(self.shard, &*file).await?;
+        let mut after = None;
+        while let Some(frame) = self.next_frame(after.as_ref()).await {
+            writer.write(&frame).await?;
+            if frame.last.is_none() {
+                return Ok(Snapshot { meta: frame.meta(), snapshot: file });
+            }
+            after = frame.last;
+            tokio::task::yield_now().await;
+        }
+        Ok(Snapshot { meta: SnapshotMeta::default(), snapshot: file })
+    }
+
+    /// Exports the next piece. Returns `None` if the build is cancelled.
+    async fn next_frame(&self, after: Option<&WorkerId>) -> Option<Frame> {
+        let mut applied = self.applied.lock().await;
+        let entries = match std::mem::take(&mut applied.build) {
+            _ if self.closed.load(Ordering::Relaxed) => return None,
+            Build::Idle => return None,
+            Build::Requested => Vec::new(),
+            Build::Running { entries, .. } => entries,
+        };
+        self.backlog_taken.notify_one();
+        let piece = run_blocking(|| self.machine.export(self.shard, after, self.piece_entries));
+        if piece.last.is_some() {
+            applied.build = Build::Running { entries: Vec::new(), bytes: 0 };
+        }
+        Some(Frame {
+            entries,
+            applied: applied.meta.last_log_id.map(Into::into),
+            membership: (&applied.meta.last_membership).into(),
+            last: piece.last,
+            piece: piece.bytes,
+        })
+    }
+
+    /// Makes `snapshot` the stored one, unless a later one was installed while it was built.
+    pub(crate) async fn commit(&self, snapshot: ShardSnapshot) -> io::Result<()> {
+        let _one_commit = self.commit_lock.lock().await;
+        if self.closed.load(Ordering::Relaxed) {
+            return Err(io::Error::other("the shard has stopped"));
+        }
+        if self.current().is_none_or(|current| current.meta.last_log_id < snapshot.meta.last_log_id) {
+            snapshot.snapshot.commit().await?;
+            let replaced = self.current.lock().replace(snapshot);
+            // Closing a large deleted file takes long.
+            run_blocking(|| drop(replaced));
+        }
+        Ok(())
+    }
+
+    /// Imports the stored snapshot, if there is one, and returns its position.
+    pub(crate) async fn load(&self) -> Result<SnapshotMeta, ReadError> {
+        let Some(file) = self.store.load(self.shard).await? else { return Ok(SnapshotMeta::default()) };
+        let meta = format::verify(self.shard, &*file).await?;
+        self.import(&meta, &*file).await?;
+        *self.current.lock() = Some(Snapshot { meta: meta.clone(), snapshot: file });
+        Ok(meta)
+    }
+
+    /// Imports a snapshot that has passed [`format::verify`]. Cancels a build.
+    pub(crate) async fn import(&self, meta: &SnapshotMeta, file: &dyn SnapshotFile) -> Result<(), ReadError> {
+        let mut applied = self.applied.lock().await;
+        applied.build = Build::Idle;
+        let mut reader = Reader::start(self.shard, file).await?;
+        let mut workers = WorkerRange::default();
+        while !reader.is_done() {
+            let block = reader.next_block().await?;
+            run_blocking(|| {
+                let frame = Frame::decode(&block)?;
+                workers = WorkerRange { after: workers.last.take(), last: frame.last.clone() };
+                self.import_frame(&frame, &workers, applied.meta.last_log_id).map_err(ReadError::Rejected)
+            })?;
+        }
+        self.machine.imported(self.shard, meta.last_log_id.map(position).unwrap_or_default());
+        applied.meta = meta.clone();
+        Ok(())
+    }
+
+    /// Skips what is not later than `own`, this node's position: no worker may go back in time.
+    fn import_frame(&self, frame: &Frame, workers: &WorkerRange, own: Option<LogId>) -> Result<(), String> {
+        let is_new = |at: Option<WirePosition>| own.is_none() || at.map(LogId::from) > own;
+        for (at, entry) in frame.entries.iter().filter(|(at, _)| is_new(Some(*at))) {
+            let last = workers.after.as_ref().ok_or("an entry precedes the first piece")?;
+            let commands = codec::decode(entry).map_err(|error| error.to_string())?;
+            self.machine.replay(self.shard, position((*at).into()), commands, last)?;
+        }
+        if is_new(frame.applied) { self.machine.import(self.shard, workers, &frame.piece) } else { Ok(()) }
+    }
+
+    /// Cancels a build. The stored snapshot does not change after this returns.
+    pub(crate) async fn close(&self) {
+        self.closed.store(true, Ordering::Relaxed);
+        drop(self.commit_lock.lock().await);
+    }
+}
