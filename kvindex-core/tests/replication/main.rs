@@ -6,4 +6,5 @@ mod members;
 mod network;
 mod refusals;
 mod rig;
+mod snapshots;
 mod writes;

@@ -1,0 +1,134 @@
+//! A snapshot that is built while entries are applied restores the state at its last piece.
+
+use bytes::Bytes;
+use kvindex_core::WorkerId;
+use kvindex_core::replication::log_store::{Durability, LogStore};
+use kvindex_core::replication::{
+    ClusterId, FileSnapshotStore, LogPosition, NodeId, NodeIdentity, Piece, RaftSettings, Replica,
+    ReplicaDeps, ShardCommand, ShardId, SnapshotStore, StateMachine, WorkerRange,
+};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::machine::unregister;
+use super::network::Wire;
+use super::rig::{Disk, PATIENCE, address};
+
+const SHARD: ShardId = ShardId(0);
+
+/// Indexes of the entries that named each worker.
+type Histories = BTreeMap<WorkerId, Vec<u64>>;
+
+#[derive(Debug, Default)]
+struct Recording {
+    histories: Mutex<Histories>,
+    replayed: Mutex<usize>,
+    /// Position and state after the import.
+    imported: Mutex<Option<(u64, Histories)>>,
+}
+
+impl Recording {
+    fn record(&self, at: LogPosition, commands: &[ShardCommand], workers: &WorkerRange) {
+        for command in commands {
+            if let ShardCommand::Index(command) = command
+                && workers.contains(command.worker())
+            {
+                self.histories.lock().entry(command.worker().clone()).or_default().push(at.index);
+            }
+        }
+    }
+}
+
+impl StateMachine for Recording {
+    fn apply(&self, _: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String> {
+        self.record(at, &commands, &WorkerRange::default());
+        Ok(Bytes::new())
+    }
+
+    fn export(&self, _: ShardId, after: Option<&WorkerId>, _: usize) -> Piece {
+        let histories = self.histories.lock();
+        let next = histories.iter().find(|(id, _)| Some(*id) > after);
+        Piece { last: next.map(|(id, _)| id.clone()), bytes: rmp_serde::to_vec(&next).unwrap().into() }
+    }
+
+    fn import(&self, _: ShardId, _: &WorkerRange, piece: &Bytes) -> Result<(), String> {
+        let worker: Option<(WorkerId, Vec<u64>)> = rmp_serde::from_slice(piece).unwrap();
+        self.histories.lock().extend(worker);
+        Ok(())
+    }
+
+    fn replay(
+        &self,
+        _: ShardId,
+        at: LogPosition,
+        commands: Vec<ShardCommand>,
+        last: &WorkerId,
+    ) -> Result<(), String> {
+        *self.replayed.lock() += 1;
+        self.record(at, &commands, &WorkerRange { after: None, last: Some(last.clone()) });
+        Ok(())
+    }
+
+    fn imported(&self, _: ShardId, at: LogPosition) {
+        *self.imported.lock() = Some((at.index, self.histories.lock().clone()));
+    }
+}
+
+async fn start(disk: &Disk) -> (Replica, Arc<Recording>) {
+    let machine = Arc::new(Recording::default());
+    let deps = ReplicaDeps {
+        logs: LogStore::start(Arc::clone(&disk.backend) as _, Durability::Fsync),
+        snapshots: Arc::clone(&disk.snapshots) as _,
+        machine: Arc::clone(&machine) as _,
+        transport: Arc::new(Wire { wires: Arc::default(), own: address(1).peer }),
+    };
+    let identity = NodeIdentity { cluster: ClusterId(7), node: NodeId(1), shards: 1 };
+    (Replica::start(identity, RaftSettings::default(), deps).await.unwrap(), machine)
+}
+
+#[tokio::test(start_paused = true)]
+async fn entries_between_pieces_are_restored_exactly_once() {
+    let disk = Disk::default();
+    let (replica, original) = start(&disk).await;
+    replica.initialize(&BTreeMap::from([(NodeId(1), address(1))])).await.unwrap();
+    for n in 0..300 {
+        // Scattered ids: known and new workers, on both sides of the last exported one.
+        replica.propose(SHARD, &unregister(&format!("w{}", n * 37 % 120)), PATIENCE).await.unwrap();
+        if n == 100 {
+            replica.snapshot(SHARD).await.unwrap();
+        }
+    }
+    assert!(replica.shard_status(SHARD).unwrap().snapshot.is_some());
+    replica.shutdown().await;
+
+    let (_replica, restored) = start(&disk).await;
+    assert!(*restored.replayed.lock() > 1, "the shard applied no entries during the build");
+    let (at, imported) = restored.imported.lock().clone().unwrap();
+    let mut expected = original.histories.lock().clone();
+    expected.retain(|_, history| {
+        history.retain(|index| *index <= at);
+        !history.is_empty()
+    });
+    assert_eq!(imported, expected);
+}
+
+#[tokio::test]
+async fn file_replaces_the_stored_one_only_by_its_commit() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = FileSnapshotStore::open(folder.path()).unwrap();
+    let mut loaded = Vec::new();
+    for (text, commit) in [("old", true), ("bad", false), ("new", true)] {
+        let file = store.create(SHARD).await.unwrap();
+        file.append(text.into()).await.unwrap();
+        file.append("!".into()).await.unwrap();
+        if commit {
+            file.commit().await.unwrap();
+        }
+        loaded.push(store.load(SHARD).await.unwrap().unwrap());
+    }
+    for (file, expected) in loaded.iter().zip(["old!", "old!", "new!"]) {
+        assert_eq!(file.read(0, file.size() as usize).await.unwrap(), expected);
+    }
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "a temporary file is left");
+}
