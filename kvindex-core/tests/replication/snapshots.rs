@@ -1,21 +1,27 @@
 //! A snapshot that is built while entries are applied restores the state at its last piece.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::log_store::{Durability, LogStore};
 use kvindex_core::replication::{
-    ClusterId, FileSnapshotStore, LogPosition, NodeId, NodeIdentity, Piece, RaftSettings, Replica,
-    ReplicaDeps, ShardCommand, ShardId, SnapshotStore, StateMachine, WorkerRange,
+    ClusterId, FileSnapshotStore, LogPosition, MemorySnapshotStore, NodeId, NodeIdentity, Piece,
+    RaftSettings, Replica, ReplicaDeps, ShardCommand, ShardId, SnapshotFile, SnapshotStore, StateMachine,
+    WorkerRange,
 };
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
 
 use super::machine::unregister;
 use super::network::Wire;
 use super::rig::{Disk, PATIENCE, address};
 
 const SHARD: ShardId = ShardId(0);
+const STEP: Duration = Duration::from_millis(1);
 
 /// Indexes of the entries that named each worker.
 type Histories = BTreeMap<WorkerId, Vec<u64>>;
@@ -75,11 +81,46 @@ impl StateMachine for Recording {
     }
 }
 
+/// A store or file whose appends take virtual time.
+#[derive(Debug)]
+struct Slow<T: ?Sized>(Arc<T>);
+
+impl SnapshotStore for Slow<MemorySnapshotStore> {
+    fn create(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Arc<dyn SnapshotFile>>> {
+        Box::pin(async move { Ok(Arc::new(Slow(self.0.create(shard).await?)) as _) })
+    }
+
+    fn load(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Option<Arc<dyn SnapshotFile>>>> {
+        self.0.load(shard)
+    }
+}
+
+impl SnapshotFile for Slow<dyn SnapshotFile> {
+    fn size(&self) -> u64 {
+        self.0.size()
+    }
+
+    fn read(&self, offset: u64, len: usize) -> BoxFuture<'_, io::Result<Bytes>> {
+        self.0.read(offset, len)
+    }
+
+    fn append(&self, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            sleep(STEP).await;
+            self.0.append(bytes).await
+        })
+    }
+
+    fn commit(&self) -> BoxFuture<'_, io::Result<()>> {
+        self.0.commit()
+    }
+}
+
 async fn start(disk: &Disk) -> (Replica, Arc<Recording>) {
     let machine = Arc::new(Recording::default());
     let deps = ReplicaDeps {
         logs: LogStore::start(Arc::clone(&disk.backend) as _, Durability::Fsync),
-        snapshots: Arc::clone(&disk.snapshots) as _,
+        snapshots: Arc::new(Slow(Arc::clone(&disk.snapshots))),
         machine: Arc::clone(&machine) as _,
         transport: Arc::new(Wire { wires: Arc::default(), own: address(1).peer }),
     };
@@ -95,6 +136,7 @@ async fn entries_between_pieces_are_restored_exactly_once() {
     for n in 0..300 {
         // Scattered ids: known and new workers, on both sides of the last exported one.
         replica.propose(SHARD, &unregister(&format!("w{}", n * 37 % 120)), PATIENCE).await.unwrap();
+        sleep(STEP).await;
         if n == 100 {
             replica.snapshot(SHARD).await.unwrap();
         }
