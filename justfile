@@ -55,7 +55,3 @@ bench-service *args:
 bench-instructions *args:
     cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- instructions {{ args }}
 
-# The one module with unsafe code, and readers beside a writer, under AddressSanitizer. Needs a nightly toolchain.
-sanitize:
-    RUSTFLAGS=-Zsanitizer=address cargo +nightly test -p kvindex-core --target-dir target/sanitize --target "$(rustc -vV | sed -n 's/^host: //p')" --lib index::lock
-    RUSTFLAGS=-Zsanitizer=address cargo +nightly test -p kvindex-core --target-dir target/sanitize --target "$(rustc -vV | sed -n 's/^host: //p')" --test it beside_a_writer

@@ -5,11 +5,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use kvindex_core::Command;
+use kvindex_core::command::Change;
+use kvindex_core::ids::Registration;
 use kvindex_core::replication::{EntryEncoder, ShardCommand, decode, encode};
-use kvindex_core::{Change, Command, Registration};
 use kvindex_recording::Recording;
 
-use crate::ingest::{commands, decode_all, seal_all, workers};
+use crate::ingest::{commands, decode_all, hash_all, workers};
 use crate::stopwatch::{median, timed};
 
 /// Size in bytes at which an entry is closed.
@@ -47,8 +49,8 @@ struct Cost {
 /// Returns a recording's commands with their times in microseconds.
 fn recorded(recording: &Recording) -> anyhow::Result<Vec<(u64, ShardCommand)>> {
     let workers = workers(recording)?;
-    let sealed = seal_all(recording, &workers, &decode_all(recording)?);
-    let timed = commands(recording, &workers, sealed).into_iter().zip(&recording.records);
+    let hashed = hash_all(recording, &workers, &decode_all(recording)?);
+    let timed = commands(recording, &workers, hashed).into_iter().zip(&recording.records);
     let stamped = timed.map(|(mut command, record)| {
         if let Command::Events(events) = &mut command {
             events.at_ms += BASE_MS;

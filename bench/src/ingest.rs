@@ -3,9 +3,11 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use kvindex_core::command::{Batch, Change, Changes, StreamEvents};
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::{
-    Batch, BatchSeq, BlockHasher, Change, Changes, Command, DpRank, EngineKind, EventBatch, Generation,
-    Index, Registration, StreamEvents, StreamId, WorkerId, WorkerSpec,
+    BatchSeq, Command, DpRank, EngineKind, EventBatch, KvIndex, StreamId, WorkerId, WorkerSpec,
 };
 use kvindex_recording::Recording;
 use kvindex_server::ingest::decode::decode;
@@ -28,22 +30,22 @@ pub(crate) fn workers(recording: &Recording) -> anyhow::Result<Vec<(WorkerSpec, 
 }
 
 /// Creates an index with the recording's workers and no blocks.
-pub(crate) fn empty_index(workers: &[(WorkerSpec, StreamId)]) -> Index {
-    let mut index = Index::default();
+pub(crate) fn empty_index(workers: &[(WorkerSpec, StreamId)]) -> KvIndex {
+    let index = KvIndex::default();
     for (spec, _) in workers {
         index.apply(&Command::register(spec.clone()));
     }
     index
 }
 
-/// Returns the commands for sealed batches. Restarts of recorded engines start new generations.
+/// Returns the commands for hashed batches. Restarts of recorded engines start new generations.
 pub(crate) fn commands(
     recording: &Recording,
     workers: &[(WorkerSpec, StreamId)],
-    sealed: Vec<Changes>,
+    hashed: Vec<Changes>,
 ) -> Vec<Command> {
     let mut lives = vec![(0u64, false); workers.len()];
-    let records = recording.records.iter().zip(sealed);
+    let records = recording.records.iter().zip(hashed);
     let command = |(record, changes): (&kvindex_recording::Record, Changes)| {
         let life = lives.get_mut(record.engine as usize)?;
         life.0 += u64::from(record.seq == 0 && life.1);
@@ -65,19 +67,19 @@ pub(crate) fn decode_all(recording: &Recording) -> anyhow::Result<Vec<EventBatch
     recording.records.iter().map(|record| Ok(decode(&record.payload)?.batch)).collect()
 }
 
-pub(crate) fn seal_all(
+pub(crate) fn hash_all(
     recording: &Recording,
     workers: &[(WorkerSpec, StreamId)],
     batches: &[EventBatch],
 ) -> Vec<Changes> {
     let mut hasher = BlockHasher::new();
     let engines = recording.records.iter().filter_map(|record| workers.get(record.engine as usize));
-    engines.zip(batches).map(|((spec, _), batch)| batch.seal(&spec.profile(), &mut hasher)).collect()
+    engines.zip(batches).map(|((spec, _), batch)| batch.hash_tokens(&spec.profile(), &mut hasher)).collect()
 }
 
 /// Returns the number of blocks in stores and in removals.
-pub(crate) fn blocks(sealed: &[Changes]) -> (usize, usize) {
-    let changes = || sealed.iter().flatten();
+pub(crate) fn blocks(hashed: &[Changes]) -> (usize, usize) {
+    let changes = || hashed.iter().flatten();
     let stored = changes().map(|c| if let Change::Stored(run) = c { run.engine_hashes.len() } else { 0 });
     let removed = changes().map(|c| if let Change::Removed { hashes, .. } = c { hashes.len() } else { 0 });
     (stored.sum(), removed.sum())
@@ -92,12 +94,12 @@ pub(crate) fn run(recording: &Recording, rounds: usize) -> anyhow::Result<String
         let (time, batches) = timed(|| decode_all(recording));
         decoding.push(time);
         let batches = batches?;
-        let (time, sealed) = timed(|| seal_all(recording, &workers, &batches));
+        let (time, hashed) = timed(|| hash_all(recording, &workers, &batches));
         hashing.push(time);
-        counted = blocks(&sealed);
-        let commands = commands(recording, &workers, sealed);
-        let mut index = empty_index(&workers);
-        let (time, ()) = timed(|| commands.iter().for_each(|command| drop_outcome(&mut index, command)));
+        counted = blocks(&hashed);
+        let commands = commands(recording, &workers, hashed);
+        let index = empty_index(&workers);
+        let (time, ()) = timed(|| commands.iter().for_each(|command| _ = index.apply(command)));
         applying.push(time);
     }
     Ok(page(recording, rounds, counted, [("decode", decoding), ("hash", hashing), ("apply", applying)]))
@@ -130,8 +132,4 @@ fn page(
     let rate = all as f64 / total.as_secs_f64() / 1e6;
     let _ = writeln!(page, "\nDecode, hash and apply together: {rate:.2} M blocks/s.");
     page
-}
-
-fn drop_outcome(index: &mut Index, command: &Command) {
-    let _ = index.apply(command);
 }

@@ -16,7 +16,6 @@ mod ingest;
 mod machine;
 mod memory;
 mod mirrors;
-mod models;
 mod overload;
 mod prompt;
 mod replication;
@@ -76,8 +75,6 @@ enum Task {
         #[arg(long, default_value_t = ROUNDS)]
         rounds: usize,
     },
-    /// One index for all models compared with one index per model
-    Models(IngestArgs),
     /// Latency of a gRPC query with a long prompt, and of its parts
     Prompt {
         /// Prompt length in tokens
@@ -117,6 +114,15 @@ enum Task {
         /// Duration of each of the three parts in seconds
         #[arg(long, default_value_t = 10)]
         seconds: u64,
+        /// Path of the kvindex program [default: next to this program]
+        #[arg(long)]
+        program: Option<PathBuf>,
+    },
+    /// Waits and memory of a node with 1,000 engines while it writes snapshots; takes minutes and 15 GB of disk
+    Snapshots {
+        /// Number of (block, owner) entries, rounded up to a multiple of 12.5 million
+        #[arg(long, default_value_t = 100_000_000)]
+        entries: u64,
         /// Path of the kvindex program [default: next to this program]
         #[arg(long)]
         program: Option<PathBuf>,
@@ -211,10 +217,6 @@ fn main() -> anyhow::Result<()> {
         }
         Some(Task::Memory(args)) => memory::run(&Recording::open(&args.recording)?),
         Some(Task::Mirrors { rounds }) => mirrors::run(rounds),
-        Some(Task::Models(args)) => {
-            let recording = Recording::open(&args.recording.recording)?;
-            publish(&models::run(&recording, args.rounds)?, args.out.as_deref())
-        }
         Some(Task::Prompt { tokens, rounds }) => prompt::run(tokens, rounds),
         Some(Task::Overload { seconds, rounds, load, program, out }) => {
             let program = program.map_or_else(replication::program, Ok)?;
@@ -229,6 +231,10 @@ fn main() -> anyhow::Result<()> {
             let time = std::time::Duration::from_secs(seconds);
             let run = replication::sizing::run(program, Path::new(RECORDING), entries, time);
             publish(&tokio::runtime::Runtime::new()?.block_on(run)?, None)
+        }
+        Some(Task::Snapshots { entries, program }) => {
+            let run = replication::snapshots::run(program.map_or_else(replication::program, Ok)?, entries);
+            publish(&tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run)?, None)
         }
         Some(Task::Steps { runs, sequences }) => {
             steps::run(runs, sequences);

@@ -9,7 +9,7 @@ use kvindex_core::Command;
 use kvindex_recording::Recording;
 use mimalloc::MiMalloc;
 
-use crate::ingest::{commands, decode_all, empty_index, seal_all, workers};
+use crate::ingest::{commands, decode_all, empty_index, hash_all, workers};
 
 static LIVE: AtomicUsize = AtomicUsize::new(0);
 
@@ -48,12 +48,15 @@ unsafe impl GlobalAlloc for Counting {
 /// are removed.
 pub(crate) fn run(recording: &Recording) -> anyhow::Result<()> {
     let workers = workers(recording)?;
-    let sealed = seal_all(recording, &workers, &decode_all(recording)?);
-    let stores = sealed.into_iter().map(|changes| {
-        changes.into_iter().filter(|change| matches!(change, kvindex_core::Change::Stored(_))).collect()
+    let hashed = hash_all(recording, &workers, &decode_all(recording)?);
+    let stores = hashed.into_iter().map(|changes| {
+        changes
+            .into_iter()
+            .filter(|change| matches!(change, kvindex_core::command::Change::Stored(_)))
+            .collect()
     });
     let commands = commands(recording, &workers, stores.collect());
-    let mut index = empty_index(&workers);
+    let index = empty_index(&workers);
     let before = LIVE.load(Ordering::Relaxed);
     for command in &commands {
         index.apply(command);

@@ -3,8 +3,9 @@
 use std::hint::black_box;
 use std::time::Instant;
 
+use kvindex_core::SequenceHash;
+use kvindex_core::hash::BlockHasher;
 use kvindex_core::mirror::{HashProfile, MirrorPrompt, VllmAlgorithm};
-use kvindex_core::{BlockHasher, SequenceHash};
 
 const BLOCKS: u32 = 8192;
 const BLOCK_SIZE: usize = 16;

@@ -4,7 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use bytes::Bytes;
-use kvindex_core::{BlockHasher, Index, PreparedQuery, Query, QueryError, Scratch, SequenceHash, Tokens};
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::query::Tokens;
+use kvindex_core::sharded::PreparedQuery;
+use kvindex_core::{KvIndex, Query, QueryError, SequenceHash};
 use kvindex_proto::v1;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use kvindex_server::config::Config;
@@ -59,7 +62,7 @@ async fn measure_both(server: &RunningApp, ids: &[u32], calls: usize) -> anyhow:
     let mut client = QueryServiceClient::connect(format!("http://{}", server.local_addr()))
         .await?
         .max_encoding_message_size(64 << 20);
-    let (mut times, index, mut scratch) = (PromptTimes::default(), filled_index(&packed), Scratch::default());
+    let (mut times, index) = (PromptTimes::default(), filled_index(&packed));
     for _ in 0..calls {
         let (time, answer) = measure(&mut client, packed.clone()).await?;
         let best = answer.workers.first().context("the answer lists no worker")?;
@@ -68,9 +71,9 @@ async fn measure_both(server: &RunningApp, ids: &[u32], calls: usize) -> anyhow:
         times.whole.push(time);
         times.decode.push(Duration::from_micros(timing.decode_us));
         times.hash.push(Duration::from_micros(timing.hash_us));
-        times.walk.push(Duration::from_micros(timing.walk_us));
+        times.walk.push(Duration::from_micros(timing.search_us));
         times.round_trip.push(measure(&mut client, one.clone()).await?.0);
-        in_process(&index, &packed, &mut scratch, &mut times)?;
+        in_process(&index, &packed, &mut times)?;
     }
     Ok(times)
 }
@@ -87,22 +90,16 @@ async fn measure(
 }
 
 /// Sends the same query to an index in this process.
-fn in_process(
-    index: &Index,
-    packed: &[u8],
-    scratch: &mut Scratch,
-    times: &mut PromptTimes,
-) -> anyhow::Result<()> {
+fn in_process(index: &KvIndex, packed: &[u8], times: &mut PromptTimes) -> anyhow::Result<()> {
     let prompt = kvindex_core::Prompt::Tokens { tokens: Tokens::LeBytes(packed), salt: None, items: &[] };
-    let query = Query { prompt, ..Query::tokens(MODEL, &[]) };
-    let reader = index.reader();
+    let query = Query::new(MODEL, prompt);
     let (hashing, prepared) = timed(|| -> Result<_, QueryError> {
-        let mut prepared = PreparedQuery::new(&reader, &query)?;
+        let mut prepared = PreparedQuery::new(index, &query)?;
         prepared.hash();
         Ok(prepared)
     });
     let mut prepared = prepared?;
-    let (walking, found) = timed(|| prepared.find(&reader, scratch));
+    let (walking, found) = timed(|| prepared.find(index));
     anyhow::ensure!(
         found.workers.iter().all(|w| w.matched_blocks == packed.len() / 4 / BLOCK),
         "wrong answer"
@@ -145,9 +142,11 @@ pub(crate) fn some_tokens(count: usize) -> Vec<u32> {
 }
 
 fn commands(ids: &[u32]) -> Vec<kvindex_core::Command> {
+    use kvindex_core::command::{Batch, StreamEvents};
+    use kvindex_core::ids::{Generation, Registration};
     use kvindex_core::{
-        Batch, BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, Generation, KvEvent,
-        Registration, StreamEvents, StreamId, WorkerId, WorkerSpec,
+        BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamId, WorkerId,
+        WorkerSpec,
     };
     let mut all = Vec::new();
     for worker in 0..WORKERS {
@@ -161,14 +160,10 @@ fn commands(ids: &[u32]) -> Vec<kvindex_core::Command> {
             EngineBlockHash(hash.0)
         });
         let block_hashes: Vec<EngineBlockHash> = hashes.collect();
-        let stored = BlockStored {
-            token_ids: ids[..block_hashes.len() * BLOCK].to_vec(),
-            block_hashes,
-            block_size: BLOCK as u32,
-            ..BlockStored::default()
-        };
-        let batch = EventBatch { events: vec![KvEvent::BlockStored(stored)], ..EventBatch::default() };
-        let changes = batch.seal(&Default::default(), &mut BlockHasher::new());
+        let token_ids = ids[..block_hashes.len() * BLOCK].to_vec();
+        let stored = BlockStored::new(block_hashes, token_ids, BLOCK as u32);
+        let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
+        let changes = batch.hash_tokens(&Default::default(), &mut BlockHasher::new());
         all.push(Command::Events(StreamEvents {
             stream: StreamId { worker: id, dp_rank: DpRank(0) },
             generation: Generation(0),
@@ -181,9 +176,9 @@ fn commands(ids: &[u32]) -> Vec<kvindex_core::Command> {
     all
 }
 
-fn filled_index(packed: &[u8]) -> kvindex_core::Index {
+fn filled_index(packed: &[u8]) -> kvindex_core::KvIndex {
     let ids: Vec<u32> = packed.as_chunks::<4>().0.iter().map(|word| u32::from_le_bytes(*word)).collect();
-    let mut index = kvindex_core::Index::default();
+    let index = kvindex_core::KvIndex::default();
     for command in commands(&ids) {
         index.apply(&command);
     }

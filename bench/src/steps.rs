@@ -1,47 +1,58 @@
-//! Longest time that the index is locked while it applies random hostile commands of one worker, next to many runs of
+//! Longest time that a query waits while the index applies random hostile commands of one worker, next to many runs of
 //! other workers.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use kvindex_core::{Command, Progress};
+use kvindex_core::{Command, KvIndex};
 
 use crate::hostile::{HOSTILE, crowded, next, spec};
 
 /// Commands per sequence. The worker is registered again afterwards.
 const COMMANDS: usize = 12;
 
-/// Prints the longest steps in milliseconds.
+/// Reads that take longer have waited for the writer.
+const MIN_WAIT: Duration = Duration::from_micros(5);
+
+/// Prints the longest waits in milliseconds.
 pub(crate) fn run(runs: u64, sequences: u64) {
-    let mut index = crowded(runs);
-    let mut steps: Vec<(Duration, u64, usize)> = Vec::new();
-    for seed in 1..=sequences {
-        let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-        let mut below = |n: usize| {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            ((state >> 11) % n as u64) as usize
-        };
-        index.apply(&Command::register(spec(HOSTILE)));
-        for at in 0..COMMANDS {
-            let command = next(&index, &mut below);
-            let mut progress = Progress::new(&command);
-            loop {
-                let started = Instant::now();
-                let done = index.step(&mut progress, None);
-                steps.push((started.elapsed(), seed, at));
-                if done {
-                    break;
-                }
-            }
-        }
-    }
-    steps.sort_unstable_by(|a, b| b.cmp(a));
-    let ms = |duration: Duration| duration.as_secs_f64() * 1e3;
-    let at = |share: f64| steps.get((steps.len() as f64 * share) as usize).map_or(0.0, |step| ms(step.0));
-    println!("{} steps, with {runs} runs of each of two other workers", steps.len());
-    println!("p50 {:.2} ms, p99 {:.2} ms, p99.9 {:.2} ms", at(0.5), at(0.01), at(0.001));
-    for (took, seed, command) in steps.iter().take(5) {
-        println!("longest: {:.2} ms, in command {command} of sequence {seed}", ms(*took));
+    let (index, is_done) = (crowded(runs), AtomicBool::new(false));
+    let mut waits = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            (1..=sequences).for_each(|seed| apply_sequence(&index, seed));
+            is_done.store(true, Relaxed);
+        });
+        let reads = std::iter::repeat_with(|| {
+            let started = Instant::now();
+            std::hint::black_box(index.entry_count());
+            started.elapsed()
+        });
+        Vec::from_iter(reads.take_while(|_| !is_done.load(Relaxed)).filter(|took| *took > MIN_WAIT))
+    });
+    waits.sort_unstable_by(|a, b| b.cmp(a));
+    let ms = |share: f64| {
+        waits.get((waits.len() as f64 * share) as usize).map_or(0.0, |it| it.as_secs_f64() * 1e3)
+    };
+    println!("{} waits for the lock, with {runs} runs of each of two other workers", waits.len());
+    println!(
+        "p50 {:.2} ms, p99 {:.2} ms, p99.9 {:.2} ms, longest {:.2} ms",
+        ms(0.5),
+        ms(0.01),
+        ms(0.001),
+        ms(0.0)
+    );
+}
+
+fn apply_sequence(index: &KvIndex, seed: u64) {
+    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+    let mut below = |n: usize| {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        ((state >> 11) % n as u64) as usize
+    };
+    index.apply(&Command::register(spec(HOSTILE)));
+    for _ in 0..COMMANDS {
+        index.apply(&next(index, &mut below));
     }
 }

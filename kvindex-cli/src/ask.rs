@@ -38,6 +38,7 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
         pd_group: args.filter.group,
         tier: args.filter.tier,
         top_k: args.filter.top,
+        lengths: false,
         min_matched_blocks: args.min_blocks,
         group_rollup: args.rollup,
         consistency: args.filter.consistency.unwrap_or_default(),

@@ -5,8 +5,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::bail;
+use kvindex_core::KvIndex;
 use kvindex_core::limits::IndexLimits;
-use kvindex_core::{Index, Namespace};
+use kvindex_core::state::HeldBlock;
+use kvindex_core::worker::Namespace;
 use kvindex_server::config::Config;
 use kvindex_server::node::{Metrics, Node};
 use serde_json::json;
@@ -32,12 +34,12 @@ pub(crate) fn run(args: DumpArgs, output: Output) -> anyhow::Result<ExitCode> {
         bail!("no snapshot at {}", snapshot.display());
     }
     let mut out = BufWriter::new(std::io::stdout().lock());
-    node.with_index(|index| print(index, totals, output, &mut out)).and_then(|()| out.flush())?;
+    print(&node.index(), totals, output, &mut out).and_then(|()| out.flush())?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn print(index: &Index, totals: bool, output: Output, out: &mut impl Write) -> std::io::Result<()> {
-    let (reader, stats) = (index.reader(), index.stats());
+fn print(index: &KvIndex, totals: bool, output: Output, out: &mut impl Write) -> std::io::Result<()> {
+    let stats = index.stats();
     let as_json = output == Output::Json;
     if !totals {
         if !as_json {
@@ -47,14 +49,15 @@ fn print(index: &Index, totals: bool, output: Output, out: &mut impl Write) -> s
                 "worker", "dp", "tier", "group", "namespace", "sequence hash", "copies"
             )?;
         }
-        for (stream, tier, group, namespace, hash, copies) in reader.entries() {
+        for HeldBlock { stream, tier, group, position, copies, .. } in index.held_blocks() {
+            let Some((namespace, hash)) = position else { continue };
             let (worker, rank, hash) = (stream.worker.as_str(), stream.dp_rank, format!("{:016x}", hash.0));
             if as_json {
                 let entry = json!({"worker_id": worker, "dp_rank": rank, "tier": tier.name(), "group": group,
                                    "namespace": namespace, "sequence_hash": hash, "copies": copies});
                 writeln!(out, "{entry}")?;
             } else {
-                let namespace = describe(namespace);
+                let namespace = describe(&namespace);
                 let tier = tier.name();
                 writeln!(
                     out,

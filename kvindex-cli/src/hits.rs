@@ -52,7 +52,7 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
 }
 
 pub(crate) fn model_name(hits: &v1::ModelHits) -> String {
-    let tenant = if hits.tenant == kvindex_core::DEFAULT_TENANT {
+    let tenant = if hits.tenant == kvindex_core::worker::DEFAULT_TENANT {
         String::new()
     } else {
         format!(" of tenant {}", hits.tenant)

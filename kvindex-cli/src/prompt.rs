@@ -199,7 +199,7 @@ impl PromptArgs {
                 "--request: the check does not support cache_salt; use a request without it",
             ));
         }
-        Ok(kvindex_core::Tokens::LeBytes(&prompt.token_ids_le).to_vec())
+        Ok(kvindex_core::query::Tokens::LeBytes(&prompt.token_ids_le).to_vec())
     }
 
     pub(crate) fn converter<'a>(

@@ -188,7 +188,7 @@ fn model_names(worker: &v1::Worker) -> String {
 /// Formats the time that the node took, to append to a summary.
 pub(crate) fn timing(timing: Option<&v1::Timing>) -> String {
     timing.map_or_else(String::new, |t| {
-        let us = t.decode_us.saturating_add(t.hash_us).saturating_add(t.walk_us);
+        let us = t.decode_us.saturating_add(t.hash_us).saturating_add(t.search_us);
         format!("; answered in {us} µs")
     })
 }

@@ -10,7 +10,7 @@ async fn main() -> Result<(), kvindex_client::ConnectError> {
     let client = Client::connect(ClientConfig::new(address))?; // create one and clone it
     let prompt = PromptTokens::new("llama", &token_ids);
     let answer = client.match_tokens(&prompt).await; // at most 20 ms, never an error
-    // Best first; empty if the index does not answer.
+    // The best 16, best first; empty if the index does not answer.
     for worker in answer.workers() {
         println!("{}: {} tokens cached, {}", worker.worker_id, worker.matched_tokens, worker.trust_state());
     }

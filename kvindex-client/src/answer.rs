@@ -64,7 +64,17 @@ impl Answer {
         }
     }
 
-    /// Returns the workers, best first; none if the index did not answer.
+    /// Returns the matches of all workers in short form, longest first; none if the index did not answer, or if the
+    /// query did not ask for them.
+    pub fn lengths(&self) -> impl Iterator<Item = v1::StreamLength<'_>> {
+        let lengths = match self {
+            Self::Known(response) => &response.lengths[..],
+            Self::Unknown { .. } => &[],
+        };
+        lengths.iter().flat_map(v1::MatchLength::streams)
+    }
+
+    /// Returns the best workers, best first; none if the index did not answer.
     #[must_use]
     pub fn workers(&self) -> &[v1::WorkerMatch] {
         match self {

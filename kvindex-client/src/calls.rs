@@ -12,12 +12,12 @@ use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Response, Status};
 
+use crate::balancer::{Attempt, CallChannel, Endpoint, Health};
 use crate::config::Hedge;
 use crate::error::{self, CallError, Verdict};
-use crate::pool::{Attempt, CallChannel, Endpoint, Health};
 use crate::routing::Client;
 
-/// The query client over a pooled channel.
+/// The query client over an endpoint's channel.
 pub(crate) type QueryClient = QueryServiceClient<CallChannel>;
 
 pub(crate) fn query_client(channel: CallChannel, max_answer_bytes: usize) -> QueryClient {
@@ -76,13 +76,13 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let pool = self.pool();
-        pool.counts.routing_calls.fetch_add(1, Ordering::Relaxed);
-        pool.retries.earn();
-        pool.hedges.earn();
+        let balancer = self.balancer();
+        balancer.counts.routing_calls.fetch_add(1, Ordering::Relaxed);
+        balancer.retries.earn();
+        balancer.hedges.earn();
         let answered = self.attempts(size, call, age).await;
         if answered.is_err() {
-            pool.counts.unknown.fetch_add(1, Ordering::Relaxed);
+            balancer.counts.unknown.fetch_add(1, Ordering::Relaxed);
         }
         answered
     }
@@ -96,10 +96,10 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let pool = self.pool();
+        let balancer = self.balancer();
         let began = Instant::now();
         let deadline = began + self.config.routing_timeout;
-        let first = pool.first().ok_or_else(|| pool.no_usable_endpoint())?;
+        let first = balancer.first().ok_or_else(|| balancer.no_usable_endpoint())?;
         let mut tried = vec![Arc::clone(&first)];
         let mut in_flight = FuturesUnordered::new();
         in_flight.push(self.attempt(first, size, &call, &age, deadline));
@@ -113,7 +113,7 @@ impl Client {
                 () = &mut hedge, if may_hedge => {
                     may_hedge = false;
                     let may_call = tried.len() < MAX_ATTEMPTS;
-                    let other = pool.pick(Health::Good, &tried).filter(|_| may_call && pool.hedges.spend());
+                    let other = balancer.pick(Health::Good, &tried).filter(|_| may_call && balancer.hedges.spend());
                     if let Some(other) = other {
                         hedged = Some(Arc::clone(&other));
                         tried.push(Arc::clone(&other));
@@ -122,16 +122,16 @@ impl Client {
                     continue;
                 }
                 // Unreachable: a call is always in flight here.
-                else => return Err(pool.no_usable_endpoint()),
+                else => return Err(balancer.no_usable_endpoint()),
             };
             let failed = match ended {
                 Ok(CheckedAnswer { answer, is_stale: false }) => {
                     let won = hedged.is_some_and(|hedged| Arc::ptr_eq(&hedged, &endpoint));
-                    pool.counts.hedges_won.fetch_add(u64::from(won), Ordering::Relaxed);
+                    balancer.counts.hedges_won.fetch_add(u64::from(won), Ordering::Relaxed);
                     if won && !in_flight.is_empty() {
                         // The cancelled call would have taken longer than this. Without this sample the slowest calls
                         // are missing from the percentile, and hedges are sent earlier and earlier.
-                        pool.record_latency(began.elapsed());
+                        balancer.record_latency(began.elapsed());
                     }
                     return Ok(answer);
                 }
@@ -149,9 +149,9 @@ impl Client {
             // With a stale answer at hand, only an up-to-date endpoint is worth a retry.
             let worst = if stale.is_some() { Health::Good } else { Health::Behind };
             let may_retry = tried.len() < MAX_ATTEMPTS && Instant::now() < deadline;
-            let other = pool.pick(worst, &tried).filter(|_| may_retry && pool.retries.spend());
+            let other = balancer.pick(worst, &tried).filter(|_| may_retry && balancer.retries.spend());
             let Some(other) = other else {
-                return stale.ok_or_else(|| failed.unwrap_or_else(|| pool.no_usable_endpoint()));
+                return stale.ok_or_else(|| failed.unwrap_or_else(|| balancer.no_usable_endpoint()));
             };
             tried.push(Arc::clone(&other));
             in_flight.push(self.attempt(other, size, &call, &age, deadline));
@@ -180,7 +180,7 @@ impl Client {
                 let verdict = if is_stale { Verdict::stale() } else { Verdict::answered() };
                 let took = attempt.end(&verdict);
                 if size == QuerySize::Ordinary {
-                    self.pool().record_latency(took);
+                    self.balancer().record_latency(took);
                 }
                 Ok(CheckedAnswer { answer, is_stale })
             }
@@ -203,7 +203,7 @@ impl Client {
 
     fn hedge_at(&self, began: Instant, deadline: Instant) -> Instant {
         match self.config.hedge {
-            Hedge::Adaptive => began + self.pool().hedge_delay(self.config.routing_timeout / 2),
+            Hedge::Adaptive => began + self.balancer().hedge_delay(self.config.routing_timeout / 2),
             Hedge::After(after) => began + after,
             Hedge::Off => deadline,
         }
@@ -233,15 +233,15 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let pool = self.pool();
+        let balancer = self.balancer();
         let deadline = Instant::now() + self.config.admin_timeout;
         let mut tried: Vec<Arc<Endpoint>> = Vec::new();
         let mut last = None;
-        while let Some(endpoint) = pool.pick(Health::Open, &tried) {
+        while let Some(endpoint) = balancer.pick(Health::Open, &tried) {
             tried.push(Arc::clone(&endpoint));
             let left = deadline.saturating_duration_since(Instant::now());
             // Use half of the remaining time, so that another node can be tried if this one does not respond.
-            let is_last = retry == Retry::IfUnsent || tried.len() == pool.endpoints().len();
+            let is_last = retry == Retry::IfUnsent || tried.len() == balancer.endpoints().len();
             let timeout = if is_last { left } else { left / 2 };
             let channel = endpoint.call_channel((!is_stream).then_some(timeout));
             let attempt: Attempt = endpoint.begin(false);
@@ -263,7 +263,7 @@ impl Client {
         Err(match last {
             Some(CallError::TimedOut { .. }) => CallError::TimedOut { after: self.config.admin_timeout },
             Some(error) => error,
-            None => pool.no_usable_endpoint(),
+            None => balancer.no_usable_endpoint(),
         })
     }
 }

@@ -27,7 +27,7 @@ fn fresh((): &()) -> Option<Duration> {
 async fn hedged_calls_do_not_shorten_the_hedge_delay() {
     let client = client(2, Hedge::Adaptive);
     let usual = 20 * MS;
-    (0..256).for_each(|_| client.pool().record_latency(usual));
+    (0..256).for_each(|_| client.balancer().record_latency(usual));
     for number in 0..320 {
         // One call in sixteen never ends at the first endpoint; the others end immediately.
         let stalls = AtomicBool::new(number % 16 == 0);
@@ -38,7 +38,7 @@ async fn hedged_calls_do_not_shorten_the_hedge_delay() {
         client.routing_call(QuerySize::Ordinary, call, fresh).await.unwrap();
     }
     assert!(client.stats().hedges >= 20, "{:#?}", client.stats());
-    let now = client.pool().hedge_delay(MS);
+    let now = client.balancer().hedge_delay(MS);
     assert!(now >= usual, "after {now:?} instead of {usual:?}");
 }
 

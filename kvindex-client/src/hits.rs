@@ -3,9 +3,9 @@
 use kvindex_proto::v1;
 use std::sync::atomic::Ordering;
 
+use crate::balancer::Health;
 use crate::calls::{Retry, query_client};
 use crate::error::{self, CallError};
-use crate::pool::Health;
 use crate::routing::Client;
 
 impl Client {
@@ -19,7 +19,7 @@ impl Client {
     }
 
     pub(crate) fn report(&self, worker: &v1::WorkerMatch, served: bool, cached_tokens: Option<u64>) {
-        self.pool().speculations.has_routes.store(true, Ordering::Relaxed);
+        self.balancer().speculations.has_routes.store(true, Ordering::Relaxed);
         let v1::WorkerMatch { sample_id: sample_id @ 1.., dp_rank, .. } = *worker else { return };
         self.report_route(v1::ReportRouteRequest {
             sample_id,
@@ -35,7 +35,7 @@ impl Client {
     /// only the prompt's beginning.
     pub fn report_route(&self, request: v1::ReportRouteRequest) {
         let (Ok(runtime), Some(endpoint)) =
-            (tokio::runtime::Handle::try_current(), self.pool().pick(Health::Behind, &[]))
+            (tokio::runtime::Handle::try_current(), self.balancer().pick(Health::Behind, &[]))
         else {
             return;
         };

@@ -34,12 +34,12 @@
 mod address;
 mod admin;
 mod answer;
+mod balancer;
 mod calls;
 mod cluster;
 mod config;
 mod error;
 mod hits;
-mod pool;
 mod prompt;
 mod routing;
 mod speculative;

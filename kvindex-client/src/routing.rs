@@ -6,10 +6,10 @@ use std::time::Duration;
 use kvindex_proto::v1;
 
 use crate::answer::Answer;
+use crate::balancer::{Balancer, BalancerHandle};
 use crate::calls::QuerySize;
 use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
-use crate::pool::{Pool, PoolHandle};
 use crate::prompt::{PromptHashes, PromptTokens};
 use crate::stats::ClientStats;
 use crate::stream::MatchStream;
@@ -17,7 +17,7 @@ use crate::stream::MatchStream;
 /// A client of one node or of several nodes of a cluster. Clones share the connections: create one client and clone it.
 #[derive(Debug, Clone)]
 pub struct Client {
-    running: Arc<PoolHandle>,
+    running: Arc<BalancerHandle>,
     pub(crate) config: Arc<ClientConfig>,
     /// See [`Client::scoped`].
     pub(crate) scope: u64,
@@ -33,7 +33,7 @@ impl Client {
     /// called outside of a tokio runtime. An unreachable node is not an error.
     pub fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
         let config = config.with_urls()?;
-        let running = Arc::new(PoolHandle::start(&config)?);
+        let running = Arc::new(BalancerHandle::start(&config)?);
         Ok(Self { running, config: Arc::new(config), scope: 0 })
     }
 
@@ -51,17 +51,19 @@ impl Client {
         self.running.tasks.first_exit().await
     }
 
-    /// Returns the length of the cached prefix of these tokens for each worker.
+    /// Returns the length of the cached prefix of these tokens: in `workers` for the best 16, with tiers and doubts,
+    /// and in `lengths` for all workers.
     pub async fn match_tokens(&self, prompt: &PromptTokens) -> Answer {
-        self.match_prompt(prompt.into()).await
+        self.match_prompt(best_and_lengths(prompt.into())).await
     }
 
-    /// Returns the length of the cached prefix of these blocks for each worker.
+    /// Like [`Client::match_tokens`], with the hashes of the prompt's blocks.
     pub async fn match_hashes(&self, prompt: &PromptHashes) -> Answer {
-        self.match_prompt(prompt.into()).await
+        self.match_prompt(best_and_lengths(prompt.into())).await
     }
 
     /// Like [`Client::match_tokens`], with all options of a query: candidates, role, group, labels, tier, top k.
+    /// Without `top_k`, every worker gets a full row.
     ///
     /// ```no_run
     /// use kvindex_client::{Client, PromptTokens, v1::MatchRequest};
@@ -73,7 +75,7 @@ impl Client {
     /// # }
     /// ```
     pub async fn match_prompt(&self, mut request: v1::MatchRequest) -> Answer {
-        let speculated = self.pool().speculations.prepare(self.scope, &mut request);
+        let speculated = self.balancer().speculations.prepare(self.scope, &mut request);
         let size = QuerySize::of([&request]);
         let call = |mut query: crate::calls::QueryClient| {
             let request = request.clone();
@@ -81,7 +83,7 @@ impl Client {
         };
         match self.routing_call(size, call, age_of).await {
             Ok(mut response) => {
-                self.pool().speculations.complete(speculated, &mut response);
+                self.balancer().speculations.complete(speculated, &mut response);
                 Answer::from_parts(Some(response), None)
             }
             Err(error) => Answer::unknown(error),
@@ -91,7 +93,7 @@ impl Client {
     /// Sends many queries in one call. Returns one answer for each, in the same order.
     pub async fn match_batch(&self, mut requests: Vec<v1::MatchRequest>) -> Vec<Answer> {
         let query_count = requests.len();
-        let speculations = &self.pool().speculations;
+        let speculations = &self.balancer().speculations;
         let speculated: Vec<_> =
             requests.iter_mut().map(|request| speculations.prepare(self.scope, request)).collect();
         let size = QuerySize::of(&requests);
@@ -134,12 +136,16 @@ impl Client {
     /// hedged calls, and which endpoints are excluded and why.
     #[must_use]
     pub fn stats(&self) -> ClientStats {
-        self.pool().stats()
+        self.balancer().stats()
     }
 
-    pub(crate) fn pool(&self) -> &Pool {
-        &self.running.pool
+    pub(crate) fn balancer(&self) -> &Balancer {
+        &self.running.balancer
     }
+}
+
+fn best_and_lengths(request: v1::MatchRequest) -> v1::MatchRequest {
+    v1::MatchRequest { top_k: Some(16), lengths: true, ..request }
 }
 
 /// Returns the age of an answer, or `None` if it is unknown.

@@ -12,9 +12,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::answer::Answer;
+use crate::balancer::{Endpoint, Health};
 use crate::calls::query_client;
 use crate::error::{self, CallError, Verdict};
-use crate::pool::{Endpoint, Health};
 use crate::routing::{Client, age_of};
 use crate::speculative::PreparedQuery;
 
@@ -86,7 +86,7 @@ impl MatchStream {
     pub async fn send(&mut self, mut request: v1::MatchRequest) -> u64 {
         let id = self.next_id;
         self.next_id += 1;
-        let speculated = self.client.pool().speculations.prepare(self.client.scope, &mut request);
+        let speculated = self.client.balancer().speculations.prepare(self.client.scope, &mut request);
         let sent = Instant::now();
         let deadline = sent + self.client.config.routing_timeout;
         let failed = self.try_send(id, request, deadline).await.err();
@@ -106,7 +106,7 @@ impl MatchStream {
         let speculated = self.pending.pop_front().and_then(|pending| pending.speculated);
         if let Answer::Known(response) = &mut answer {
             self.close_if_stale(response);
-            self.client.pool().speculations.complete(speculated, response);
+            self.client.balancer().speculations.complete(speculated, response);
         }
         Some(StreamAnswer { id, answer })
     }
@@ -142,14 +142,14 @@ impl MatchStream {
     }
 
     async fn connect(&self, deadline: Instant) -> Result<OpenStream, CallError> {
-        let pool = self.client.pool();
+        let balancer = self.client.balancer();
         let mut tried: Vec<Arc<Endpoint>> = Vec::new();
-        pool.retries.earn();
+        balancer.retries.earn();
         loop {
             // Prefer a good endpoint: a trial call at a broken one would put all waiting queries at risk.
-            let good = pool.pick(Health::Good, &tried);
-            let endpoint = good.or_else(|| pool.first().filter(|_| tried.is_empty()));
-            let endpoint = endpoint.ok_or_else(|| pool.no_usable_endpoint())?;
+            let good = balancer.pick(Health::Good, &tried);
+            let endpoint = good.or_else(|| balancer.first().filter(|_| tried.is_empty()));
+            let endpoint = endpoint.ok_or_else(|| balancer.no_usable_endpoint())?;
             let (queries, receiver) = mpsc::channel(QUEUE_CAPACITY);
             let attempt = endpoint.begin(true);
             let mut query = query_client(endpoint.call_channel(None), self.client.config.max_answer_bytes);
@@ -166,7 +166,10 @@ impl MatchStream {
                     let may_retry = verdict.is_endpoint_failure()
                         && tried.len() < MAX_ATTEMPTS
                         && Instant::now() < deadline;
-                    if !may_retry || pool.pick(Health::Good, &tried).is_none() || !pool.retries.spend() {
+                    if !may_retry
+                        || balancer.pick(Health::Good, &tried).is_none()
+                        || !balancer.retries.spend()
+                    {
                         return Err(match error {
                             CallError::TimedOut { .. } => self.timed_out(),
                             other => other,
@@ -211,7 +214,7 @@ impl MatchStream {
                     }
                     let error = self.timed_out();
                     let current = self.open.as_ref().map(|open| &open.endpoint);
-                    if current.is_some_and(|endpoint| self.client.pool().should_fail_over(endpoint)) {
+                    if current.is_some_and(|endpoint| self.client.balancer().should_fail_over(endpoint)) {
                         return self.fail_pending(&error);
                     }
                     return Answer::unknown(error);

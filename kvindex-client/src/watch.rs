@@ -8,9 +8,9 @@ use kvindex_proto::v1;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Code, Streaming};
 
+use crate::balancer::Endpoint;
 use crate::calls::{Retry, query_client};
 use crate::error::CallError;
-use crate::pool::Endpoint;
 use crate::routing::Client;
 
 /// Initial pause after a failed or short watch. Doubled each time.
@@ -98,7 +98,7 @@ impl Follower {
                 Ok(Ok(Some(change))) => return Ok(Followed::Change(change)),
                 Ok(Ok(None)) => "the node closed the watch".to_owned(),
                 Ok(Err(status)) => CallError::from_status(&status).to_string(),
-                Err(_) if !self.client.pool().should_fail_over(endpoint) => continue,
+                Err(_) if !self.client.balancer().should_fail_over(endpoint) => continue,
                 Err(_) => "the node was excluded".to_owned(),
             };
             tracing::debug!(server = endpoint.server, how, "watch ended; starting another one");

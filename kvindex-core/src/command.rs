@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-use crate::columns::Column;
+pub use crate::columns::Column;
 use crate::engine::GroupKind;
-use crate::hash::{EngineBlockHash, LocalBlockHash};
+use crate::hash::{EngineBlockHash, HashScheme, LocalBlockHash};
 use crate::ids::{BatchSeq, Generation, Group, Registration, StreamId, Tier, WorkerId};
 use crate::limits::MAX_NAME_BYTES;
-use crate::worker::{HashScheme, WorkerSpec};
+use crate::worker::WorkerSpec;
 
 /// A change to an index.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -23,7 +23,8 @@ pub enum Command {
         /// The worker to remove.
         worker: WorkerId,
     },
-    /// Event batches of one stream. Each batch is applied once, identified by generation and sequence number.
+    /// Event batches of one stream. Each batch is applied once, identified by generation and sequence number. A jump in
+    /// the numbers counts as a [`Gap`](Self::Gap) with [`GapPolicy::Purge`].
     Events(StreamEvents),
     /// Starts a new generation of a stream after an engine restart: the old cache is lost, so its blocks are removed.
     NewGeneration {
@@ -54,9 +55,9 @@ pub enum Command {
         registration: Registration,
     },
     /// Evicts blocks of one owner from the index, to keep the index below its size limit. Matches of the stream may
-    /// then be too short, never too long. [`IndexReader::plan_eviction`](crate::IndexReader::plan_eviction) selects the
+    /// then be too short, never too long. [`KvIndex::plan_eviction`](crate::KvIndex::plan_eviction) selects the
     /// blocks.
-    Forget(ForgottenBlocks),
+    Evict(EvictedBlocks),
     /// Removes all blocks of a stream whose engine has dropped them without an event. The index cannot verify that, so
     /// the stream's coverage is incomplete until the engine announces a cleared cache or restarts.
     Clear {
@@ -85,7 +86,7 @@ impl Command {
             | Self::NewGeneration { stream, .. }
             | Self::Gap { stream, .. }
             | Self::Clear { stream, .. } => &stream.worker,
-            Self::Forget(blocks) => &blocks.stream.worker,
+            Self::Evict(blocks) => &blocks.stream.worker,
         }
     }
 
@@ -97,7 +98,7 @@ impl Command {
             Self::NewGeneration { stream, .. } | Self::Gap { stream, .. } | Self::Clear { stream, .. } => {
                 Some(stream)
             }
-            Self::Forget(blocks) => Some(&blocks.stream),
+            Self::Evict(blocks) => Some(&blocks.stream),
             Self::Register(..) | Self::Unregister { .. } => None,
         }
     }
@@ -105,7 +106,7 @@ impl Command {
 
 /// Blocks of one owner to evict from the index, with all their copies.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ForgottenBlocks {
+pub struct EvictedBlocks {
     /// Stream that holds the blocks.
     pub stream: StreamId,
     /// Generation that the hashes belong to. The command has no effect in another generation, where the same hashes may
@@ -207,7 +208,7 @@ impl Change {
     /// Returns the number of engine hashes and of local hashes.
     fn hashes(&self) -> (usize, usize) {
         match self {
-            Self::Stored(run) => (run.engine_hashes.len(), run.local_hashes.len()),
+            Self::Stored(stored) => (stored.engine_hashes.len(), stored.local_hashes.len()),
             Self::Removed { hashes, .. } => (hashes.len(), 0),
             Self::Unreadable | Self::Cleared { .. } => (0, 0),
         }
@@ -215,7 +216,7 @@ impl Change {
 
     fn entry_bytes(&self) -> usize {
         let (tier, adapter) = match self {
-            Self::Stored(run) => (Some(&run.tier), run.lora.as_deref()),
+            Self::Stored(stored) => (Some(&stored.tier), stored.lora.as_deref()),
             Self::Removed { tier, .. } => (Some(tier), None),
             Self::Cleared { tier } => (tier.as_ref(), None),
             Self::Unreadable => (None, None),
@@ -230,7 +231,7 @@ impl Change {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Change {
     /// Blocks were added to a cache.
-    Stored(StoredRun),
+    Stored(StoredChain),
     /// One copy of each block was removed from a cache.
     Removed {
         /// Tier that held the copies.
@@ -251,17 +252,17 @@ pub enum Change {
     },
 }
 
-/// A chain of stored blocks: one parent and two hash columns, 16 bytes per block. An empty run announces only that a
+/// A chain of stored blocks: one parent and two hash columns, 16 bytes per block. An empty chain announces only that a
 /// group exists, and its kind.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct StoredRun {
+pub struct StoredChain {
     /// LoRA adapter name; `None` for the base model.
     pub lora: Option<Arc<str>>,
-    /// Tokens that one local hash covers (a unit): the block size, or in a hybrid model a common divisor of all groups'
+    /// Tokens per hash block: the block size, or in a hybrid model a common divisor of all groups'
     /// block sizes. 0 in placeholder events, which carry no block size.
     pub block_size: u32,
-    /// Units per block, usually 1.
-    pub stride: u32,
+    /// Hash blocks per block, usually 1.
+    pub hashes_per_block: u32,
     /// What the engine's block hashes cover besides tokens.
     pub scheme: HashScheme,
     /// Tier that holds the copies.
@@ -277,9 +278,9 @@ pub struct StoredRun {
     /// Engine hashes of the blocks, first to last.
     #[serde(with = "crate::columns")]
     pub engine_hashes: Column<EngineBlockHash>,
-    /// Local hashes of all units that the event's tokens cover: `stride` per block if the event lists every block. More
-    /// if a hybrid model's group announced only some of the blocks, without identifying them. Empty if the event does
-    /// not show which tokens belong to which block.
+    /// Local hashes of all hash blocks that the event's tokens cover: `hashes_per_block` per block if the event lists
+    /// every block. More if a hybrid model's group announced only some of the blocks, without identifying them. Empty
+    /// if the event does not show which tokens belong to which block.
     #[serde(with = "crate::columns")]
     pub local_hashes: Column<LocalBlockHash>,
 }

@@ -2,9 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::BlockStored;
+use crate::hash::{HashScheme, ItemForm};
 use crate::ids::Group;
-use crate::worker::{HashScheme, ItemForm};
 
 /// Engine software. Decides how to interpret events where their fields are ambiguous.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
@@ -43,7 +42,7 @@ pub struct EngineProfile {
     pub cleared: ClearPolicy,
     /// Tokens that one local hash covers in a hybrid model: the greatest common divisor of the registered groups' block
     /// sizes. `None` if no groups were registered.
-    pub hash_unit: Option<u32>,
+    pub hash_block_size: Option<u32>,
 }
 
 impl EngineProfile {
@@ -83,19 +82,19 @@ impl EngineProfile {
         }
     }
 
-    /// Returns what the engine's block hashes cover besides tokens, according to its release and an event's fields.
+    /// Returns what the engine's block hashes cover besides tokens, according to its release and to an event: whether
+    /// it [carries extra keys](crate::BlockStored::carries_extra_keys), and the number of its lookahead tokens.
     #[must_use]
-    pub fn hash_scheme(&self, event: &BlockStored) -> HashScheme {
-        let lookahead = event.lookahead.first().map_or(0, |t| u8::try_from(t.len()).unwrap_or(u8::MAX));
+    pub fn hash_scheme(&self, carries_extra_keys: bool, lookahead: u8) -> HashScheme {
         match self.kind {
             EngineKind::Vllm => {
                 let bare = matches!(self.version, Some((0, 17 | 18, _)));
-                let items = match (event.carries_extra_keys, bare) {
+                let items = match (carries_extra_keys, bare) {
                     (false, _) => ItemForm::Hidden,
                     (true, true) => ItemForm::Bare,
                     (true, false) => ItemForm::WithOffset,
                 };
-                HashScheme { salt: event.carries_extra_keys, items, lookahead, content_only: false }
+                HashScheme { salt: carries_extra_keys, items, lookahead, content_only: false }
             }
             EngineKind::Sglang => HashScheme {
                 salt: self.version.is_none_or(|v| v >= (0, 5, 18)),

@@ -1,19 +1,21 @@
-//! KV events as announced by engines: decoded, but not hashed yet. [`EventBatch::seal`] replaces their token ids by
-//! hashes.
+//! KV events as announced by engines: decoded, but not hashed yet. [`EventBatch::hash_tokens`] replaces their token ids
+//! by hashes.
 
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::builders::builder_methods;
 use crate::columns::Column;
-use crate::command::{Change, Changes, StoredRun};
+use crate::command::{Change, Changes, StoredChain};
 use crate::engine::{ClearPolicy, EngineProfile, GroupKind, gcd};
-use crate::hash::{BlockHasher, EngineBlockHash, ExtraKey, LocalBlockHash};
+use crate::hash::{BlockHasher, EngineBlockHash, ExtraKey, HashScheme, LocalBlockHash};
 use crate::ids::{DpRank, Group, Tier};
 use crate::limits::MAX_SALT_BYTES;
 
 /// The events of one engine step, in the order in which the engine emitted them.
 #[derive(Debug, Clone, PartialEq, Default)]
+#[non_exhaustive]
 pub struct EventBatch {
     /// Wall clock of the engine's host, in milliseconds since the Unix epoch; 0 if unknown. Not used for ordering.
     pub engine_time_ms: u64,
@@ -23,8 +25,23 @@ pub struct EventBatch {
     pub events: Vec<KvEvent>,
 }
 
+impl EventBatch {
+    /// Creates a batch without a time and without a rank.
+    #[must_use]
+    pub fn new(events: Vec<KvEvent>) -> Self {
+        Self { events, ..Self::default() }
+    }
+
+    builder_methods! {
+        with_engine_time_ms(engine_time_ms: u64),
+        with_dp_rank(dp_rank: Option<DpRank>),
+        with_events(events: Vec<KvEvent>),
+    }
+}
+
 /// A KV event. Names and meaning follow vLLM's `distributed/kv_events.py`.
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub enum KvEvent {
     /// Blocks were added to a cache.
     BlockStored(BlockStored),
@@ -36,6 +53,7 @@ pub enum KvEvent {
 
 /// Blocks that were added to a cache, as one chain that continues `parent`.
 #[derive(Debug, Clone, PartialEq, Default)]
+#[non_exhaustive]
 pub struct BlockStored {
     /// Engine hashes, first to last. In hybrid models there may be fewer hashes than blocks, or none; then it is
     /// unknown which blocks they belong to.
@@ -68,8 +86,34 @@ pub struct BlockStored {
     pub sliding_window: Option<u32>,
 }
 
+impl BlockStored {
+    /// Creates an event about the first blocks of a prompt, on the device.
+    #[must_use]
+    pub fn new(block_hashes: Vec<EngineBlockHash>, token_ids: Vec<u32>, block_size: u32) -> Self {
+        Self { block_hashes, token_ids, block_size, ..Self::default() }
+    }
+
+    builder_methods! {
+        with_block_hashes(block_hashes: Vec<EngineBlockHash>),
+        with_parent(parent: Option<EngineBlockHash>),
+        with_token_ids(token_ids: Vec<u32>),
+        with_block_size(block_size: u32),
+        with_tier(tier: Tier),
+        with_lora_name(lora_name: Option<String>),
+        with_lora_id(lora_id: Option<u64>),
+        with_carries_extra_keys(carries_extra_keys: bool),
+        with_extra_keys(extra_keys: Vec<Vec<ExtraKey>>),
+        with_cache_salt(cache_salt: Option<String>),
+        with_lookahead(lookahead: Vec<Vec<u32>>),
+        with_group(group: Group),
+        with_kind(kind: Option<GroupKind>),
+        with_sliding_window(sliding_window: Option<u32>),
+    }
+}
+
 /// Blocks of which one physical copy each was removed from a cache.
 #[derive(Debug, Clone, PartialEq, Default)]
+#[non_exhaustive]
 pub struct BlockRemoved {
     /// Engine hashes of the blocks.
     pub block_hashes: Vec<EngineBlockHash>,
@@ -79,20 +123,34 @@ pub struct BlockRemoved {
     pub group: Group,
 }
 
-/// For the blocks of a batch's salted prompts: the extra keys of the prompt's first hash unit.
+impl BlockRemoved {
+    /// Creates an event about blocks on the device.
+    #[must_use]
+    pub fn new(block_hashes: Vec<EngineBlockHash>) -> Self {
+        Self { block_hashes, ..Self::default() }
+    }
+
+    builder_methods! {
+        with_block_hashes(block_hashes: Vec<EngineBlockHash>),
+        with_tier(tier: Tier),
+        with_group(group: Group),
+    }
+}
+
+/// For the blocks of a batch's salted prompts: the extra keys of the prompt's first hash block.
 type Salts<'a> = BTreeMap<EngineBlockHash, &'a [ExtraKey]>;
 
 impl EventBatch {
     /// Hashes the tokens of every stored block. The result contains no token ids; only it is indexed, logged and sent
     /// to other nodes.
     ///
-    /// Groups of a hybrid model may have different block sizes. Like vLLM, this hashes all of them in units of the
-    /// greatest common divisor of their sizes, so that the groups share one chain.
+    /// Groups of a hybrid model may have different block sizes. Like vLLM, this uses their greatest common divisor as
+    /// the hash block size, so that the groups share one chain.
     #[must_use]
-    pub fn seal(&self, engine: &EngineProfile, hasher: &mut BlockHasher) -> Changes {
-        let unit = self.block_sizes().fold(engine.hash_unit.unwrap_or(0), gcd);
+    pub fn hash_tokens(&self, engine: &EngineProfile, hasher: &mut BlockHasher) -> Changes {
+        let hash_block_size = self.block_sizes().fold(engine.hash_block_size.unwrap_or(0), gcd);
         let salts = self.salts();
-        self.events.iter().map(|event| event.seal(engine, unit, &salts, hasher)).collect()
+        self.events.iter().map(|event| event.hash_tokens(engine, hash_block_size, &salts, hasher)).collect()
     }
 
     fn stored(&self) -> impl Iterator<Item = &BlockStored> {
@@ -129,9 +187,17 @@ impl EventBatch {
 }
 
 impl KvEvent {
-    fn seal(&self, engine: &EngineProfile, unit: u32, salts: &Salts<'_>, hasher: &mut BlockHasher) -> Change {
+    fn hash_tokens(
+        &self,
+        engine: &EngineProfile,
+        hash_block_size: u32,
+        salts: &Salts<'_>,
+        hasher: &mut BlockHasher,
+    ) -> Change {
         match self {
-            Self::BlockStored(stored) => Change::Stored(stored.seal(engine, unit, salts, hasher)),
+            Self::BlockStored(stored) => {
+                Change::Stored(stored.hash_tokens(engine, hash_block_size, salts, hasher))
+            }
             Self::BlockRemoved(removed) => Change::Removed {
                 tier: removed.tier.clone(),
                 group: removed.group,
@@ -148,27 +214,39 @@ impl KvEvent {
 }
 
 impl BlockStored {
-    fn seal(
+    /// Returns what the hashes of these blocks cover besides tokens.
+    #[must_use]
+    pub fn hash_scheme(&self, engine: &EngineProfile) -> HashScheme {
+        let lookahead =
+            self.lookahead.first().map_or(0, |tokens| u8::try_from(tokens.len()).unwrap_or(u8::MAX));
+        engine.hash_scheme(self.carries_extra_keys, lookahead)
+    }
+
+    fn hash_tokens(
         &self,
         engine: &EngineProfile,
-        unit: u32,
+        hash_block_size: u32,
         salts: &Salts<'_>,
         hasher: &mut BlockHasher,
-    ) -> StoredRun {
-        let stride =
-            if self.block_size.is_multiple_of(unit) { self.block_size / unit.max(1) } else { 1 }.max(1);
-        StoredRun {
+    ) -> StoredChain {
+        let hashes_per_block = if self.block_size.is_multiple_of(hash_block_size) {
+            self.block_size / hash_block_size.max(1)
+        } else {
+            1
+        }
+        .max(1);
+        StoredChain {
             lora: self.lora().map(Arc::from),
-            block_size: self.block_size / stride,
-            stride,
-            scheme: engine.hash_scheme(self),
+            block_size: self.block_size / hashes_per_block,
+            hashes_per_block,
+            scheme: self.hash_scheme(engine),
             tier: self.tier.clone(),
             group: self.group,
             kind: self.kind,
             sliding_window: self.sliding_window,
             parent: self.parent,
             engine_hashes: self.block_hashes.as_slice().into(),
-            local_hashes: self.local_hashes(stride as usize, salts, hasher),
+            local_hashes: self.local_hashes(hashes_per_block as usize, salts, hasher),
         }
     }
 
@@ -177,11 +255,11 @@ impl BlockStored {
         self.lora_name.clone().or_else(|| self.lora_id.map(|id| format!("lora_id:{id}")))
     }
 
-    /// Returns the local hashes of all units that the tokens cover, `stride` per block. Empty if the event does not
-    /// show which tokens or extra keys belong to which block.
+    /// Returns the local hashes of all hash blocks that the tokens cover, `hashes_per_block` per block. Empty if the
+    /// event does not show which tokens or extra keys belong to which block.
     fn local_hashes(
         &self,
-        stride: usize,
+        hashes_per_block: usize,
         salts: &Salts<'_>,
         hasher: &mut BlockHasher,
     ) -> Column<LocalBlockHash> {
@@ -190,10 +268,10 @@ impl BlockStored {
         if hashes == 0 || !whole || self.token_ids.len() / size < hashes {
             return Column::new();
         }
-        let aligned = stride == 1 && self.token_ids.len() == size * hashes;
-        let plain = self.lookahead.is_empty() && self.cache_salt.is_none();
-        if plain && (self.extra_keys.is_empty() || !aligned) {
-            return self.unit_hashes(size / stride, salts, hasher);
+        let aligned = hashes_per_block == 1 && self.token_ids.len() == size * hashes;
+        let only_tokens = self.lookahead.is_empty() && self.cache_salt.is_none();
+        if only_tokens && (self.extra_keys.is_empty() || !aligned) {
+            return self.hash_all_tokens(size / hashes_per_block, salts, hasher);
         }
         if !aligned {
             return Column::new();
@@ -202,11 +280,11 @@ impl BlockStored {
         chunks.map(|(i, tokens)| hasher.local(tokens, &self.identity_of(i))).collect()
     }
 
-    /// Hashes the tokens in units of `unit` tokens. Empty if a block has an extra key other than the salt, because only
-    /// the salt's unit is known: the first of the prompt.
-    fn unit_hashes(
+    /// Returns one local hash for each `hash_block_size` tokens. Empty if a block has an extra key other than the salt,
+    /// because only the salt's hash block is known: the first of the prompt.
+    fn hash_all_tokens(
         &self,
-        unit: usize,
+        hash_block_size: usize,
         salts: &Salts<'_>,
         hasher: &mut BlockHasher,
     ) -> Column<LocalBlockHash> {
@@ -219,8 +297,8 @@ impl BlockStored {
             // An engine hash covers the whole prefix, so events that share one have the same salt.
             salt = self.block_hashes.iter().find_map(|block| salts.get(block).copied());
         }
-        let units = self.token_ids.chunks_exact(unit);
-        units.map(|tokens| hasher.local(tokens, salt.take().unwrap_or_default())).collect()
+        let hash_blocks = self.token_ids.chunks_exact(hash_block_size);
+        hash_blocks.map(|tokens| hasher.local(tokens, salt.take().unwrap_or_default())).collect()
     }
 
     /// Returns the extra keys of the prompt's first block, if the event lists it and they consist of a salt.

@@ -122,7 +122,7 @@ impl BlockHasher {
     /// Returns the hash of one block's tokens and extra keys. Without extra keys, it equals the standard's hash.
     ///
     /// ```
-    /// use kvindex_core::{BlockHasher, LocalBlockHash};
+    /// use kvindex_core::hash::{BlockHasher, LocalBlockHash};
     /// let hash = BlockHasher::new().local(&[1, 2, 3, 4], &[]);
     /// assert_eq!(hash, LocalBlockHash(14643705804678351452)); // Dynamo's published test vector
     /// ```
@@ -156,4 +156,30 @@ impl SequenceHash {
         bytes[8..].copy_from_slice(&local.0.to_le_bytes());
         Self(xxh3_64_with_seed(&bytes, HASH_SEED))
     }
+}
+
+/// What an engine's block hashes cover besides tokens, as far as its events show it. Part of the namespace, so that
+/// blocks which are identified differently never match by accident.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+pub struct HashScheme {
+    /// Whether events show cache salts.
+    pub salt: bool,
+    /// How events show multimodal items.
+    pub items: ItemForm,
+    /// Tokens after a block that its hash also covers (speculative decoding), usually 0.
+    pub lookahead: u8,
+    /// Whether the engine hashes only a block's content, without its prefix (SGLang before 0.5.6).
+    pub content_only: bool,
+}
+
+/// How an engine's events identify the multimodal items in a block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+pub enum ItemForm {
+    /// Not at all: different images have equal placeholder tokens and cannot be distinguished.
+    #[default]
+    Hidden,
+    /// By the item's hash alone (vLLM 0.17 and 0.18).
+    Bare,
+    /// By the item's hash and its offset from the block's start (vLLM 0.19 and later).
+    WithOffset,
 }

@@ -1,43 +1,24 @@
 //! In-process KV-cache index. For a prompt, it returns how many leading tokens each LLM engine already has in its KV
 //! cache, on which tier, and why the cached prefix ends there.
 //!
-//! Engines publish KV events for the blocks that they cache. To use the index:
-//!
-//! - Hash an [`EventBatch`] with [`EventBatch::seal`]. The result contains no token ids.
-//! - Wrap the result in a [`Command`] and pass it to [`Index::apply`].
-//! - Query with [`find_matches`] or [`explain`].
+//! Engines publish KV events for the blocks that they cache. Register each engine, pass its batches to
+//! [`KvIndex::apply_batch`], and query with [`KvIndex::find`] or [`KvIndex::explain`].
 //!
 //! Without the feature `replication`, the crate has no async runtime, starts no threads and reads no clock. Timestamps
-//! are part of the commands, so the same commands always build the same index.
+//! are part of the [commands](Command), so the same commands always build the same index.
 //!
 //! ```
 //! use kvindex_core::*;
-//! let mut index = Index::default();
+//! let index = KvIndex::default();
 //! let worker = WorkerId::new("vllm-0")?;
 //! index.apply(&Command::register(WorkerSpec::new(worker.clone(), "llama")));
 //!
-//! let stored = BlockStored {
-//!     block_hashes: vec![EngineBlockHash(11), EngineBlockHash(12)],
-//!     token_ids: vec![1, 2, 3, 4, 5, 6, 7, 8],
-//!     block_size: 4,
-//!     ..BlockStored::default()
-//! };
-//! let batch = EventBatch { events: vec![KvEvent::BlockStored(stored)], ..EventBatch::default() };
-//! index.apply(&Command::Events(StreamEvents {
-//!     stream: StreamId { worker, dp_rank: DpRank(0) },
-//!     generation: Generation(0),
-//!     at_ms: 0,
-//!     payload_digest: None,
-//!     registration: Registration::default(),
-//!     batches: vec![Batch {
-//!         seq: BatchSeq(0),
-//!         changes: batch.seal(&EngineProfile::default(), &mut BlockHasher::new()),
-//!     }].into(),
-//! }));
+//! let hashes = vec![EngineBlockHash(11), EngineBlockHash(12)];
+//! let stored = BlockStored::new(hashes, vec![1, 2, 3, 4, 5, 6, 7, 8], 4);
+//! let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
+//! index.apply_batch(&StreamId { worker, dp_rank: DpRank(0) }, BatchSeq(0), &batch);
 //!
-//! let prompt = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10];
-//! let query = Query::tokens("llama", &prompt);
-//! let found = find_matches(&index.reader(), &query, &mut Scratch::default())?;
+//! let found = index.find(&Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]))?;
 //! assert_eq!(found.workers[0].matched_tokens, 8);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
@@ -53,21 +34,26 @@
 //! - **Tier**: the storage that holds a block: device, host, disk. **Group**: the layers of a hybrid model that share
 //!   one caching rule, such as the sliding-window layers.
 //! - **Owner**: one combination of worker, rank, tier and group. The index records which owners hold each block.
-//!   A **plain** stream has one owner, on the device, and needs every block for a hit.
 //! - **Namespace**: tenant, model, LoRA adapter, block size and hash scheme. Blocks of different namespaces never
 //!   match.
+//! - **Hash block**: the tokens that one local hash covers. It is smaller than a block only in hybrid models whose
+//!   groups have different block sizes (vLLM's `hash_block_size`).
 //! - **Run**: a chain of consecutive blocks, stored together. A **segment** is a part of a run with one set of owners.
 //!
-//! Every match carries its [`Coverage`] and [`Doubts`], which state whether it is exact. Formats: [`Index::snapshot`]
-//! for snapshots, [`SequenceHash`] for hashes. Limits: [`limits`].
+//! Every [`WorkerMatch`] has a [`Coverage`] and [doubts](Doubt), which state whether it is exact. Formats:
+//! [`KvIndex::snapshot`] for snapshots, [`SequenceHash`] for hashes. Limits: [`limits`].
 //!
 //! # Concurrency
 //!
-//! An index has one writer. Other threads can query it in two ways:
+//! An index has one shard or [several](KvIndex::with_shards), each with a read-write lock and one writer at a time. A
+//! query takes the read lock of one shard after the other. A writer holds the write lock for about a thousand blocks.
 //!
-//! - Put it behind a read-write lock and apply commands with [`Index::step`], as a kvindex node does. A query then waits
-//!   for at most one step of about a thousand blocks.
-//! - Use a [`Scorer`], which waits only for the edit of one run, but returns only lengths, and only for plain streams.
+//! # Source
+//!
+//! - `tree/`: `PrefixTree`, the blocks and their owners. It knows a stream's tiers only as four **levels**, whose
+//!   blocks add up in `tree/lengths.rs`.
+//! - `index/`: one shard, with workers, engine hashes, eviction and snapshots.
+//! - `query/`: the read path. `sharded/`: [`KvIndex`] and its locks.
 //!
 //! # Removals, explanations and snapshots
 //!
@@ -75,53 +61,49 @@
 #![doc = include_str!("../examples/embedded.rs")]
 //! ```
 
+#![forbid(unsafe_code)]
+
+mod builders;
 mod columns;
-mod command;
-mod durations;
-mod engine;
+pub mod command;
+mod containers;
+pub mod durations;
+pub mod engine;
 mod event;
-mod hash;
-mod ids;
+pub mod hash;
+mod heap;
+pub mod ids;
 mod index;
 pub mod limits;
 pub mod mirror;
-mod query;
+pub mod query;
 #[cfg(feature = "replication")]
 pub mod replication;
-mod worker;
+pub mod sharded;
+mod tree;
+#[doc(hidden)]
+pub mod visits;
+pub mod worker;
 
-pub use columns::Column;
-pub use command::{
-    Batch, Batches, Change, Changes, Command, ForgottenBlocks, GapPolicy, StoredRun, StreamEvents,
-};
-pub use durations::{DurationCounts, Durations};
-pub use engine::{ClearPolicy, EngineKind, EngineProfile, GroupKind, GroupSpec, HiddenIdentity};
+pub use command::Command;
+pub use engine::EngineKind;
 pub use event::{BlockRemoved, BlockStored, EventBatch, KvEvent};
-pub use hash::{
-    BlockHasher, EngineBlockHash, ExtraKey, HASH_SEED, LocalBlockHash, SequenceHash, local_hash_of_le_bytes,
-};
-pub use ids::{
-    BatchSeq, DpRank, Generation, Group, NameError, Registration, StreamId, StreamRef, Tier, WorkerId,
-    check_name,
-};
-#[cfg(debug_assertions)]
-#[doc(hidden)]
-pub use index::inject_panics;
-#[doc(hidden)]
-pub use index::visits;
-pub use index::{
-    ChangeEvent, Coverage, EvictionBudget, Import, Index, IndexReader, IndexStats, Outcome, Progress,
-    SnapshotError, StreamStamp, TenantUsage, Usage, WorkerRef, WorkerStreams,
-};
+pub use hash::{EngineBlockHash, SequenceHash};
+pub use ids::{BatchSeq, DpRank, StreamId, Tier, WorkerId};
+pub use index::outcome::Outcome;
+pub use index::workers::stream::Coverage;
 pub use limits::IndexLimits;
-pub use query::{
-    Candidates, Doubt, Doubts, Explanation, Filter, HeldPrefix, Matches, NoMatch, PreparedQuery, Prompt,
-    PromptItem, Query, QueryCost, QueryError, Reason, Score, ScoreQuery, Scorer, Scratch, StreamSlot,
-    TierMatch, Tokens, WorkerExplanation, WorkerMatch, explain, find_matches, score,
-};
-pub use worker::{
-    CopyPolicy, DEFAULT_TENANT, HashScheme, ItemForm, Namespace, PodRef, WorkerSpec, parse_version,
-};
+pub use query::{Doubt, Explanation, Filter, Matches, Prompt, Query, QueryError, WorkerMatch};
+pub use sharded::KvIndex;
+pub use worker::WorkerSpec;
+
+/// What an index tells about its content: workers, streams, blocks, memory and changes.
+pub mod state {
+    pub use crate::index::outcome::ChangeEvent;
+    pub use crate::index::usage::{IndexStats, TenantUsage, Usage};
+    pub use crate::index::workers::stream::StreamStamp;
+    pub use crate::index::{HeldBlock, WorkerStreams};
+}
 
 /// Compiles and runs the example in `docs/embedding.md`.
 #[cfg(doctest)]

@@ -32,25 +32,29 @@ pub const MAX_RUN_BLOCKS: usize = 4096;
 /// largest hybrid models have about a dozen groups on four tiers.
 pub const MAX_OWNERS_PER_STREAM: usize = 64;
 
-/// Maximum number of namespaces in an index at any time. Engines choose adapter names freely, so a limit is needed.
-pub const MAX_NAMESPACES: usize = 1 << 18;
+/// Maximum number of namespaces in which one worker has blocks at any time. Engines choose adapter names freely, so a
+/// limit is needed. It is per worker, so that no worker's blocks depend on what others store.
+pub const MAX_NAMESPACES_PER_WORKER: usize = 1 << 14;
 
-/// Maximum number of namespaces of one tenant at any time, so that one tenant cannot exhaust [`MAX_NAMESPACES`]. Must
-/// be the same on every replica.
-pub const MAX_NAMESPACES_PER_TENANT: usize = MAX_NAMESPACES / 16;
+/// Maximum number of block sizes and hash schemes in which one worker has blocks of one adapter. A query must hash its
+/// prompt once for each.
+pub const MAX_HASHINGS_PER_WORKER: usize = 64;
+
+/// Maximum number of block sizes and hash schemes of all workers that a query by tokens searches.
+pub const MAX_HASHINGS_PER_QUERY: usize = 2 * MAX_HASHINGS_PER_WORKER;
 
 /// Number of panics after which a stream's events are ignored until its next generation. Each recovery copies the whole
-/// index, so an engine that keeps causing panics would otherwise stop the ingest of all others.
+/// shard, so an engine that keeps causing panics would otherwise stop the ingest of the others.
 pub const MAX_PANICS_PER_GENERATION: u8 = 3;
 
-/// Size limits of an [`Index`](crate::Index). They decide which commands take effect, so every replica must use the
-/// same values. The number of entries has no limit: [evict](crate::IndexReader::plan_eviction) to bound the memory.
+/// Size limits of an index. They decide which commands take effect, so every replica must use the
+/// same values. The number of entries has no limit: [evict](crate::KvIndex::plan_eviction) to bound the memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexLimits {
     /// Maximum number of blocks per owner that wait for an unknown parent. Blocks beyond it keep their engine hash, but
     /// are not linked when the parent arrives.
     pub max_orphans_per_owner: usize,
-    /// Number of removals kept in the journal for `explain`, over all workers. 32 bytes each.
+    /// Number of removals kept in the journal for `explain`, 32 bytes each. Every shard has an equal share.
     pub journal_removals: usize,
     /// Number of gaps and restarts kept in the journal for each stream.
     pub journal_incidents_per_stream: usize,

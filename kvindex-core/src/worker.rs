@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::builders::builder_methods;
 use crate::engine::{ClearPolicy, EngineKind, EngineProfile, GroupSpec, HiddenIdentity, gcd};
+use crate::hash::HashScheme;
 use crate::ids::{NameError, WorkerId, check_name};
 
 /// Tenant of workers and queries that specify none.
@@ -12,6 +14,7 @@ pub const DEFAULT_TENANT: &str = "default";
 
 /// A registered worker. Only `id` and `model` are required.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct WorkerSpec {
     /// Unique id of the worker.
     pub id: WorkerId,
@@ -50,6 +53,26 @@ pub struct WorkerSpec {
     /// Number of blocks that an offload tier stores and loads as one chunk; `None` to learn it from the events.
     #[serde(default)]
     pub offload_chunk: Option<u32>,
+}
+
+impl WorkerSpec {
+    builder_methods! {
+        with_model(model: String),
+        with_tenant(tenant: String),
+        with_engine(engine: EngineKind),
+        with_engine_version(engine_version: Option<String>),
+        with_address(address: Option<String>),
+        with_pod(pod: Option<PodRef>),
+        with_service(service: Option<String>),
+        with_role(role: Option<String>),
+        with_pd_group(pd_group: Option<String>),
+        with_labels(labels: BTreeMap<String, String>),
+        with_copies(copies: CopyPolicy),
+        with_groups(groups: Vec<GroupSpec>),
+        with_cleared(cleared: ClearPolicy),
+        with_hidden_identity(hidden_identity: HiddenIdentity),
+        with_offload_chunk(offload_chunk: Option<u32>),
+    }
 }
 
 /// A Kubernetes pod.
@@ -133,8 +156,8 @@ impl WorkerSpec {
             kind: self.engine,
             version: self.version(),
             cleared: self.cleared,
-            hash_unit: (!self.groups.is_empty())
-                .then(|| self.groups.iter().fold(0, |unit, group| gcd(unit, group.block_size))),
+            hash_block_size: (!self.groups.is_empty())
+                .then(|| self.groups.iter().fold(0, |size, group| gcd(size, group.block_size))),
         }
     }
 
@@ -154,32 +177,6 @@ pub fn parse_version(text: &str) -> Option<(u32, u32, u32)> {
         part[..digits].parse::<u32>().ok()
     });
     Some((parts.next()??, parts.next()??, parts.next().flatten().unwrap_or(0)))
-}
-
-/// What an engine's block hashes cover besides tokens, as far as its events show it. Part of the namespace, so that
-/// blocks which are identified differently never match by accident.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub struct HashScheme {
-    /// Whether events show cache salts.
-    pub salt: bool,
-    /// How events show multimodal items.
-    pub items: ItemForm,
-    /// Tokens after a block that its hash also covers (speculative decoding), usually 0.
-    pub lookahead: u8,
-    /// Whether the engine hashes only a block's content, without its prefix (SGLang before 0.5.6).
-    pub content_only: bool,
-}
-
-/// How an engine's events identify the multimodal items in a block.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub enum ItemForm {
-    /// Not at all: different images have equal placeholder tokens and cannot be distinguished.
-    #[default]
-    Hidden,
-    /// By the item's hash alone (vLLM 0.17 and 0.18).
-    Bare,
-    /// By the item's hash and its offset from the block's start (vLLM 0.19 and later).
-    WithOffset,
 }
 
 /// Scope in which equal prompts have equal blocks. Blocks of different namespaces never match.

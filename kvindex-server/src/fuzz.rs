@@ -1,9 +1,12 @@
 //! Fuzz entry points: each function parses untrusted bytes as far as possible without a node. It returns true if the
 //! input was valid, so that a run can check that some inputs were.
 
+use kvindex_core::command::{Change, GapPolicy};
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::hash::BlockHasher;
 use kvindex_core::limits::IndexLimits;
 use kvindex_core::replication::{self, ShardCommand};
-use kvindex_core::{BlockHasher, Change, Command, EngineProfile, GapPolicy, Index, Scratch, find_matches};
+use kvindex_core::{Command, KvIndex};
 use kvindex_proto::v1;
 use prost::Message;
 use serde::de::DeserializeOwned;
@@ -34,7 +37,7 @@ static LIMITS: LazyLock<ApiLimits> = LazyLock::new(|| ApiLimits {
 pub fn event_batch(payload: &[u8]) -> bool {
     let Ok(decoded) = decode(payload) else { return false };
     assert!(blocks_of(&decoded.batch) <= payload.len());
-    let changes = decoded.batch.seal(&EngineProfile::default(), &mut BlockHasher::new());
+    let changes = decoded.batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
     assert_eq!(changes.len(), decoded.batch.events.len());
     true
 }
@@ -206,7 +209,7 @@ fn parse_request(kind: u8, body: &[u8], parsers: &Parsers) -> bool {
 /// Queries an empty index.
 #[allow(clippy::needless_pass_by_value)] // is_ok_and passes it by value
 fn query_empty_index(validated: ValidatedQuery<'_>) -> bool {
-    find_matches(&Index::default().reader(), &validated.query(), &mut Scratch::default()).is_ok()
+    KvIndex::default().find(&validated.query()).is_ok()
 }
 
 /// Parses a configuration file or an access file. Printing and parsing a valid configuration must not change it.
@@ -247,8 +250,8 @@ pub fn snapshot(input: &[u8]) -> bool {
         bytes[HEADER + body..].copy_from_slice(&sum.to_le_bytes());
     }
     let limits = IndexLimits::default();
-    let Ok(index) = Index::restore(&bytes, limits) else { return false };
-    let again = Index::restore(&index.snapshot(), limits).expect("a restored index has a valid snapshot");
+    let Ok(index) = KvIndex::restore(&bytes, limits) else { return false };
+    let again = KvIndex::restore(&index.snapshot(), limits).expect("a restored index has a valid snapshot");
     assert_eq!(again.digest(), index.digest());
     true
 }

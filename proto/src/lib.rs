@@ -7,6 +7,7 @@
 #[cfg(feature = "server")]
 mod base64_bytes;
 mod encoded;
+mod lengths;
 mod trust;
 
 pub use encoded::Encoded;
@@ -14,6 +15,7 @@ pub use encoded::Encoded;
 /// Package `kvindex.v1`.
 #[allow(missing_docs, clippy::all, clippy::semicolon_if_nothing_returned, unreachable_pub)]
 pub mod v1 {
+    pub use crate::lengths::StreamLength;
     pub use crate::trust::TrustState;
     tonic::include_proto!("kvindex.v1");
 }

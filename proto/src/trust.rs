@@ -21,6 +21,11 @@ pub enum TrustState {
 }
 
 impl TrustState {
+    pub(crate) fn from_name(name: &str) -> Self {
+        let known = [Self::Live, Self::Suspect, Self::Rebuilding, Self::Pending];
+        known.into_iter().find(|state| state.name() == name).unwrap_or_default()
+    }
+
     /// Returns the name of the state, as in messages and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -50,8 +55,7 @@ impl Trust {
     /// Returns the state as an enum.
     #[must_use]
     pub fn state(&self) -> TrustState {
-        let known = [TrustState::Live, TrustState::Suspect, TrustState::Rebuilding, TrustState::Pending];
-        known.into_iter().find(|state| state.name() == self.state).unwrap_or_default()
+        TrustState::from_name(&self.state)
     }
 }
 

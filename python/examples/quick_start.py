@@ -9,6 +9,6 @@ token_ids = list(range(1, 11))
 
 client = Client(address)  # create one and share it
 answer = client.match_tokens("llama", token_ids)  # at most 20 ms, never raises
-# Best first; empty if the index does not answer.
+# The best 16, best first; empty if the index does not answer.
 for worker in answer.workers:
     print(f"{worker.worker_id}: {worker.matched_tokens} tokens cached, {worker.trust.state}")

@@ -110,6 +110,13 @@ class WithANode(unittest.TestCase):
         best = self.client.match(question(prompt_of_tokens("llama", tokens), top_k=1))
         self.assertEqual([w.worker_id for w in best.workers], ["b"])
 
+    def test_lengths_have_the_workers_beyond_top_k(self) -> None:
+        answer = self.client.match(question(prompt_of_tokens("llama", range(64)), top_k=1, lengths=True))
+        lengths = {stream: length.matched_tokens for stream, length in answer.lengths.items()}
+        self.assertEqual(lengths, {("b", 0): 3 * BLOCK, ("a", 0): BLOCK})
+        self.assertEqual([answer.match_of(name).matched_tokens for name in "abc"], [BLOCK, 3 * BLOCK, 0])
+        self.assertEqual(self.client.match_tokens("llama", range(64)).lengths.keys(), lengths.keys())
+
     def test_first_failure_of_each_kind_is_logged(self) -> None:
         with mock.patch.dict("kvindex._answer._last_warnings", clear=True), self.assertLogs("kvindex") as logs:
             for _ in range(3):

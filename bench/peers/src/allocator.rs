@@ -3,10 +3,11 @@
 #![allow(unsafe_code)] // GlobalAlloc is an unsafe trait, malloc_trim a C function; both only pass on to the system.
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
 
 static COUNTING: AtomicBool = AtomicBool::new(false);
 static LIVE: AtomicI64 = AtomicI64::new(0);
+static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
 
 /// The system allocator; counts live bytes while enabled.
 pub(crate) struct Counting;
@@ -14,6 +15,7 @@ pub(crate) struct Counting;
 fn count(bytes: i64) {
     if COUNTING.load(Relaxed) {
         LIVE.fetch_add(bytes, Relaxed);
+        ALLOCATIONS.fetch_add((bytes > 0).into(), Relaxed);
     }
 }
 
@@ -48,6 +50,15 @@ unsafe impl GlobalAlloc for Counting {
 pub(crate) fn start_counting() {
     LIVE.store(0, Relaxed);
     COUNTING.store(true, Relaxed);
+}
+
+/// Returns the result of `work`, and how often any thread allocated meanwhile.
+pub(crate) fn count_allocations<T>(work: impl FnOnce() -> T) -> (T, u64) {
+    ALLOCATIONS.store(0, Relaxed);
+    let was_counting = COUNTING.swap(true, Relaxed);
+    let result = work();
+    COUNTING.store(was_counting, Relaxed);
+    (result, ALLOCATIONS.load(Relaxed))
 }
 
 /// Returns the bytes allocated since [`start_counting`] and not freed.

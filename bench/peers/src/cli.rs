@@ -28,6 +28,8 @@ pub(crate) enum Task {
     Report(ReportArgs),
     /// Count instructions under valgrind; print and write the page
     Instructions(InstructionArgs),
+    /// Measure kvindex with two tiers and up to 10,000 engines; print the page
+    Fleets,
     /// Run only the semantics probes
     Probes,
     /// Compare the kvindex server with Dynamo's: answers, latency and memory; print and write the page

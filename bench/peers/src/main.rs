@@ -7,6 +7,7 @@
 mod allocator;
 mod answers;
 mod cli;
+mod fleets;
 mod indexes;
 mod instructions;
 mod machine;
@@ -42,10 +43,13 @@ fn main() -> anyhow::Result<()> {
     match cli.command {
         None if cli.smoke => smoke(),
         None => {
-            anyhow::bail!("missing command: use report, instructions, probes, service or --smoke; see --help")
+            anyhow::bail!(
+                "missing command: use report, fleets, instructions, probes, service or --smoke; see --help"
+            )
         }
         Some(Task::Report(args)) => full_report(&args),
         Some(Task::Instructions(args)) => count_instructions(&args),
+        Some(Task::Fleets) => fleets::run(false).map(|page| print!("{page}")),
         Some(Task::Probes) => probes_only(),
         Some(Task::Service(args)) => service::run(&args),
         Some(Task::DynamoServer { threads }) => service::dynamo(threads),
@@ -125,6 +129,7 @@ fn smoke() -> anyhow::Result<()> {
     let mut run = new_run(Scale::smoke(42), 1, Duration::ZERO, &Implementation::ALL);
     let written = measure(&mut run, &Part::ALL, true)?;
     refuse(&written.bad)?;
+    fleets::run(true)?;
     let complete = [&written.page, &written.plot].iter().all(|text| text.contains("zipf store"));
     anyhow::ensure!(complete, "the report is incomplete");
     println!("all implementations ran; all answers of kvindex were correct");

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Context;
 use kvindex_recording::{Checkpoint, Record, Recording, Truth, splitmix64};
 
-use crate::ingest::{blocks, decode_all, seal_all, workers};
+use crate::ingest::{blocks, decode_all, hash_all, workers};
 
 /// Number of engines of the synthetic load.
 const ENGINES: u32 = 64;
@@ -44,8 +44,8 @@ impl RecordedCase {
         recording.records.truncate(usable);
         let mut checkpoints = Truth::open(path)?.collect::<Result<Vec<_>, _>>()?;
         checkpoints.retain(|checkpoint| checkpoint.pos <= usable);
-        let sealed = seal_all(&recording, &workers(&recording)?, &decode_all(&recording)?);
-        let (stored, removed) = blocks(&sealed);
+        let hashed = hash_all(&recording, &workers(&recording)?, &decode_all(&recording)?);
+        let (stored, removed) = blocks(&hashed);
         Ok(Self { recording, checkpoints, blocks: stored + removed })
     }
 

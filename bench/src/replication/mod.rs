@@ -6,8 +6,10 @@ mod engines;
 mod intake;
 mod load;
 mod page;
+mod pushed_fleet;
 mod returning;
 pub(crate) mod sizing;
+pub(crate) mod snapshots;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,16 +1,19 @@
 //! Checks the formulas of `docs/sizing.md` with a real node: measures its memory for each entry and its CPU time for
-//! each block and query, and compares a mixed load with what they predict.
+//! each block and query, and compares a mixed load with what they predict. Then measures queries of large fleets.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use kvindex_faults::cluster::Cluster;
+use kvindex_proto::v1;
+use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use kvindex_recording::Pace;
 
 use super::engines::Engines;
 use super::intake::started;
 use super::load::{RecordedCase, prefills};
+use super::pushed_fleet::{MEDIA, PushedEngine};
 use super::{Bench, Scale};
 use crate::cpu::{Server, fill, queries, run_load};
 use crate::machine::{cpu_seconds, resident_bytes};
@@ -37,7 +40,36 @@ pub(crate) async fn run(
     for (name, alike) in [("equal", true), ("different", false)] {
         page += &round(&bench, (name, alike), entries, time).await?;
     }
+    page += "\nµs per query, if all engines hold its first 512 tokens.\n\n\
+             | engines | tiers | best 16 | best and all lengths | all rows |\n|---:|---:|---:|---:|---:|\n";
+    for (engines, tiers) in [64, 1000, 4000].into_iter().flat_map(|engines| [(engines, 1), (engines, 2)]) {
+        page += &fleet_round(&bench, engines, &MEDIA[..tiers], time / 5).await?;
+    }
     Ok(page)
+}
+
+/// Measures the CPU time of a query in three forms, with these engines and tiers.
+async fn fleet_round(bench: &Bench, engines: u64, media: &[&str], time: Duration) -> anyhow::Result<String> {
+    const OWN_BLOCKS: u64 = 96;
+    let cluster = started(Cluster::standalone(bench.options(&[]), "fleet")?, 1).await?;
+    let (pid, mut fleet) = (cluster.pid(0)?, Vec::new());
+    for number in 0..engines {
+        let mut engine = PushedEngine::register(cluster.channel(0)?, number, media).await?;
+        engine.publish(&engine.stored(Some(0), OWN_BLOCKS), media).await?;
+        fleet.push(engine);
+    }
+    let (mut row, mut client) =
+        (format!("| {engines} | {} |", media.len()), QueryServiceClient::new(cluster.channel(0)?));
+    for (top_k, lengths) in [(Some(16), false), (Some(1), true), (None, false)] {
+        let query = v1::MatchRequest { top_k, lengths, ..fleet[5].query(0, OWN_BLOCKS) };
+        let (before, started, mut calls) = (cpu_seconds(pid)?, Instant::now(), 0.0);
+        while started.elapsed() < time {
+            ensure!(fleet[5].holds_all_of(client.r#match(query.clone()).await?.get_ref()), "wrong answer");
+            calls += 1.0;
+        }
+        row += &format!(" {:.0} |", (cpu_seconds(pid)? - before) / calls * 1e6);
+    }
+    Ok(row + "\n")
 }
 
 async fn round(

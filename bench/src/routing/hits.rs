@@ -5,7 +5,8 @@ use std::fmt::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use kvindex_core::{DEFAULT_TENANT, DpRank, Query};
+use kvindex_core::worker::DEFAULT_TENANT;
+use kvindex_core::{DpRank, Query};
 use kvindex_server::hits::{
     Bin, HitCounts, ModelHits, QueryContext, RETENTION_MS, RouteReport, StoredPrefix, findings,
 };

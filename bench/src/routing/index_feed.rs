@@ -5,10 +5,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use kvindex_core::{
-    Batch, BatchSeq, BlockHasher, Command, DpRank, EngineProfile, Generation, Index, Query, Registration,
-    Scratch, StreamEvents, StreamId, WorkerId, WorkerMatch, WorkerSpec, find_matches,
-};
+use kvindex_core::command::{Batch, StreamEvents};
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerMatch, WorkerSpec};
 use kvindex_recording::splitmix64;
 use kvindex_server::hits::ModelHits;
 use kvindex_server::ingest::decode::decode;
@@ -27,14 +28,13 @@ const VOCABULARY: u64 = 128_256;
 
 /// A real index that follows simulated engines.
 pub(super) struct IndexFeed {
-    index: Index,
+    index: KvIndex,
     workers: Vec<Worker>,
     numbers: HashMap<WorkerId, usize>,
     /// Payloads in transit: time of arrival, engine and content. All have the same delay, so they stay in order.
     coming: VecDeque<(f64, usize, Vec<u8>)>,
     delay_s: f64,
     hasher: BlockHasher,
-    scratch: Scratch,
     tokens: Vec<u32>,
     /// Stored and removed blocks that reached the index.
     pub(super) applied: u64,
@@ -64,7 +64,7 @@ struct Worker {
 
 impl IndexFeed {
     pub(super) fn new(engines: usize, delay_s: f64) -> anyhow::Result<Self> {
-        let mut index = Index::default();
+        let index = KvIndex::default();
         let (mut workers, mut numbers) = (Vec::new(), HashMap::new());
         for number in 0..engines {
             let id = WorkerId::new(format!("engine-{number}"))?;
@@ -86,7 +86,6 @@ impl IndexFeed {
             coming: VecDeque::new(),
             delay_s,
             hasher: BlockHasher::new(),
-            scratch: Scratch::default(),
             tokens: Vec::new(),
             applied: 0,
             nodes: Vec::new(),
@@ -98,9 +97,7 @@ impl IndexFeed {
     }
 
     pub(super) fn find(&self, query: &Query<'_>) -> Vec<WorkerMatch> {
-        find_matches(&self.index.reader(), query, &mut Scratch::default())
-            .map(|found| found.workers)
-            .unwrap_or_default()
+        self.index.find(query).map(|found| found.workers).unwrap_or_default()
     }
 
     /// Publishes an engine's event if it changes the cache.
@@ -134,7 +131,7 @@ impl IndexFeed {
         self.tokens.extend(blocks.iter().flat_map(|block| tokens_of(*block)));
         into.fill(0);
         let query = Query::tokens(MODEL, &self.tokens);
-        let found = find_matches(&self.index.reader(), &query, &mut self.scratch)?;
+        let found = self.index.find(&query)?;
         for worker in found.workers {
             let place = self.numbers.get(&worker.worker.id).and_then(|number| into.get_mut(*number));
             if let Some(place) = place {
@@ -149,7 +146,7 @@ impl IndexFeed {
             let Some((at, engine, payload)) = self.coming.pop_front() else { break };
             let Some(worker) = self.workers.get_mut(engine) else { continue };
             let decoded = decode(&payload)?;
-            let changes = decoded.seal(&worker.profile, &mut self.hasher);
+            let changes = decoded.hash_tokens(&worker.profile, &mut self.hasher);
             let command = Command::Events(StreamEvents {
                 stream: worker.stream.clone(),
                 generation: Generation(0),
@@ -164,7 +161,9 @@ impl IndexFeed {
                 collectors.iter_mut().for_each(|changes| changes.record(event));
             });
             for (node, mut changes) in self.nodes.iter().zip(collectors) {
-                changes.read_capacity(&self.index.reader());
+                changes.read_capacity(|| {
+                    self.index.worker_streams(&worker.spec.id).map_or(0, |it| it.entries())
+                });
                 node.hits.apply(&changes, node.clock_ms(at));
             }
             worker.next += 1;

@@ -223,7 +223,7 @@ fn assumptions(page: &mut String, args: &RoutingArgs) {
          hits.\n\
          - kvindex: every cache change is a msgpack batch as sent by vLLM. It is decoded by a node's decoder and \
          applied to a `kvindex-core` index in this process {} ms later. Prompts are queried by token ids with \
-         `find_matches`. The token ids are generated from the trace's hashes, 16 per block instead of 512, which does \
+         `KvIndex::find`. The token ids are generated from the trace's hashes, 16 per block instead of 512, which does \
          not change the work of the index. There are no sockets, no sequencer and no lost events.\n\
          - Approximate prefix: the router keeps an LRU list of the blocks that it sent to each engine, and does not \
          see evictions. Blocks that are not sent again {ttl}. *Default* remembers {} blocks per engine (31,250 of 64 \

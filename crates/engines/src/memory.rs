@@ -3,7 +3,9 @@
 //! A prompt's hashes are stored once, under the key of its whole request. Keys of its leading parts refer to it. The
 //! engine does not say at which token a part ends, so that position is estimated from the bytes of text.
 
-use kvindex_core::{HashScheme, Prompt, Query, Tokens};
+use kvindex_core::hash::HashScheme;
+use kvindex_core::query::Tokens;
+use kvindex_core::{Prompt, Query};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use std::sync::Arc;
@@ -99,7 +101,7 @@ impl BlockHashing {
     #[must_use]
     pub fn hashes(self, token_ids: &[u8], salt: Option<&str>) -> Vec<u64> {
         let prompt = Prompt::Tokens { tokens: Tokens::LeBytes(token_ids), salt, items: &[] };
-        let query = Query { prompt, ..Query::tokens("", &[]) };
+        let query = Query::new("", prompt);
         query.block_hashes(self.block_size, self.scheme).iter().map(|hash| hash.0).collect()
     }
 }

@@ -282,7 +282,7 @@ mod tests {
             Err(error) => return error.name().into(),
         };
         let source = match request.source {
-            IdSource::Given(ids) => format!("{:?}", kvindex_core::Tokens::LeBytes(&ids).to_vec()),
+            IdSource::Given(ids) => format!("{:?}", kvindex_core::query::Tokens::LeBytes(&ids).to_vec()),
             IdSource::Render(body) => String::from_utf8(body.into()).unwrap(),
             IdSource::Missing(error) => return error.name().into(),
         };

@@ -1,7 +1,8 @@
 //! `explain --prompts`: sums up, over many prompts, what the best worker has cached and why the rest is missing.
 
 use kvindex_client::v1;
-use kvindex_core::{SequenceHash, local_hash_of_le_bytes};
+use kvindex_core::SequenceHash;
+use kvindex_core::hash::local_hash_of_le_bytes;
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -18,8 +19,8 @@ pub(super) struct Summary {
     cached_tokens: u64,
     /// By the reason for the first missing block. All later blocks count for it too.
     missing_tokens: BTreeMap<String, u64>,
-    /// Tokens in blocks with which an earlier prompt also begins. A prompt that was already sent finds its own blocks in
-    /// the caches, so only this shows what it could reuse.
+    /// Tokens in blocks with which an earlier prompt also begins. A prompt that was already sent finds its own blocks
+    /// in the caches, so only this shows what it could reuse.
     repeated_tokens: u64,
     #[serde(skip)]
     seen_blocks: HashSet<SequenceHash>,

@@ -3,16 +3,18 @@
 //!
 //! This state is local to the client. Nodes and other routers do not see it.
 
+mod answer;
 mod chain;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use kvindex_proto::v1;
 
 use crate::routing::Client;
+use answer::{Limits, LongerMatch, LongerMatches, Reported};
 use chain::Blocks;
 
 /// Value in `doubts` of a match that is based on a routed prompt instead of the engine's events.
@@ -58,8 +60,8 @@ struct Entry {
     block_size: u32,
     /// A hash of each prefix, block by block.
     chain: Vec<u64>,
-    worker_id: String,
-    dp_rank: u32,
+    /// The row by which the prompt was routed.
+    worker: Arc<v1::WorkerMatch>,
     /// Generation of the engine's cache; 0 before its first event.
     generation: u64,
     until: Instant,
@@ -68,9 +70,6 @@ struct Entry {
     confirmed: usize,
 }
 
-/// For each worker and rank: matched blocks, and tokens per block.
-type SpeculativeMatches = HashMap<(String, u32), (u64, u32)>;
-
 /// State of a query that [`Speculations::complete`] needs.
 #[derive(Debug)]
 pub(crate) struct PreparedQuery {
@@ -78,8 +77,7 @@ pub(crate) struct PreparedQuery {
     blocks: Blocks,
     /// Block sizes of the routed prompts that the query may match.
     block_sizes: Vec<u32>,
-    top_k: Option<u32>,
-    min_matched_blocks: u32,
+    limits: Limits,
 }
 
 impl Speculations {
@@ -102,9 +100,8 @@ impl Speculations {
             namespace: chain::namespace_hash(scope, prompt),
             block_size,
             chain: Blocks::of(prompt).chain(block_size),
-            worker_id: worker.worker_id.clone(),
-            dp_rank: worker.dp_rank,
-            generation: generation(worker),
+            worker: Arc::new(worker.clone()),
+            generation: Reported::from(worker).generation,
             until: Instant::now(),
             confirmed: 0,
         };
@@ -134,8 +131,8 @@ impl Speculations {
         self.prompts().retain(|entry| entry.id != routed.0);
     }
 
-    /// Checks whether routed prompts may change the answer to this query. If so, removes the query's limits, because
-    /// the best workers are only known after the routed prompts are added. Also announces reports.
+    /// Checks whether routed prompts may change the answer to this query. If so, asks for the lengths of all
+    /// workers, because the best ones are only known after the routed prompts are added. Also announces reports.
     pub(crate) fn prepare(&self, scope: u64, request: &mut v1::MatchRequest) -> Option<PreparedQuery> {
         request.will_report |= self.has_routes.load(Ordering::Relaxed);
         let prompt = request.prompt.as_ref()?;
@@ -150,14 +147,12 @@ impl Speculations {
         if block_sizes.is_empty() {
             return None;
         }
-        let speculated = PreparedQuery {
+        Some(PreparedQuery {
             namespace,
             blocks: Blocks::of(prompt),
             block_sizes,
-            top_k: request.top_k.take(),
-            min_matched_blocks: std::mem::take(&mut request.min_matched_blocks),
-        };
-        Some(speculated)
+            limits: Limits::widen(request),
+        })
     }
 
     /// Adds the routed prompts to a node's answer, and removes those that the engine has reported.
@@ -166,14 +161,12 @@ impl Speculations {
         // Hash before taking the lock: prompts may be long, and every call needs the lock.
         let chain = |block_size: &u32| (*block_size, speculated.blocks.chain(*block_size));
         let chains: HashMap<u32, Vec<u64>> = speculated.block_sizes.iter().map(chain).collect();
-        let reported: HashMap<(&str, u32), &v1::WorkerMatch> =
-            answer.workers.iter().map(|worker| ((&*worker.worker_id, worker.dp_rank), worker)).collect();
-        let mut longer_matches: SpeculativeMatches = HashMap::new();
+        let (reported, mut longer_matches) = (Reported::by_stream(answer), LongerMatches::new());
         self.prompts().retain(|entry| {
             if entry.namespace != speculated.namespace {
                 return true;
             }
-            let worker = reported.get(&(entry.worker_id.as_str(), entry.dp_rank)).copied();
+            let worker = reported.get(&(entry.worker.worker_id.as_str(), entry.worker.dp_rank)).copied();
             // A prompt routed after the query was prepared may have another block size. It counts from the next query
             // on.
             let (Some(worker), Some(chain)) = (worker, chains.get(&entry.block_size)) else { return true };
@@ -186,13 +179,16 @@ impl Speculations {
                 return entry.confirmed < entry.chain.len();
             }
             if common > entry.confirmed {
-                let stream = (entry.worker_id.clone(), entry.dp_rank);
-                let deepest = longer_matches.entry(stream).or_insert((0, entry.block_size));
-                deepest.0 = deepest.0.max(common as u64);
+                let stream = (entry.worker.worker_id.clone(), entry.worker.dp_rank);
+                let first =
+                    LongerMatch { blocks: 0, block_size: entry.block_size, row: Arc::clone(&entry.worker) };
+                let longest = longer_matches.entry(stream).or_insert(first);
+                longest.blocks = longest.blocks.max(common as u64);
             }
             true
         });
-        speculated.apply(&longer_matches, answer);
+        answer::lengthen(answer, &longer_matches);
+        speculated.limits.apply(answer);
     }
 
     fn prompts(&self) -> MutexGuard<'_, RoutedPrompts> {
@@ -201,42 +197,12 @@ impl Speculations {
     }
 }
 
-impl PreparedQuery {
-    fn apply(&self, longer_matches: &SpeculativeMatches, answer: &mut v1::MatchResponse) {
-        for worker in &mut answer.workers {
-            let stream = (worker.worker_id.clone(), worker.dp_rank);
-            let Some((blocks, block_size)) = longer_matches.get(&stream) else { continue };
-            worker.matched_blocks = *blocks;
-            worker.block_size = *block_size;
-            worker.matched_tokens = blocks * u64::from(worker.block_size);
-            worker.uncached_tokens = answer.prompt_tokens.saturating_sub(worker.matched_tokens);
-            worker.with_pool_tokens = worker.with_pool_tokens.map(|tokens| tokens.max(worker.matched_tokens));
-            worker.ambiguous = true;
-            worker.doubts.push(SPECULATIVE.to_owned());
-        }
-        if !longer_matches.is_empty() {
-            answer.no_match = None;
-            // The sort order of the nodes.
-            answer.workers.sort_by(|one, other| {
-                let by_tokens = other.matched_tokens.cmp(&one.matched_tokens);
-                by_tokens
-                    .then_with(|| one.worker_id.cmp(&other.worker_id))
-                    .then(one.dp_rank.cmp(&other.dp_rank))
-            });
-        }
-        answer.workers.retain(|worker| worker.matched_blocks >= u64::from(self.min_matched_blocks));
-        if let Some(top_k) = self.top_k.filter(|top_k| *top_k > 0) {
-            answer.workers.truncate(usize::try_from(top_k).unwrap_or(usize::MAX));
-        }
-    }
-}
-
 impl Entry {
     /// Returns false if the engine has restarted or has another block size than assumed. Updates the generation, which
     /// is unknown before the first event.
-    fn may_be_held_by(&mut self, worker: &v1::WorkerMatch) -> bool {
-        let is_same_generation = self.generation == 0 || self.generation == generation(worker);
-        self.generation = generation(worker);
+    fn may_be_held_by(&mut self, worker: Reported) -> bool {
+        let is_same_generation = self.generation == 0 || self.generation == worker.generation;
+        self.generation = worker.generation;
         is_same_generation && (worker.block_size == 0 || worker.block_size == self.block_size)
     }
 }
@@ -286,10 +252,6 @@ impl RoutedPrompts {
     }
 }
 
-fn generation(worker: &v1::WorkerMatch) -> u64 {
-    worker.trust.as_ref().map_or(0, |trust| trust.generation)
-}
-
 impl Client {
     /// Records that a prompt was routed to a worker. Until the engine reports the prompt's blocks, or
     /// [`ClientConfig::speculative_ttl`](crate::ClientConfig::speculative_ttl) has passed, answers to this client and
@@ -301,7 +263,10 @@ impl Client {
     ///   the same model, tenant, adapter, salt, items and [scope](Client::scoped).
     /// - At most 1,024 prompts with 262,144 blocks are stored. Too many prompts drop the oldest, too many blocks the
     ///   longest.
-    /// - `tiers` and `groups` of an answer are not changed.
+    /// - `tiers`, `device_tokens` and `groups` of an answer are not changed. A worker that is among the best `top_k`
+    ///   only because of a routed prompt has just the tier `device`.
+    /// - For a worker of [`Answer::lengths`](crate::Answer::lengths), pass [`v1::StreamLength::to_match`]. The prompt
+    ///   then counts in `lengths`, and adds no row to `workers`.
     /// - If the node has sampled the query, the route is also reported to it; see [`Client::served`].
     ///
     /// ```no_run
@@ -323,12 +288,12 @@ impl Client {
     /// ```
     pub fn routed(&self, prompt: &v1::Prompt, worker: &v1::WorkerMatch) -> Routed {
         self.report(worker, false, None);
-        self.pool().speculations.insert(self.scope, prompt, worker)
+        self.balancer().speculations.insert(self.scope, prompt, worker)
     }
 
     /// Removes a record of [`Client::routed`], for a request that did not reach the worker.
     pub fn not_routed(&self, routed: Routed) {
-        self.pool().speculations.remove(routed);
+        self.balancer().speculations.remove(routed);
     }
 }
 

@@ -80,6 +80,43 @@ fn top_k_applies_after_routed_prompts_are_added() {
 }
 
 #[test]
+fn routed_prompt_counts_for_a_worker_that_has_only_a_length() {
+    let speculations = Speculations::new(LONG);
+    let address = Some("10.0.0.2:8000".to_owned());
+    speculations.insert(
+        0,
+        tokens(10).message(),
+        &v1::WorkerMatch { address: address.clone(), model: "llama".into(), ..worker("b", 0, 1) },
+    );
+    let entry = |blocks: u64, ids: &[&str], generation| v1::MatchLength {
+        matched_tokens: 16 * blocks,
+        block_size: 16,
+        worker_ids: ids.iter().map(|id| (*id).to_owned()).collect(),
+        dp_ranks: vec![0; ids.len()],
+        generations: vec![generation; ids.len()],
+        ..v1::MatchLength::default()
+    };
+    let ask = |lengths: bool, generation| {
+        let mut request = v1::MatchRequest { top_k: Some(1), lengths, ..(&tokens(10)).into() };
+        let prepared = speculations.prepare(0, &mut request);
+        assert_eq!((request.top_k, request.lengths), (Some(1), true));
+        let lengths = vec![entry(5, &["a"], 1), entry(2, &["b", "c"], generation)];
+        let mut answer =
+            v1::MatchResponse { workers: vec![worker("a", 5, 1)], lengths, ..Default::default() };
+        speculations.complete(prepared, &mut answer);
+        let [best] = &answer.workers[..] else { panic!("{answer:?}") };
+        (best.address.clone(), best.matched_blocks, answer.lengths)
+    };
+    assert_eq!(ask(false, 1), (address.clone(), 10, Vec::new()));
+    let lengthened = vec![entry(10, &["b"], 1), entry(5, &["a"], 1), entry(2, &["c"], 1)];
+    assert_eq!(ask(true, 1), (address, 10, lengthened));
+    assert_eq!((ask(false, 2), speculations.len()), ((None, 5, Vec::new()), 0), "the engine has restarted");
+    speculations.insert(0, tokens(10).message(), &entry(0, &["b"], 1).stream(0).unwrap().to_match());
+    let (_, best, lengths) = ask(true, 1);
+    assert_eq!((best, &lengths[0]), (5, &entry(10, &["b"], 1)), "a row would have no address");
+}
+
+#[test]
 fn engine_events_replace_the_speculative_match() {
     let speculations = Speculations::new(LONG);
     speculations.insert(0, tokens(10).message(), &worker("b", 0, 1));

@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 
-use crate::hash::SequenceHash;
+use crate::hash::{HashScheme, SequenceHash};
 use crate::ids::{BatchSeq, Generation, Tier};
 use crate::limits::IndexLimits;
-use crate::worker::HashScheme;
 
 /// Why an owner no longer holds a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

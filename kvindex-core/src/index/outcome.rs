@@ -2,7 +2,6 @@
 
 use crate::hash::SequenceHash;
 use crate::ids::{BatchSeq, Generation, Group, StreamId, Tier, WorkerId};
-use crate::index::workers::Rejected;
 use crate::worker::Namespace;
 
 /// Counts of what one command changed.
@@ -12,6 +11,8 @@ pub struct Outcome {
     pub batches: u64,
     /// Batches ignored because they had been applied before.
     pub duplicates: u64,
+    /// Jumps in the batch numbers that no [`Command::Gap`](crate::Command::Gap) announced. Each is treated as one.
+    pub jumps: u64,
     /// Commands ignored because they belong to an older generation.
     pub stale: u64,
     /// Commands ignored because their worker is not registered.
@@ -38,7 +39,7 @@ pub struct Outcome {
     pub refused: u64,
     /// Blocks dropped by cleared caches, new generations, lost batches and unregistered workers.
     pub dropped: u64,
-    /// (Block, owner) entries evicted by [`Command::Forget`](crate::Command::Forget).
+    /// (Block, owner) entries evicted by [`Command::Evict`](crate::Command::Evict).
     pub evicted: u64,
 }
 
@@ -46,6 +47,7 @@ impl std::ops::AddAssign for Outcome {
     fn add_assign(&mut self, other: Self) {
         self.batches += other.batches;
         self.duplicates += other.duplicates;
+        self.jumps += other.jumps;
         self.stale += other.stale;
         self.unknown_worker += other.unknown_worker;
         self.other_registration += other.other_registration;
@@ -60,15 +62,6 @@ impl std::ops::AddAssign for Outcome {
         self.refused += other.refused;
         self.dropped += other.dropped;
         self.evicted += other.evicted;
-    }
-}
-
-impl Outcome {
-    pub(crate) fn count_rejected(&mut self, rejected: Rejected) {
-        match rejected {
-            Rejected::UnknownWorker => self.unknown_worker += 1,
-            Rejected::OtherRegistration => self.other_registration += 1,
-        }
     }
 }
 

@@ -73,7 +73,7 @@ impl VllmProfile {
             let before = parent;
             parent = self.block(&before, &widen(tokens), &keys, &lookahead, &mut bytes);
             if mirror_hash(parent).wire != announced {
-                match self.in_smaller_units(before, tokens, announced, keyed) {
+                match self.in_smaller_hash_blocks(before, tokens, announced, keyed) {
                     Some(digest) => parent = digest,
                     None => {
                         let conclusive = event.carries_extra_keys && !ambiguous && (release_known || !keyed);
@@ -88,10 +88,10 @@ impl VllmProfile {
         Some(Comparison { equal, difference, keyed })
     }
 
-    /// Returns the block's digest if the engine hashes in units smaller than a block. In hybrid models, a group's
-    /// blocks can consist of several units, and a block is announced by the hash of its last unit. The unit can be any
-    /// divisor of the block size; equal 64-bit hashes are sufficient evidence.
-    fn in_smaller_units(
+    /// Returns the block's digest if the engine's hash blocks are smaller than a block, as in hybrid models. A block
+    /// then has the hash of its last hash block, whose size can be any divisor of the block size; equal 64-bit hashes
+    /// are sufficient evidence.
+    fn in_smaller_hash_blocks(
         &self,
         parent: Digest,
         tokens: &[u32],
@@ -99,10 +99,11 @@ impl VllmProfile {
         keyed: bool,
     ) -> Option<Digest> {
         let (tokens, mut bytes) = (widen(tokens), Vec::new());
-        let units = (1..tokens.len()).rev().filter(|unit| !keyed && tokens.len() % unit == 0);
-        units
-            .map(|unit| {
-                let mut chunks = tokens.chunks_exact(unit);
+        let hash_blocks =
+            (1..tokens.len()).rev().filter(|hash_block_size| !keyed && tokens.len() % hash_block_size == 0);
+        hash_blocks
+            .map(|hash_block_size| {
+                let mut chunks = tokens.chunks_exact(hash_block_size);
                 chunks.by_ref().fold(parent, |parent, chunk| self.block(&parent, chunk, &[], &[], &mut bytes))
             })
             .find(|digest| mirror_hash(*digest).wire == announced)

@@ -1,7 +1,7 @@
 //! Computes the block hashes that an engine itself assigns to a prompt. Clients can query by these hashes, and a node
 //! can check whether an engine hashes as configured.
 //!
-//! [`find_matches`](crate::find_matches) does not depend on this module: the index computes its own hashes from the
+//! [`KvIndex::find`](crate::KvIndex::find) does not depend on this module: the index computes its own hashes from the
 //! tokens in events, for which the engine's seed, algorithm and release are irrelevant (see
 //! [`SequenceHash`](crate::SequenceHash)).
 //!

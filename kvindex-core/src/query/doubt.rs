@@ -4,6 +4,7 @@ use std::fmt;
 
 /// A reason why a match may differ from the engine's actual cache although every event was applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
 pub enum Doubt {
     /// Requests to this engine may use features that change block hashes but do not appear in events: SGLang's
     /// `extra_key`, salts and images in old versions, an adapter loaded from another path. Equal tokens may then have

@@ -4,22 +4,26 @@
 use std::collections::HashMap;
 use std::fmt;
 
-use super::elsewhere::{OtherNamespace, longer_match_elsewhere};
-use super::groups::{PromptScale, UnitSource, first_lacking};
-use super::matches::{Scratch, Walk, WorkerMatch, find_hashed};
-use super::path::{OwnerWords, segments};
-use super::prepared::PreparedQuery;
-use super::prompt::{Prompt, Query, QueryError};
+use super::answer::WorkerMatch;
+use super::elsewhere::{OtherNamespace, longer_match_elsewhere, other_namespaces};
+use super::hashed::HashedQuery;
+use super::hybrid::{HolderSource, PromptScale, first_lacking};
+use super::prompt::{BlockHashing, Prompt};
+use super::search::Search;
+use super::slow_match::owners_of;
 use crate::hash::SequenceHash;
-use crate::ids::{BatchSeq, Generation, Group, Tier};
-use crate::index::{Incident, IndexReader, Need, Removal, RemovalCause, Stream};
+use crate::ids::{BatchSeq, Generation, Group, StreamId, Tier};
+use crate::index::Index;
+use crate::index::journal::{Incident, Removal, RemovalCause};
+use crate::index::workers::groups::Required;
+use crate::index::workers::stream::Stream;
 
-/// Result of [`explain`].
+/// Result of [`KvIndex::explain`](crate::KvIndex::explain).
 #[derive(Debug, Clone, PartialEq)]
 pub struct Explanation {
     /// Number of tokens in the prompt.
     pub prompt_tokens: usize,
-    /// One entry per stream, in the order of [`find_matches`](super::find_matches).
+    /// One entry per stream, in the order of [`Matches::workers`](crate::Matches::workers).
     pub workers: Vec<WorkerExplanation>,
 }
 
@@ -135,58 +139,60 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Explains for each stream where its match ends and why. With engine hashes, the reason is not available.
-/// Costs a match plus a search of the journal and of the model's other namespaces. The [crate documentation](crate) has
-/// an example.
-///
-/// # Errors
-/// Returns an error if the query is invalid, see [`QueryError`].
-pub fn explain(
-    reader: &IndexReader<'_>,
-    query: &Query<'_>,
-    scratch: &mut Scratch,
-) -> Result<Explanation, QueryError> {
-    Ok(PreparedQuery::new(reader, query)?.explain(reader, scratch))
+/// Selects the hashing of a shard's removed namespaces, to search the journal, and of the other namespaces that may
+/// hold the same tokens. Returns the latter.
+pub(crate) fn select_hashings<'r>(index: &'r Index, hashed: &mut HashedQuery<'_>) -> Vec<OtherNamespace<'r>> {
+    let query = hashed.query;
+    for (block_size, scheme) in index.journal.freed_schemes() {
+        if !matches!(query.prompt, Prompt::EngineHashes(_))
+            && query.block_size.is_none_or(|it| it == block_size)
+        {
+            hashed.add(BlockHashing { block_size, scheme, without_extras: false }, true);
+        }
+    }
+    let others = other_namespaces(index, query);
+    others.iter().for_each(|other| hashed.add(other.hashing, false));
+    others
 }
 
-/// Explains a query whose prompt is hashed for its own namespaces and for `others`.
-pub(super) fn explain_hashed(
-    reader: &IndexReader<'_>,
-    prepared: &PreparedQuery<'_>,
-    others: &[OtherNamespace<'_>],
-    scratch: &mut Scratch,
-) -> Explanation {
-    let found = find_hashed(reader, prepared, scratch);
-    scratch.walk_over_holes(reader, prepared);
-    let explainer = Explainer { reader, prepared, scratch };
-    let mut workers: Vec<WorkerExplanation> =
-        found.workers.into_iter().map(|matched| explainer.outline(matched)).collect();
-    let removals = newest_removals(reader, prepared, &workers);
+/// Explains matches that `searches` have just found in a shard.
+pub(super) fn explain_matches(
+    index: &Index,
+    hashed: &mut HashedQuery<'_>,
+    searches: &mut [Search],
+    matches: impl Iterator<Item = WorkerMatch>,
+) -> Vec<WorkerExplanation> {
+    let others = select_hashings(index, hashed);
+    hashed.hash();
+    searches.iter_mut().for_each(|search| search.continue_over_holes(index, hashed));
+    let explainer = Explainer { index, hashed, searches };
+    let mut workers: Vec<WorkerExplanation> = matches.map(|matched| explainer.outline(matched)).collect();
+    let removals = newest_removals(index, hashed, &workers);
     let streams = workers.iter().map(|worker| {
         worker.broke_at?;
         Some((explainer.stream(&worker.matched)?, worker.matched.matched_tokens))
     });
-    let elsewhere = longer_match_elsewhere(reader, prepared, others, &streams.collect::<Vec<_>>());
+    let elsewhere = longer_match_elsewhere(index, hashed, &others, &streams.collect::<Vec<_>>());
     for (worker, elsewhere) in workers.iter_mut().zip(elsewhere) {
         worker.reason = explainer.reason(worker, &removals, elsewhere);
     }
-    Explanation { prompt_tokens: found.prompt_tokens, workers }
+    workers
 }
 
-struct Explainer<'a> {
-    reader: &'a IndexReader<'a>,
-    prepared: &'a PreparedQuery<'a>,
-    scratch: &'a Scratch,
+struct Explainer<'a, 'q> {
+    index: &'a Index,
+    hashed: &'a HashedQuery<'q>,
+    searches: &'a [Search],
 }
 
-impl Explainer<'_> {
+impl Explainer<'_, '_> {
     /// Returns where the match ends; the reason is filled in later.
     fn outline(&self, matched: WorkerMatch) -> WorkerExplanation {
-        let prompt_blocks = match self.prepared.query.prompt {
+        let prompt_blocks = match self.hashed.query.prompt {
             Prompt::EngineHashes(hashes) => hashes.len(),
-            _ => self.walk(&matched).map_or_else(
-                || self.prepared.query.prompt_tokens().checked_div(matched.block_size as usize).unwrap_or(0),
-                |walk| self.prepared.hashes(walk.hashing).len(),
+            _ => self.search(&matched).map_or_else(
+                || self.hashed.query.prompt_tokens().checked_div(matched.block_size as usize).unwrap_or(0),
+                |search| self.hashed.hashes(search.hashing).len(),
             ),
         };
         let whole = matched.block_size > 0 && matched.matched_blocks >= prompt_blocks;
@@ -195,26 +201,32 @@ impl Explainer<'_> {
         WorkerExplanation { matched, prompt_blocks, broke_at, held_beyond, reason: Reason::NeverStored }
     }
 
-    fn walk(&self, matched: &WorkerMatch) -> Option<&Walk> {
-        let walks = self.scratch.walks.iter();
-        walks.filter(|walk| walk.hashing.block_size == matched.block_size).max_by_key(|walk| walk.path.len())
+    fn search(&self, matched: &WorkerMatch) -> Option<&Search> {
+        let searches = self.searches.iter();
+        searches
+            .filter(|search| search.has_namespace() && search.hashing.block_size == matched.block_size)
+            .max_by_key(|search| search.path.ends().len())
     }
 
     fn stream(&self, matched: &WorkerMatch) -> Option<&Stream> {
-        let rank = matched.dp_rank;
-        let registry = self.reader.registry();
-        registry.stream(*registry.worker(&matched.worker.id)?.streams.get(&rank)?)
+        self.index
+            .workers
+            .find_stream(&StreamId { worker: matched.worker.id.clone(), dp_rank: matched.dp_rank })
     }
 
     /// Returns the number of blocks that the stream holds after the first missing one.
     fn held_beyond(&self, matched: &WorkerMatch, broke_at: usize) -> usize {
-        let (Some(walk), Some(stream)) = (self.walk(matched), self.stream(matched)) else { return 0 };
-        let (owners, mut start) = (OwnerWords::of(&stream.slots), 0);
-        let parts = segments(self.reader, &walk.path).map(|(end, holders)| {
+        let (Some(search), Some(stream)) = (self.search(matched), self.stream(matched)) else { return 0 };
+        let mut start = 0;
+        let segments = self.index.blocks.tree().segments(&search.path).map(|(end, holders)| {
             let blocks = end.saturating_sub(std::mem::replace(&mut start, end).max(broke_at + 1));
-            if holders.is_some_and(|holders| owners.intersects(holders)) { blocks } else { 0 }
+            if holders.is_some_and(|holders| stream.owners.iter().any(|owner| holders.contains(owner.slot))) {
+                blocks
+            } else {
+                0
+            }
         });
-        parts.sum()
+        segments.sum()
     }
 
     fn reason(
@@ -235,7 +247,7 @@ impl Explainer<'_> {
         if let Some((group, need)) = self.lacking_group(stream, &worker.matched) {
             return Reason::GroupLacks { group, need };
         }
-        let blocks = self.prepared.own_blocks(at);
+        let blocks = self.hashed.own_blocks(at);
         let newest = blocks.filter_map(|hash| removals.get(&(stream.serial, hash))).max_by_key(|d| d.at_ms);
         if let Some(removal) = newest {
             return self.removal_reason(stream, removal);
@@ -245,24 +257,29 @@ impl Explainer<'_> {
 
     /// Returns the group that ends the match of a hybrid model; `None` if it is a group that needs every block.
     fn lacking_group(&self, stream: &Stream, matched: &WorkerMatch) -> Option<(Group, String)> {
-        let walk = self.walk(matched)?;
-        if stream.groups.is_simple(&stream.spec.groups) {
+        let search = self.search(matched)?;
+        if !stream.is_hybrid() {
             return None;
         }
         let shapes = stream.groups.shapes(&stream.spec.groups);
-        let owners = super::matches::owners_of(self.reader, stream, |_| true);
-        let steps = [(1, walk.path.as_slice())];
-        let measure =
-            PromptScale { unit: walk.hashing.block_size, prompt_tokens: self.prepared.query.prompt_tokens() };
-        let units = UnitSource::Walks(&steps);
-        let lacking = first_lacking(self.reader, units, measure, &shapes, &owners, matched.matched_blocks)?;
-        let need = match lacking.need {
-            Need::All => return None,
-            Need::Window(tokens) => format!("the last {tokens} tokens before a boundary (sliding window)"),
-            Need::RequestWindow(tokens) => {
+        let owners = owners_of(stream, |_| true);
+        let steps = [(1, &search.path)];
+        let measure = PromptScale {
+            hash_block_size: search.hashing.block_size,
+            prompt_tokens: self.hashed.query.prompt_tokens(),
+        };
+        let source = HolderSource::Paths(&steps);
+        let lacking =
+            first_lacking(&self.index.blocks, source, measure, &shapes, &owners, matched.matched_blocks)?;
+        let need = match lacking.required {
+            Required::All => return None,
+            Required::Window(tokens) => {
+                format!("the last {tokens} tokens before a boundary (sliding window)")
+            }
+            Required::RequestWindow(tokens) => {
                 format!("the last {tokens} tokens of the request (drafter window)")
             }
-            Need::State => "the state at a boundary (mamba)".to_owned(),
+            Required::State => "the state at a boundary (mamba)".to_owned(),
         };
         Some((lacking.group, need))
     }
@@ -271,7 +288,7 @@ impl Explainer<'_> {
         let (at_ms, batch) = (removal.at_ms, removal.batch);
         match removal.cause() {
             RemovalCause::Removed => {
-                let tier = self.reader.journal().tier(removal).cloned();
+                let tier = self.index.journal.tier(removal).cloned();
                 let tier = tier.unwrap_or_else(|| Tier::Other("another tier".to_owned()));
                 Reason::Removed { tier, at_ms, batch }
             }
@@ -286,7 +303,7 @@ impl Explainer<'_> {
 
     /// Returns the reason for a block that is not in the journal.
     fn fallback_reason(&self, stream: &Stream) -> Reason {
-        last_gap(stream).unwrap_or_else(|| match self.reader.journal().discarded_until_ms {
+        last_gap(stream).unwrap_or(match self.index.journal.discarded_until_ms {
             Some(since_ms) => Reason::BeforeJournal { since_ms },
             None => Reason::NeverStored,
         })
@@ -307,18 +324,18 @@ fn last_gap(stream: &Stream) -> Option<Reason> {
 
 /// Returns the newest journal entry of each block at which a match ends. O(journal), for all streams together.
 fn newest_removals(
-    reader: &IndexReader<'_>,
-    prepared: &PreparedQuery<'_>,
+    index: &Index,
+    hashed: &HashedQuery<'_>,
     workers: &[WorkerExplanation],
 ) -> HashMap<(u32, SequenceHash), Removal> {
     let mut breaks: Vec<SequenceHash> = Vec::new();
     for at in workers.iter().filter_map(|worker| worker.broke_at) {
-        breaks.extend(prepared.own_blocks(at));
+        breaks.extend(hashed.own_blocks(at));
     }
     breaks.sort_unstable();
     breaks.dedup();
     let mut found = HashMap::new();
-    for removal in reader.journal().newest_first() {
+    for removal in index.journal.newest_first() {
         if breaks.binary_search(&removal.block).is_ok() {
             found.entry((removal.stream, removal.block)).or_insert(*removal);
         }

@@ -1,32 +1,38 @@
-//! Queries: which worker holds how long a prefix of a prompt, and why not more. Synchronous and in memory; buffers are
-//! provided by the caller.
+//! Queries: which worker holds how long a prefix of a prompt, and why not more.
 //!
-//! [`path`] finds the prompt's blocks in the index, and [`prefix`] measures how many of them each owner holds from the
-//! start on. For a plain stream, that is the match. For streams with several tiers or KV-cache groups, [`groups`]
-//! combines the owners. `Scratch::match_stream` chooses between the two.
+//! There is one read path. The prompt is hashed once (`hashed.rs`), and each shard then takes three steps under its
+//! read lock, which `steps.rs` calls in this order:
+//!
+//! 1. **Lengths** (`measure.rs`): the length of every stream's match, for all tiers at once, sixteen streams a word.
+//!    Device and host blocks add up in `add_up_levels` (`tree/lengths.rs`). Only hybrid models and chunked tiers are
+//!    matched one by one (`slow_match.rs`); their tiers add up in `across_tiers` (`hybrid.rs`).
+//! 2. **Select** (`select.rs`): the query's filter as masks, and the best `top_k` streams of all shards so far.
+//! 3. **Describe** (`describe.rs`): tiers, stamp and doubts of those. The rows are built after the last lock is
+//!    released.
+//!
+//! `explain.rs` takes the same steps and adds the reasons.
 
+mod answer;
+mod describe;
 mod doubt;
 mod elsewhere;
-mod explain;
-mod groups;
-mod longest_prefix;
-mod matches;
-mod no_match;
-mod path;
-mod prefix;
-mod prepared;
+pub(crate) mod explain;
+pub(crate) mod hashed;
+mod held_prefix;
+mod held_ranges;
+mod hybrid;
+mod measure;
+pub(crate) mod no_match;
 mod prompt;
-mod score;
-mod score_buffer;
-mod scorer;
-mod spans;
+mod search;
+pub(crate) mod select;
+mod slow_match;
+pub(crate) mod steps;
 
+pub use answer::{Lengths, Matches, StampedLength, TierMatch, WorkerMatch};
 pub use doubt::{Doubt, Doubts};
-pub use explain::{Explanation, Reason, WorkerExplanation, explain};
-pub use longest_prefix::HeldPrefix;
-pub use matches::{Matches, Scratch, TierMatch, WorkerMatch, find_matches};
+pub use explain::{Explanation, Reason, WorkerExplanation};
+pub use hashed::QueryCost;
+pub use held_prefix::HeldPrefix;
 pub use no_match::NoMatch;
-pub use prepared::{PreparedQuery, QueryCost};
 pub use prompt::{Filter, Prompt, PromptItem, Query, QueryError, Tokens};
-pub use score::{Candidates, Score, ScoreQuery, StreamSlot, score};
-pub use scorer::Scorer;

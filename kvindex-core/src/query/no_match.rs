@@ -1,8 +1,12 @@
 //! Distinguishes a query that cannot match from an ordinary cache miss.
 
+use std::collections::BTreeSet;
+
 use super::prompt::{Prompt, Query};
-use crate::ids::Tier;
-use crate::index::{IndexReader, NamespaceKey, Stream};
+use super::select::selected;
+use crate::index::Index;
+use crate::index::workers::stream::{LEVEL_TIERS, Stream};
+use crate::tree::owner_set::LAST_LEVEL;
 
 /// Maximum number of models that [`NoMatch::UnknownModel`] lists.
 const MAX_LISTED_MODELS: usize = 10;
@@ -45,59 +49,6 @@ impl NoMatch {
     pub const NAMES: [&str; 5] =
         ["unknown_model", "filtered_out", "short_prompt", "unknown_adapter", "other_block_size"];
 
-    /// Returns why `query` cannot match, or `None` if it can. O(workers of the model), usually O(1).
-    ///
-    /// ```
-    /// use kvindex_core::{Index, NoMatch, Query};
-    /// let reason = NoMatch::of(&Index::default().reader(), &Query::tokens("llama", &[1, 2, 3]));
-    /// assert!(matches!(reason, Some(NoMatch::UnknownModel { .. })));
-    /// ```
-    #[must_use]
-    pub fn of(reader: &IndexReader<'_>, query: &Query<'_>) -> Option<Self> {
-        let registry = reader.registry();
-        let Some((_, workers)) = registry.workers_of(query.tenant, query.model) else {
-            let mut models = registry.models_of(query.tenant);
-            let known = models.by_ref().take(MAX_LISTED_MODELS).cloned().collect();
-            return Some(Self::UnknownModel { known, more: models.len() });
-        };
-        let filter = query.filter.prepare();
-        let mut accepted = workers.filter(|(_, worker)| filter.accepts(&worker.spec)).peekable();
-        if accepted.peek().is_none() {
-            return Some(Self::FilteredOut);
-        }
-        // A standard tier may just be empty.
-        let standard = [Tier::Device, Tier::Host, Tier::Disk, Tier::External];
-        if let Some(tier) =
-            query.filter.tier.filter(|tier| standard.iter().all(|known| known.name() != *tier))
-        {
-            let has_tier = |stream: &Stream| {
-                stream
-                    .slots
-                    .iter()
-                    .filter_map(|slot| registry.owner(*slot))
-                    .any(|owner| owner.tier.name() == tier)
-            };
-            let streams = accepted.flat_map(|(_, worker)| worker.streams.values());
-            if !streams.filter_map(|stream| registry.stream(*stream)).any(has_tier) {
-                return Some(Self::FilteredOut);
-            }
-        }
-        // Engine hashes are looked up without a namespace.
-        if matches!(query.prompt, Prompt::EngineHashes(_)) {
-            return None;
-        }
-        let namespaces = reader.namespaces();
-        let ids =
-            namespaces.with_key(NamespaceKey { tenant: query.tenant, model: query.model, lora: query.lora });
-        let sizes = || ids.iter().filter_map(|id| Some(namespaces.get(*id)?.block_size));
-        let Some(block_size) = sizes().min() else { return query.lora.map(|_| Self::UnknownAdapter) };
-        if query.block_size.is_some_and(|wanted| sizes().all(|size| size != wanted)) {
-            return Some(Self::OtherBlockSize { block_size });
-        }
-        let tokens = query.prompt_tokens();
-        (tokens < block_size as usize).then_some(Self::ShortPrompt { tokens, block_size })
-    }
-
     /// Returns the name of the reason, as in the API and in metrics.
     #[must_use]
     pub fn name(&self) -> &'static str {
@@ -117,5 +68,70 @@ fn model_list(known: &[String], more: usize) -> String {
         _ if known.is_empty() => "no workers are registered for this tenant".into(),
         0 => format!("known models: {}", known.join(", ")),
         _ => format!("known models: {} and {more} more", known.join(", ")),
+    }
+}
+
+/// What the shards have for a query.
+#[derive(Debug, Default)]
+pub(crate) struct Preconditions {
+    has_model: bool,
+    /// The tenant's models, as long as no shard has that of the query.
+    models: BTreeSet<String>,
+    has_selected: bool,
+    has_tier: bool,
+    /// Tokens of the smallest block.
+    smallest_block: Option<u32>,
+    has_block_size: bool,
+}
+
+impl Preconditions {
+    /// Adds what one shard has. O(words of the model), or O(its streams) for a tier with an unknown name.
+    pub(crate) fn add(&mut self, index: &Index, query: &Query<'_>) {
+        let Some(model) = index.workers.models().get(query.tenant, query.model) else {
+            return self
+                .models
+                .extend(index.workers.models().names(query.tenant).filter(|_| !self.has_model).cloned());
+        };
+        self.has_model = true;
+        let mut streams =
+            selected(model, &query.filter).flat_map(|word| word.streams.caches(LAST_LEVEL)).peekable();
+        self.has_selected |= streams.peek().is_some();
+        // A standard tier may just be empty.
+        let named = query.filter.tier.filter(|tier| LEVEL_TIERS.iter().all(|known| known.name() != *tier));
+        self.has_tier |= named.is_none_or(|tier| {
+            let has_tier = |stream: &Stream| stream.owners.iter().any(|owner| owner.tier.name() == tier);
+            streams.filter_map(|cache| index.workers.stream(cache)).any(has_tier)
+        });
+        let namespaces = index.blocks.namespaces();
+        for size in namespaces.with_key(query.namespace_key()).iter().map(|id| namespaces[*id].block_size) {
+            self.smallest_block = Some(self.smallest_block.map_or(size, |smallest| smallest.min(size)));
+            self.has_block_size |= query.block_size.is_none_or(|wanted| wanted == size);
+        }
+    }
+
+    /// Returns why the query cannot match, or `None` if it can.
+    pub(crate) fn no_match(self, query: &Query<'_>) -> Option<NoMatch> {
+        if !self.has_model {
+            let more = self.models.len().saturating_sub(MAX_LISTED_MODELS);
+            return Some(NoMatch::UnknownModel {
+                known: self.models.into_iter().take(MAX_LISTED_MODELS).collect(),
+                more,
+            });
+        }
+        if !self.has_selected || !self.has_tier {
+            return Some(NoMatch::FilteredOut);
+        }
+        // Engine hashes are looked up without a namespace.
+        if matches!(query.prompt, Prompt::EngineHashes(_)) {
+            return None;
+        }
+        let Some(block_size) = self.smallest_block else {
+            return query.lora.map(|_| NoMatch::UnknownAdapter);
+        };
+        if !self.has_block_size {
+            return Some(NoMatch::OtherBlockSize { block_size });
+        }
+        let tokens = query.prompt_tokens();
+        (tokens < block_size as usize).then_some(NoMatch::ShortPrompt { tokens, block_size })
     }
 }

@@ -1,14 +1,15 @@
 //! Queries: parameters, validation, and the hashes of a prompt's blocks in each namespace.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
 
-use super::prepared::BlockHashing;
+use crate::builders::builder_methods;
 use crate::hash::{
-    BlockHasher, EngineBlockHash, ExtraKey, LocalBlockHash, SequenceHash, local_hash_of_le_bytes,
+    BlockHasher, EngineBlockHash, ExtraKey, HashScheme, ItemForm, LocalBlockHash, SequenceHash,
+    local_hash_of_le_bytes,
 };
-use crate::limits::{MAX_BLOCK_SIZE, MAX_PROMPT_TOKENS};
-use crate::worker::{HashScheme, ItemForm, WorkerSpec};
+use crate::index::namespaces::NamespaceKey;
+use crate::limits::{MAX_BLOCK_SIZE, MAX_HASHINGS_PER_QUERY, MAX_PROMPT_TOKENS};
+use crate::worker::DEFAULT_TENANT;
 
 /// Token ids of a prompt.
 #[derive(Debug, Clone, Copy)]
@@ -108,51 +109,22 @@ pub struct Filter<'a> {
     pub tier: Option<&'a str>,
 }
 
-/// Up to this many candidates are compared one by one.
-const MAX_LINEAR_SCAN: usize = 8;
-
-/// A filter, prepared for checking many workers. Long candidate lists are hashed, so that a query does not cost
-/// O(candidates × workers).
-pub(crate) struct PreparedFilter<'a> {
-    filter: &'a Filter<'a>,
-    candidate_set: Option<HashSet<&'a str>>,
-}
-
-impl<'a> Filter<'a> {
-    pub(crate) fn prepare(&'a self) -> PreparedFilter<'a> {
-        let is_many = self.candidates.len() > MAX_LINEAR_SCAN;
-        PreparedFilter {
-            filter: self,
-            candidate_set: is_many.then(|| self.candidates.iter().copied().collect()),
-        }
-    }
-}
-
-impl PreparedFilter<'_> {
-    pub(crate) fn accepts(&self, worker: &WorkerSpec) -> bool {
-        let filter = self.filter;
-        self.is_candidate(worker)
-            && filter.role.is_none_or(|role| worker.role.as_deref() == Some(role))
-            && filter.pd_group.is_none_or(|group| worker.pd_group.as_deref() == Some(group))
-            && filter.labels.iter().all(|(k, v)| worker.labels.get(*k).map(String::as_str) == Some(*v))
-    }
-
-    fn is_candidate(&self, worker: &WorkerSpec) -> bool {
-        let (id, address) = (worker.id.as_str(), worker.address.as_deref());
-        match &self.candidate_set {
-            Some(many) => many.contains(id) || address.is_some_and(|address| many.contains(address)),
-            None => {
-                let few = self.filter.candidates;
-                few.is_empty() || few.iter().any(|name| *name == id || Some(*name) == address)
-            }
-        }
-    }
+/// How a prompt is split into blocks and hashed in a namespace. Does not include the adapter's name, so most namespaces
+/// use the same one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct BlockHashing {
+    /// Tokens per block.
+    pub(crate) block_size: u32,
+    pub(crate) scheme: HashScheme,
+    /// Whether salt and items are left out.
+    pub(crate) without_extras: bool,
 }
 
 /// A query for the workers that hold a prefix of a prompt.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Query<'a> {
-    /// Tenant to search, see [`DEFAULT_TENANT`](crate::DEFAULT_TENANT).
+    /// Tenant to search, see [`DEFAULT_TENANT`].
     pub tenant: &'a str,
     /// Model name, as registered for the workers.
     pub model: &'a str,
@@ -164,31 +136,53 @@ pub struct Query<'a> {
     pub block_size: Option<u32>,
     /// Workers to search.
     pub filter: Filter<'a>,
-    /// Maximum number of results, best first; `None` for all.
+    /// Maximum number of streams to describe, best first; `None` for all. The lengths of all are returned anyway.
     pub top_k: Option<usize>,
     /// Minimum number of matched blocks. Streams with fewer are left out.
     pub min_blocks: usize,
+    /// Whether the lengths of all streams get [stamps](crate::query::Lengths::stamped). O(streams).
+    pub stamp_lengths: bool,
 }
 
 impl<'a> Query<'a> {
-    /// Creates a query by token ids for all workers of a model, in the default tenant.
+    /// Creates a query for all workers of a model, in the default tenant.
     #[must_use]
-    pub fn tokens(model: &'a str, tokens: &'a [u32]) -> Self {
+    pub fn new(model: &'a str, prompt: Prompt<'a>) -> Self {
         Self {
-            tenant: crate::DEFAULT_TENANT,
+            tenant: DEFAULT_TENANT,
             model,
             lora: None,
-            prompt: Prompt::Tokens { tokens: Tokens::Ids(tokens), salt: None, items: &[] },
+            prompt,
             block_size: None,
             filter: Filter::default(),
             top_k: None,
             min_blocks: 0,
+            stamp_lengths: false,
         }
+    }
+
+    /// Like [`new`](Self::new), for a prompt that has only token ids.
+    #[must_use]
+    pub fn tokens(model: &'a str, tokens: &'a [u32]) -> Self {
+        Self::new(model, Prompt::Tokens { tokens: Tokens::Ids(tokens), salt: None, items: &[] })
+    }
+
+    builder_methods! {
+        with_tenant(tenant: &'a str),
+        with_model(model: &'a str),
+        with_lora(lora: Option<&'a str>),
+        with_prompt(prompt: Prompt<'a>),
+        with_block_size(block_size: Option<u32>),
+        with_filter(filter: Filter<'a>),
+        with_top_k(top_k: Option<usize>),
+        with_min_blocks(min_blocks: usize),
+        with_stamp_lengths(stamp_lengths: bool),
     }
 }
 
 /// Why a query was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum QueryError {
     /// The query has hashes, but no block size.
     #[error("block_size is required with hashes")]
@@ -202,6 +196,11 @@ pub enum QueryError {
     /// The length of the packed token ids is not a multiple of 4 bytes.
     #[error("packed token ids have {0} bytes, which is not a multiple of 4")]
     MisalignedTokens(usize),
+    /// The prompt would have to be hashed in more than [`MAX_HASHINGS_PER_QUERY`] ways.
+    #[error(
+        "the model's workers use more than {MAX_HASHINGS_PER_QUERY} block sizes and hash schemes; set block_size"
+    )]
+    TooManyHashings,
 }
 
 impl<'a> Query<'a> {
@@ -214,6 +213,10 @@ impl<'a> Query<'a> {
             Prompt::SequenceHashes(hashes) => hashes.len() * size,
             Prompt::EngineHashes(hashes) => hashes.len() * size,
         }
+    }
+
+    pub(crate) fn namespace_key(&self) -> NamespaceKey<'a> {
+        NamespaceKey { tenant: self.tenant, model: self.model, lora: self.lora }
     }
 
     pub(crate) fn check(&self) -> Result<(), QueryError> {
@@ -264,9 +267,9 @@ impl<'a> Query<'a> {
         let blocks = tokens.len().saturating_sub(lookahead).checked_div(size).unwrap_or(0);
         let salt = salt.filter(|_| scheme.salt);
         let items = if scheme.items == ItemForm::Hidden { &[] } else { items };
-        let plain = items.is_empty() && lookahead == 0;
+        let only_tokens = items.is_empty() && lookahead == 0;
         if let Tokens::LeBytes(bytes) = tokens
-            && plain
+            && only_tokens
             && salt.is_none()
             && !scheme.content_only
             && blocks > 0
@@ -283,7 +286,7 @@ impl<'a> Query<'a> {
         for i in 0..blocks {
             let (start, end) = (i * size, (i + 1) * size);
             let block = tokens.slice(start, end);
-            let local = if plain && (i > 0 || salt.is_none()) {
+            let local = if only_tokens && (i > 0 || salt.is_none()) {
                 block.local(&mut hasher)
             } else {
                 let items = sweep.advance(start as u64, end as u64);

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::Durations;
+use crate::durations::Durations;
 
 /// Commits to a node's log store, all shards together.
 #[derive(Debug, Default)]

@@ -83,7 +83,7 @@ impl Network {
     }
 
     pub(crate) fn link_to(&self, target: NodeId, address: &NodeAddress) -> PeerLink {
-        PeerLink { network: self.clone(), target, address: address.peer.clone() }
+        PeerLink { network: self.clone(), target, address: address.peer.clone(), verified: None }
     }
 }
 
@@ -109,6 +109,8 @@ pub(crate) struct PeerLink {
     target: NodeId,
     /// Address when the connection was created. Used if the current one is unknown.
     address: String,
+    /// Last entry of the snapshot that was verified after a refusal. The peer may refuse it many times.
+    verified: Option<LogId>,
 }
 
 impl PeerLink {
@@ -241,24 +243,29 @@ impl RaftNetworkV2<Raft> for PeerLink {
     ) -> Result<SnapshotResponse<Raft>, StreamingError<Raft>> {
         let last = snapshot.meta.last_log_id;
         let sending = self.send_snapshot(vote, &*snapshot.snapshot, option.hard_ttl()).boxed();
-        match select(sending, cancel.boxed()).await {
-            Either::Left((Ok(answered), _)) => {
+        let sent = match select(sending, cancel.boxed()).await {
+            Either::Left((sent, _)) => sent,
+            Either::Right((closed, _)) => return Err(StreamingError::Closed(closed)),
+        };
+        match sent {
+            Ok(answered) => {
                 if answered == vote {
                     self.network.acked_entries.record(self.target, &vote, last);
                 }
                 Ok(SnapshotResponse::new(answered))
             }
-            Either::Left((Err(error), _)) => {
+            Err(error) => {
                 // A damaged file would be rejected forever. This node stops instead, and finds the damage at its start.
                 if matches!(error, CallError::Failed(_))
+                    && std::mem::replace(&mut self.verified, last) != last
                     && let Err(damage) =
                         format::verify(self.network.envelope.shard, &*snapshot.snapshot).await
+                    && !matches!(damage, format::SnapshotFileError::Io(_))
                 {
                     return Err(StorageError::read_snapshot(None, Raft::err_from_error(&damage)).into());
                 }
                 Err(StreamingError::Network(NetworkError::new(&error)))
             }
-            Either::Right((closed, _)) => Err(StreamingError::Closed(closed)),
         }
     }
 

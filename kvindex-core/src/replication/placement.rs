@@ -1,13 +1,8 @@
-//! Assigns workers to shards by rendezvous hashing. The seed is used nowhere else, so that the assignment does not
-//! correlate with block hashes, a router's choice of replica, or sharding in other layers.
-
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+//! The shard of a worker. Each log feeds the shard of the index with the same number.
 
 use super::ids::ShardId;
 use crate::ids::WorkerId;
-
-/// Must never change or be used elsewhere: the placement of stored data depends on it.
-const SEED: u64 = 0x6b76_696e_6465_7831;
+use crate::sharded::placement;
 
 /// Returns the shard of `worker` in a cluster with `shards` shards: the one with the highest hash of (worker, shard).
 /// O(shards).
@@ -17,33 +12,9 @@ const SEED: u64 = 0x6b76_696e_6465_7831;
 /// let worker = WorkerId::new("vllm-0")?;
 /// assert_eq!(shard_of(&worker, 1), ShardId(0));
 /// assert_eq!(shard_of(&worker, 8), shard_of(&worker, 8));
-/// # Ok::<(), kvindex_core::NameError>(())
+/// # Ok::<(), kvindex_core::ids::NameError>(())
 /// ```
 #[must_use]
 pub fn shard_of(worker: &WorkerId, shards: u16) -> ShardId {
-    let base = xxh3_64_with_seed(worker.as_str().as_bytes(), SEED);
-    let weight = |shard: u16| xxh3_64_with_seed(&shard.to_le_bytes(), base);
-    ShardId((0..shards).max_by_key(|shard| weight(*shard)).unwrap_or(0))
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn workers_are_assigned_evenly_and_permanently() {
-        let mut counts = [0u32; 8];
-        for n in 0..8000 {
-            let worker = WorkerId::new(format!("vllm-{n}")).unwrap();
-            counts[usize::from(shard_of(&worker, 8).0)] += 1;
-        }
-        assert!(counts.iter().all(|count| (850..1150).contains(count)), "{counts:?}");
-        // Golden values: stored data depend on this assignment.
-        let golden: Vec<u16> =
-            (0..8).map(|n| shard_of(&WorkerId::new(format!("vllm-{n}")).unwrap(), 8).0).collect();
-        assert_eq!(golden, GOLDEN);
-    }
-
-    const GOLDEN: [u16; 8] = [4, 7, 7, 1, 1, 7, 1, 5];
+    ShardId(placement::shard_of(worker, shards))
 }

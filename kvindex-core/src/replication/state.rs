@@ -14,7 +14,7 @@ use super::network::Addresses;
 use super::progress::LagTracker;
 use super::raft::{Answer, LogId, Payload, Raft, SnapshotMeta, StoredMembership};
 use super::replica::StartError;
-use super::snapshot::format::ReadError;
+use super::snapshot::format::SnapshotFileError;
 use super::snapshot::{Applied, ShardSnapshot, SnapshotFile, Snapshots};
 
 /// State machine of one shard.
@@ -42,10 +42,12 @@ impl ShardState {
         let meta = snapshots.load().await.map_err(|error| {
             let text = format!("snapshot of {shard}: {error}");
             match error {
-                ReadError::NotASnapshot | ReadError::OtherShard(_) | ReadError::Damaged(_) => {
-                    StartError::Damaged(text)
+                SnapshotFileError::NotASnapshot
+                | SnapshotFileError::OtherShard(_)
+                | SnapshotFileError::Damaged(_) => StartError::Damaged(text),
+                SnapshotFileError::Version(_) | SnapshotFileError::Rejected(_) | SnapshotFileError::Io(_) => {
+                    StartError::Other(text)
                 }
-                ReadError::Version(_) | ReadError::Rejected(_) | ReadError::Io(_) => StartError::Other(text),
             }
         })?;
         let state = Self { shard, machine, snapshots, progress, addresses };

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use kvindex_core::{
-    Change, ChangeEvent, Command, Coverage, EngineBlockHash, Index, IndexLimits, Scratch, StreamId, Tier,
-};
+use kvindex_core::command::Change;
+use kvindex_core::state::ChangeEvent;
+use kvindex_core::{Command, Coverage, EngineBlockHash, IndexLimits, KvIndex, StreamId, Tier};
 
 use crate::naive::fleet::Fleet;
 use crate::naive::history::{History, Step, history};
 use crate::naive::{Followed, Naive, View, compare, hold};
-use crate::rig::state;
+use crate::rig::{BLOCK, by_hashes, hashes, state};
 
 /// Time limit for shrinking a failing history.
 const SHRINKING: Duration = Duration::from_secs(60);
@@ -20,20 +20,22 @@ const SHRINKING: Duration = Duration::from_secs(60);
 struct World<'a> {
     history: &'a History,
     naive: Naive,
-    index: Index,
+    index: KvIndex,
     /// The index before the last snapshot was restored. Must behave like `index`.
-    original: Option<Index>,
+    original: Option<KvIndex>,
     /// Blocks known to a consumer of the index's change events.
     followed: Followed,
-    scratch: Scratch,
+    /// An index with several shards that gets the same commands.
+    sharded: KvIndex,
 }
 
 impl<'a> World<'a> {
     fn new(history: &'a History) -> Result<Self, String> {
         let limits = limits(&history.fleet);
         let naive = Naive::new(history.fleet.max_orphans);
-        let (index, followed, scratch) = (Index::new(limits), Followed::new(), Scratch::default());
-        let mut world = Self { history, naive, index, original: None, followed, scratch };
+        let (index, followed, sharded) =
+            (KvIndex::new(limits), Followed::new(), KvIndex::with_shards(3, limits));
+        let mut world = Self { history, naive, index, original: None, followed, sharded };
         for spec in &history.fleet.workers {
             world.apply(&Command::register(spec.clone()))?;
         }
@@ -45,7 +47,9 @@ impl<'a> World<'a> {
         let followed = &mut self.followed;
         let outcome = self.index.apply_observed(command, &mut |notice| follow(followed, &notice));
         hold(outcome == expected, || format!("outcome {outcome:?}, expected {expected:?}"))?;
-        if let Some(original) = &mut self.original {
+        let sharded = self.sharded.apply(command);
+        hold(sharded == expected, || format!("outcome with shards {sharded:?}, expected {expected:?}"))?;
+        if let Some(original) = &self.original {
             let same = original.apply(command);
             hold(same == outcome, || format!("outcome {outcome:?}, of the original index {same:?}"))?;
         }
@@ -66,8 +70,8 @@ impl<'a> World<'a> {
     /// Evicts at least `entries` entries, selected by the index.
     fn evict(&mut self, entries: usize) -> Result<(), String> {
         let (held, before) = (self.naive.entries(), self.naive.tenants());
-        let budget = self.index.reader().eviction_to_entries(held - entries, |_| true);
-        let plan = |index: &Index| index.reader().plan_eviction(&budget, 8, |_| true);
+        let budget = self.index.eviction_to_entries(held - entries, |_| true);
+        let plan = |index: &KvIndex| index.plan_eviction(&budget, 8, |_| true);
         let commands = plan(&self.index);
         let same = self.original.as_ref().is_none_or(|original| named(&plan(original)) == named(&commands));
         hold(same, || "restored and original index plan different evictions".into())?;
@@ -86,7 +90,7 @@ impl<'a> World<'a> {
             hold(fair, || format!("{gone} entries of {name} are gone, expected {gives} to {most}"))?;
         }
         for id in commands.iter().filter_map(Command::stream) {
-            let stamp = self.index.reader().stream(id);
+            let stamp = self.index.stream(id);
             let sure = stamp.is_some_and(|stamp| stamp.coverage == Coverage::Complete);
             hold(!sure, || format!("{id} lost blocks, but its coverage is complete"))?;
         }
@@ -95,15 +99,18 @@ impl<'a> World<'a> {
 
     fn fork(&mut self) -> Result<(), String> {
         let bytes = self.index.snapshot();
-        let restored = Index::restore(&bytes, limits(&self.history.fleet));
+        let restored = KvIndex::restore(&bytes, limits(&self.history.fleet));
         let restored = restored.map_err(|error| format!("restore: {error}"))?;
         hold(state(&restored) == state(&self.index), || "a restored snapshot differs".into())?;
         self.original = Some(std::mem::replace(&mut self.index, restored));
+        let resharded = KvIndex::with_shards(self.sharded.shard_count() % 4 + 2, limits(&self.history.fleet));
+        resharded.import(&self.sharded.snapshot()).map_err(|error| format!("import with shards: {error}"))?;
+        self.sharded = resharded;
         self.compare()
     }
 
     /// Compares everything visible of the index with the model.
-    fn compare(&mut self) -> Result<(), String> {
+    fn compare(&self) -> Result<(), String> {
         self.index.check_invariants()?;
         if let Some(original) = &self.original {
             original.check_invariants().map_err(|error| format!("original index: {error}"))?;
@@ -117,12 +124,28 @@ impl<'a> World<'a> {
         hold(stats.entries == entries, || format!("{} entries, expected {entries}", stats.entries))?;
         hold(stats.orphans == orphans, || format!("{} orphans, expected {orphans}", stats.orphans))?;
         for id in &self.history.fleet.streams {
-            let stamp = self.index.reader().stream(id).map(|stamp| (stamp.generation, stamp.applied));
+            let stamp = self.index.stream(id).map(|stamp| (stamp.generation, stamp.applied));
             hold(stamp == self.naive.progress(id), || format!("{id} is at {stamp:?}"))?;
         }
         let view = View::of(&self.naive);
         view.followed(&self.followed)?;
-        compare(&self.index, &view, self.history, &mut self.scratch)
+        compare(&self.index, &view, self.history)?;
+        self.compare_sharded(&view).map_err(|error| format!("with shards: {error}"))
+    }
+
+    fn compare_sharded(&self, view: &View<'_>) -> Result<(), String> {
+        self.sharded.check_invariants()?;
+        hold(self.sharded.digest() == self.index.digest(), || "the digest differs".into())?;
+        compare(&self.sharded, view, self.history)?;
+        for (tenant, model) in self.history.fleet.models.iter().copied() {
+            for path in &self.history.paths {
+                let hashes = hashes(path);
+                let query = by_hashes(&hashes, BLOCK).with_tenant(tenant).with_model(model);
+                let (found, expected) = (self.sharded.find(&query), self.index.find(&query));
+                hold(found == expected, || format!("{found:?}, expected {expected:?}"))?;
+            }
+        }
+        Ok(())
     }
 
     fn end(mut self) -> Result<(), String> {
@@ -141,7 +164,7 @@ impl<'a> World<'a> {
 /// Returns the blocks that an eviction lists.
 fn named(plan: &[Command]) -> BTreeSet<(&StreamId, &Tier, EngineBlockHash)> {
     let blocks = plan.iter().filter_map(|command| match command {
-        Command::Forget(blocks) => {
+        Command::Evict(blocks) => {
             Some(blocks.hashes.iter().map(|hash| (&blocks.stream, &blocks.tier, *hash)))
         }
         _ => None,

@@ -2,7 +2,7 @@
 //! a writer locks the index for one step at a time. The test applies random hostile commands next to many runs of other
 //! workers, and counts the runs and owners visited per step.
 
-use kvindex_core::{Command, Progress, visits};
+use kvindex_core::{Command, visits};
 
 use crate::history::Dice;
 use crate::hostile::{HOSTILE, crowded, next, spec, stream};
@@ -15,31 +15,23 @@ const MOST: u64 = 150_000;
 
 #[test]
 fn cost_of_a_single_step_is_bounded() {
-    let mut index = crowded(OTHERS);
+    let index = crowded(OTHERS);
     let others = index.digest();
-    let (mut worst, mut steps) = (0, 0);
+    let mut worst = 0;
     for seed in kvindex_tiers::seeds(8, 40) {
         let mut dice = Dice::new(seed);
         index.apply(&Command::register(spec(HOSTILE)));
         for at in 0..12 {
             let command = next(&index, &mut |below| dice.below(below));
-            let mut progress = Progress::new(&command);
-            loop {
-                let before = visits();
-                let done = index.step(&mut progress, None);
-                let looked_at = visits() - before;
-                assert!(
-                    looked_at <= MOST,
-                    "{looked_at} runs and owners in one step of command {at}, seed {seed}"
-                );
-                (worst, steps) = (worst.max(looked_at), steps + 1);
-                if done {
-                    break;
-                }
-            }
+            let _ = visits::take_most_per_lock();
+            index.apply(&command);
+            let visited = visits::take_most_per_lock();
+            assert!(visited <= MOST, "{visited} runs and owners in one step of command {at}, seed {seed}");
+            worst = worst.max(visited);
         }
     }
-    println!("{steps} steps, at most {worst} runs and owners in one");
+    println!("at most {worst} runs and owners in one step");
+    assert!(worst > 0 || !cfg!(debug_assertions), "nothing was counted");
     index.check_invariants().unwrap();
     for command in [Command::Unregister { worker: stream(HOSTILE).worker }, Command::register(spec(HOSTILE))]
     {

@@ -2,18 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use kvindex_core::{
-    ChangeEvent, Command, Coverage, EngineProfile, Index, IndexLimits, KvEvent, Outcome, Query, Reason,
-    Registration, Scratch, WorkerSpec, explain,
-};
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::ids::Registration;
+use kvindex_core::query::Reason;
+use kvindex_core::state::ChangeEvent;
+use kvindex_core::{Command, Coverage, IndexLimits, KvEvent, KvIndex, Outcome, Query};
 
 use crate::rig::{MODEL, Rig, evict, eviction, removed, spec, state, stored, stream, tokens};
 
 /// Returns a rig in which worker `a` serves tenant `a`, and so on.
 fn tenants(names: &[&str]) -> Rig {
-    let mut rig = Rig::new(&[]);
+    let rig = Rig::new(&[]);
     for name in names {
-        let spec = WorkerSpec { tenant: (*name).into(), ..spec(name) };
+        let spec = spec(name).with_tenant((*name).into());
         rig.index.apply(&Command::register(spec));
     }
     rig
@@ -27,10 +28,10 @@ fn fill(rig: &mut Rig, worker: &str, blocks: usize) {
     }
 }
 
-fn held(index: &Index) -> BTreeMap<String, usize> {
+fn held(index: &KvIndex) -> BTreeMap<String, usize> {
     let mut held = BTreeMap::new();
-    for (stream, ..) in index.reader().engine_hashes() {
-        *held.entry(stream.worker.to_string()).or_default() += 1;
+    for block in index.held_blocks() {
+        *held.entry(block.stream.worker.to_string()).or_default() += 1;
     }
     held
 }
@@ -39,9 +40,9 @@ fn held(index: &Index) -> BTreeMap<String, usize> {
 fn tenants_with_most_blocks_are_evicted_first() {
     let mut rig = tenants(&["a", "b", "c"]);
     [("a", 10), ("b", 100), ("c", 1000)].into_iter().for_each(|(worker, n)| fill(&mut rig, worker, n));
-    let mut check = |entries: usize, left: [usize; 3]| {
+    let check = |entries: usize, left: [usize; 3]| {
         let before: usize = held(&rig.index).values().sum();
-        let outcome = evict(&mut rig.index, entries);
+        let outcome = evict(&rig.index, entries);
         let now = held(&rig.index);
         // Shares are equalized in bytes, which is nearly the same here.
         for (name, expected) in ["a", "b", "c"].into_iter().zip(left) {
@@ -58,7 +59,7 @@ fn tenants_with_most_blocks_are_evicted_first() {
     check(100, [10, 50, 50]);
     check(81, [9, 10, 10]);
     check(1000, [0, 0, 0]);
-    assert_eq!(evict(&mut rig.index, 5), Outcome::default());
+    assert_eq!(evict(&rig.index, 5), Outcome::default());
 }
 
 #[test]
@@ -69,12 +70,12 @@ fn least_recently_used_chains_are_evicted_from_their_end() {
     rig.store("b", "ijk", 0);
     // Storing the chain again and extending it makes it recent.
     rig.store("a", "pq", 0);
-    assert_eq!(evict(&mut rig.index, 2).evicted, 2);
+    assert_eq!(evict(&rig.index, 2).evicted, 2);
     assert_eq!((rig.hit("a", "vwxyz"), rig.hit("a", "pqrs"), rig.hit("b", "ijk")), (3, 4, 3));
-    assert_eq!(evict(&mut rig.index, 4).evicted, 4);
+    assert_eq!(evict(&rig.index, 4).evicted, 4);
     assert_eq!((rig.hit("a", "vwxyz"), rig.hit("a", "pqrs"), rig.hit("b", "ijk")), (0, 4, 2));
     rig.store("b", "ijk", 2);
-    assert_eq!(evict(&mut rig.index, 1).evicted, 1);
+    assert_eq!(evict(&rig.index, 1).evicted, 1);
     assert_eq!((rig.hit("a", "pqrs"), rig.hit("b", "ijk")), (3, 3), "a child refreshes its parent");
 }
 
@@ -94,7 +95,7 @@ fn block_is_evicted_from_all_workers_of_a_tenant() {
     assert_eq!((evicted, removals), (6, 6), "two blocks of three owners, with all copies");
     for worker in ["a", "b", "c"] {
         assert_eq!(rig.hit(worker, "wxyz"), 2);
-        assert_eq!(rig.index.reader().stream(&stream(worker)).unwrap().coverage, Coverage::Incomplete);
+        assert_eq!(rig.index.stream(&stream(worker)).unwrap().coverage, Coverage::Incomplete);
         assert_eq!(rig.remove(worker, "wxyz").removed_unknown, 1);
     }
     rig.remove("a", "wx");
@@ -106,11 +107,11 @@ fn orphans_are_evicted_first() {
     let mut rig = Rig::new(&["a"]);
     rig.store("a", "wxyz", 0);
     assert_eq!(rig.store("a", "pqrst", 2).orphaned, 3);
-    assert_eq!(evict(&mut rig.index, 2).evicted, 2);
+    assert_eq!(evict(&rig.index, 2).evicted, 2);
     assert_eq!((rig.hit("a", "wxyz"), rig.index.stats().orphans), (4, 1));
     rig.index.check_invariants().unwrap();
     rig.store("a", "pq", 0);
-    assert_eq!(evict(&mut rig.index, 2).evicted, 2);
+    assert_eq!(evict(&rig.index, 2).evicted, 2);
     rig.index.check_invariants().unwrap();
 }
 
@@ -118,14 +119,13 @@ fn orphans_are_evicted_first() {
 fn explain_reports_evicted_blocks() {
     let mut rig = Rig::new(&["a"]);
     rig.store("a", "wxyz", 0);
-    evict(&mut rig.index, 2);
+    evict(&rig.index, 2);
     let tokens = tokens(b"wxyz");
-    let explained =
-        explain(&rig.index.reader(), &Query::tokens(MODEL, &tokens), &mut Scratch::default()).unwrap();
+    let explained = rig.index.explain(&Query::tokens(MODEL, &tokens)).unwrap();
     assert_eq!(explained.workers[0].broke_at, Some(2));
     assert_eq!(explained.workers[0].reason, Reason::Evicted { at_ms: 77 });
     rig.send("a", vec![KvEvent::AllBlocksCleared]);
-    assert_eq!(rig.index.reader().stream(&stream("a")).unwrap().coverage, Coverage::Complete);
+    assert_eq!(rig.index.stream(&stream("a")).unwrap().coverage, Coverage::Complete);
 }
 
 #[test]
@@ -134,16 +134,16 @@ fn suspect_coverage_remains_after_an_eviction() {
     rig.store("a", "wxyz", 0);
     let gap = Command::Gap {
         stream: stream("a"),
-        generation: kvindex_core::Generation(0),
+        generation: kvindex_core::ids::Generation(0),
         first: kvindex_core::BatchSeq(1),
         last: kvindex_core::BatchSeq(1),
-        policy: kvindex_core::GapPolicy::KeepAsSuspect,
+        policy: kvindex_core::command::GapPolicy::KeepAsSuspect,
         at_ms: 0,
         registration: Registration::default(),
     };
     rig.index.apply(&gap);
-    evict(&mut rig.index, 1);
-    assert_eq!(rig.index.reader().stream(&stream("a")).unwrap().coverage, Coverage::Suspect);
+    evict(&rig.index, 1);
+    assert_eq!(rig.index.stream(&stream("a")).unwrap().coverage, Coverage::Suspect);
 }
 
 #[test]
@@ -156,11 +156,11 @@ fn restored_index_evicts_the_same_blocks() {
         // Add and remove runs, so that their numbers differ after a restore.
         rig.send(worker, vec![KvEvent::BlockRemoved(removed("a", &path))]);
     }
-    let mut twin = Index::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
+    let mut twin = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
     while rig.index.stats().entries > 0 {
-        assert_eq!(evict(&mut rig.index, 13), evict(&mut twin, 13));
+        assert_eq!(evict(&rig.index, 13), evict(&twin, 13));
         assert_eq!(state(&rig.index), state(&twin));
-        twin = Index::restore(&twin.snapshot(), IndexLimits::default()).unwrap();
+        twin = KvIndex::restore(&twin.snapshot(), IndexLimits::default()).unwrap();
         rig.index.check_invariants().unwrap();
     }
 }
@@ -170,16 +170,16 @@ fn blocks_with_content_hashes_are_evicted() {
     let mut rig = Rig::new(&["a"]);
     let engine_version = Some("0.5.5".to_owned());
     let engine = kvindex_core::EngineKind::Sglang;
-    let worker = WorkerSpec { engine, engine_version, ..spec("s") };
+    let worker = spec("s").with_engine(engine).with_engine_version(engine_version);
     let profile: EngineProfile = worker.profile();
     rig.index.apply(&Command::register(worker));
     rig.send_as("s", vec![KvEvent::BlockStored(stored("s", b"wxyz", 0))], &profile);
     rig.send_as("s", vec![KvEvent::BlockStored(stored("s", b"pqr", 0))], &profile);
     assert_eq!((rig.hit("s", "wxyz"), rig.hit("s", "pqr")), (4, 3));
-    assert_eq!(evict(&mut rig.index, 4).evicted, 4);
+    assert_eq!(evict(&rig.index, 4).evicted, 4);
     assert_eq!((rig.hit("s", "wxyz"), rig.hit("s", "pqr")), (0, 3), "the older blocks are evicted");
     rig.index.check_invariants().unwrap();
-    assert_eq!(evict(&mut rig.index, 9).evicted, 3);
+    assert_eq!(evict(&rig.index, 9).evicted, 3);
     rig.index.check_invariants().unwrap();
     assert_eq!(rig.index.stats().runs, 0);
 }
@@ -190,21 +190,21 @@ fn overlapping_plans_evict_each_block_once() {
     let mut rig = tenants(&["a", "b"]);
     [("a", 600), ("b", 200)].into_iter().for_each(|(worker, n)| fill(&mut rig, worker, n));
     let all = |_: &kvindex_core::WorkerId| true;
-    let plan = |index: &Index| {
-        let reader = index.reader();
+    let plan = |index: &KvIndex| {
+        let reader = index;
         reader.plan_eviction(&reader.eviction_to_entries(500, all), 9, all)
     };
     let (first, second) = (plan(&rig.index), plan(&rig.index));
     let half = first.len().div_ceil(2);
-    let apply = |index: &mut Index, commands: &[Command]| {
+    let apply = |index: &KvIndex, commands: &[Command]| {
         commands.iter().map(|command| index.apply(command).evicted).sum::<u64>()
     };
-    let mut evicted = apply(&mut rig.index, &first[..half]);
+    let mut evicted = apply(&rig.index, &first[..half]);
     // The next node plans from the applied state. The rest of the first plan arrives late, and a copy of it too.
     let next = plan(&rig.index);
-    evicted += apply(&mut rig.index, &next);
-    evicted += apply(&mut rig.index, &first[half..]);
-    evicted += apply(&mut rig.index, &second);
+    evicted += apply(&rig.index, &next);
+    evicted += apply(&rig.index, &first[half..]);
+    evicted += apply(&rig.index, &second);
     assert_eq!((evicted, rig.index.stats().entries), (300, 500));
     assert_eq!(held(&rig.index)["b"], 200, "tenant b is below its share");
     assert!(plan(&rig.index).is_empty());
@@ -215,23 +215,23 @@ fn tenants_are_compared_by_bytes() {
     let mut rig = Rig::new(&[]);
     // Eight workers of one tenant hold the same blocks under the same engine hashes: many entries, few bytes.
     for name in ["a", "b", "c", "d", "e", "f", "g", "h"] {
-        rig.index.apply(&Command::register(WorkerSpec { tenant: "alike".into(), ..spec(name) }));
+        rig.index.apply(&Command::register(spec(name).with_tenant("alike".into())));
         fill(&mut rig, name, 2000);
     }
-    rig.index.apply(&Command::register(WorkerSpec { tenant: "alone".into(), ..spec("x") }));
+    rig.index.apply(&Command::register(spec("x").with_tenant("alone".into())));
     fill(&mut rig, "x", 12_000);
-    let usage = rig.index.reader().usage();
+    let usage = rig.index.usage();
     let [alike, alone] = &usage.tenants[..] else { panic!("{usage:?}") };
     assert!(alike.entries > alone.entries && alike.bytes < alone.bytes, "{usage:?}");
     let target = usage.bytes - (alone.bytes - alike.bytes) / 2;
-    let budget = rig.index.reader().eviction_to_bytes(target, |_| true);
+    let budget = rig.index.eviction_to_bytes(target, |_| true);
     assert_eq!(budget.keys().collect::<Vec<_>>(), ["alone"]);
-    for command in rig.index.reader().plan_eviction(&budget, 9, |_| true) {
+    for command in rig.index.plan_eviction(&budget, 9, |_| true) {
         rig.index.apply(&command);
     }
     // The journal keeps evicted blocks for a while, which in such a small index takes more memory than they did.
     // Entries are exact.
-    let now = rig.index.reader().usage();
+    let now = rig.index.usage();
     let evicted = budget["alone"];
     let entries: BTreeMap<&str, usize> =
         now.tenants.iter().map(|tenant| (tenant.tenant.as_str(), tenant.entries)).collect();

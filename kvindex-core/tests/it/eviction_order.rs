@@ -2,14 +2,18 @@
 
 use std::collections::{HashMap, HashSet};
 
+use kvindex_core::command::{Batch, Change, StoredChain, StreamEvents};
+use kvindex_core::engine::GroupKind;
+use kvindex_core::hash::{HashScheme, LocalBlockHash};
+use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::sharded::EvictionBudget;
+use kvindex_core::worker::CopyPolicy;
 use kvindex_core::{
-    Batch, BatchSeq, Change, Command, CopyPolicy, EngineBlockHash, EngineKind, EvictionBudget, Generation,
-    Group, GroupKind, HashScheme, Index, KvEvent, LocalBlockHash, Prompt, Query, Registration, Scratch,
-    SequenceHash, StoredRun, StreamEvents, Tier, WorkerSpec, find_matches,
+    BatchSeq, Command, EngineBlockHash, EngineKind, KvEvent, KvIndex, Prompt, Query, SequenceHash, Tier,
 };
 
 use crate::history::{Dice, local};
-use crate::rig::{MODEL, Rig, evict, eviction, on_host, removed, spec, stored, stream};
+use crate::rig::{MODEL, Rig, evict, eviction, on_host, placed, removed, spec, stored, stream};
 
 /// Workers with their tenants.
 const WORKERS: [(&str, &str); 4] = [("a", "one"), ("b", "one"), ("c", "one"), ("d", "two")];
@@ -38,7 +42,7 @@ struct World {
     engines: Engines,
     dice: Dice,
     /// Two replicas. The second one is restored from snapshots now and then.
-    indexes: [Index; 2],
+    indexes: [KvIndex; 2],
     prompts: Vec<Vec<LocalBlockHash>>,
 }
 
@@ -60,20 +64,20 @@ impl World {
         let mut world =
             Self { engines, dice: Dice::new(seed), indexes: Default::default(), prompts: Vec::new() };
         for (name, tenant) in WORKERS {
-            let spec = WorkerSpec { tenant: tenant.into(), copies: CopyPolicy::Set, ..spec(name) };
+            let spec = spec(name).with_tenant(tenant.into()).with_copies(CopyPolicy::Set);
             world.apply(&Command::register(spec));
         }
         world
     }
 
     fn apply(&mut self, command: &Command) {
-        let [first, second] = &mut self.indexes;
+        let [first, second] = &self.indexes;
         assert_eq!(first.apply(command), second.apply(command));
     }
 
     fn send(&mut self, worker: usize, changes: Vec<Change>) {
         let stream = stream(WORKERS[worker].0);
-        let applied = self.indexes[0].reader().stream(&stream).and_then(|stamp| stamp.applied);
+        let applied = self.indexes[0].stream(&stream).and_then(|stamp| stamp.applied);
         let seq = BatchSeq(applied.map_or(0, |seq| seq.0 + 1));
         self.apply(&Command::Events(StreamEvents {
             stream,
@@ -88,7 +92,7 @@ impl World {
     /// Returns the entries of the index, each with its number of tiers.
     fn entries(&self) -> HashMap<Entry, usize> {
         let mut entries = HashMap::new();
-        for (stream, _, group, _, block, _) in self.indexes[0].reader().entries() {
+        for (stream, _, group, _, block, _) in placed(&self.indexes[0]) {
             let worker = WORKERS.iter().position(|(name, _)| *name == stream.worker.as_str()).unwrap();
             *entries.entry((worker, group, block)).or_default() += 1;
         }
@@ -104,8 +108,8 @@ impl World {
     fn matched(&self, worker: usize, chain: &[SequenceHash]) -> usize {
         let (name, tenant) = WORKERS[worker];
         let prompt = Prompt::SequenceHashes(chain);
-        let query = Query { tenant, prompt, block_size: Some(1), ..Query::tokens(MODEL, &[]) };
-        let found = find_matches(&self.indexes[0].reader(), &query, &mut Scratch::default()).unwrap();
+        let query = Query::new(MODEL, prompt).with_tenant(tenant).with_block_size(Some(1));
+        let found = self.indexes[0].find(&query).unwrap();
         found.workers.iter().find(|it| it.worker.id.as_str() == name).map_or(0, |it| it.matched_tokens)
     }
 
@@ -126,10 +130,10 @@ impl World {
         let chain = chain(&prompt);
         let from = self.reachable(&self.entries(), worker, &chain);
         let tier = self.dice.pick(self.engines.tiers);
-        let run = |group, kind, stride: usize| StoredRun {
+        let run = |group, kind, hashes_per_block: usize| StoredChain {
             lora: None,
             block_size: 1,
-            stride: stride as u32,
+            hashes_per_block: hashes_per_block as u32,
             scheme: HashScheme::default(),
             tier: tier.clone(),
             group,
@@ -137,8 +141,8 @@ impl World {
             sliding_window: (kind == GroupKind::SlidingWindow).then_some(3),
             parent: chain[..from].last().map(|parent| engine_hash(worker, *parent)),
             engine_hashes: chain[from..]
-                .chunks(stride)
-                .map(|it| engine_hash(worker, it[stride - 1]))
+                .chunks(hashes_per_block)
+                .map(|it| engine_hash(worker, it[hashes_per_block - 1]))
                 .collect(),
             local_hashes: prompt[from..].into(),
         };
@@ -174,9 +178,9 @@ impl World {
 
     /// Restores the second replica worker by worker, as from the snapshots of shards. Its runs then differ.
     fn restore(&mut self) {
-        let (mut restored, first) = (Index::default(), self.dice.below(WORKERS.len()));
+        let (restored, first) = (KvIndex::default(), self.dice.below(WORKERS.len()));
         for (name, _) in WORKERS.iter().cycle().skip(first).take(WORKERS.len()) {
-            restored.import(&self.indexes[1].reader().export(&[stream(name).worker])).unwrap();
+            restored.import(&self.indexes[1].export(&[stream(name).worker])).unwrap();
         }
         self.indexes[1] = restored;
     }
@@ -216,7 +220,7 @@ impl World {
         let cases = || (0..WORKERS.len()).flat_map(|worker| chains.iter().map(move |chain| (worker, chain)));
         let (before, held) = (self.entries(), self.indexes[0].stats().entries);
         let matched: Vec<usize> = cases().map(|(worker, chain)| self.matched(worker, chain)).collect();
-        let plan = self.indexes[self.dice.below(2)].reader().plan_eviction(&budget, 1, |_| true);
+        let plan = self.indexes[self.dice.below(2)].plan_eviction(&budget, 1, |_| true);
         plan.iter().for_each(|command| self.apply(command));
         let after = self.entries();
         assert!(held - self.indexes[0].stats().entries >= budget.values().sum());
@@ -295,7 +299,7 @@ fn prefixes_outlive_leaves_in_chains_of_several_runs() {
 #[test]
 fn chunks_outlive_a_leaf_whose_parent_has_left_the_tree() {
     let mut rig = Rig::new(&[]);
-    rig.index.apply(&Command::register(WorkerSpec { offload_chunk: Some(4), ..spec("a") }));
+    rig.index.apply(&Command::register(spec("a").with_offload_chunk(Some(4))));
     let offload = |rig: &mut Rig, path: &str| {
         let mut last = stored("a", path.as_bytes(), path.len() - 1);
         (last.parent, last.token_ids, last.block_size) = (None, Vec::new(), 0);
@@ -315,20 +319,20 @@ fn chunks_outlive_a_leaf_whose_parent_has_left_the_tree() {
         );
     }
     assert_eq!((rig.hit("a", "abcdeimn"), rig.hit("a", "pqrs")), (8, 4));
-    evict(&mut rig.index, 1);
+    evict(&rig.index, 1);
     assert_eq!((rig.hit("a", "abcdeimn"), rig.hit("a", "pqrs")), (8, 0));
 }
 
 #[test]
 fn prefixes_with_content_hashes_outlive_their_leaves() {
-    let worker = WorkerSpec { engine: EngineKind::Sglang, engine_version: Some("0.5.5".into()), ..spec("s") };
+    let worker = spec("s").with_engine(EngineKind::Sglang).with_engine_version(Some("0.5.5".into()));
     let (profile, mut rig) = (worker.profile(), Rig::new(&[]));
     rig.index.apply(&Command::register(worker));
     for (path, from) in [("abcd", 0), ("pqr", 0), ("abcdefg", 4)] {
         rig.send_as("s", vec![KvEvent::BlockStored(stored("s", path.as_bytes(), from))], &profile);
     }
     for left in (0..10usize).rev() {
-        evict(&mut rig.index, 1);
+        evict(&rig.index, 1);
         assert_eq!((rig.hit("s", "abcdefg"), rig.hit("s", "pqr")), (left.min(7), left.saturating_sub(7)));
     }
 }
@@ -351,7 +355,7 @@ fn plan_lists_each_block_before_its_prefix() {
     rig.remove("a", "xy");
     rig.store("a", "pq", 0);
     rig.store("a", "x", 0);
-    let [Command::Forget(plan)] = &eviction(&rig.index, usize::MAX)[..] else { panic!("one owner") };
+    let [Command::Evict(plan)] = &eviction(&rig.index, usize::MAX)[..] else { panic!("one owner") };
     let at =
         |end| plan.hashes.iter().position(|it| *it == crate::rig::engine_hash("a", &path.as_bytes()[..end]));
     assert!((1..path.len()).all(|end| at(end + 1).unwrap() < at(end).unwrap()));
@@ -361,8 +365,8 @@ fn plan_lists_each_block_before_its_prefix() {
 fn planning_visits_each_run_a_few_times_however_deep_the_tree_is() {
     let (rig, _) = nested_runs(3000);
     assert_eq!(rig.index.stats().runs, 3000);
-    let before = kvindex_core::visits();
+    let before = kvindex_core::visits::total();
     assert!(!eviction(&rig.index, 5000).is_empty());
-    let visits = kvindex_core::visits() - before;
+    let visits = kvindex_core::visits::total() - before;
     assert!(visits <= 8 * 3000, "{visits}");
 }

@@ -1,10 +1,10 @@
 //! Compares random event histories with the naive oracle, with shrinking.
 
-use kvindex_core::{Command, Index, IndexLimits, KvEvent, WorkerId};
+use kvindex_core::{Command, IndexLimits, KvEvent, KvIndex, WorkerId};
 use proptest::prelude::*;
 
 use crate::oracle::{Oracle, TIERS};
-use crate::rig::{Rig, ask, compare_scores, on_host, removed, spec, state, stored, stream};
+use crate::rig::{Rig, ask, compare_lengths, on_host, removed, spec, state, stored, stream};
 
 const WORKERS: [&str; 3] = ["a", "b", "c"];
 
@@ -72,7 +72,7 @@ impl World {
             }
             Step::Restart { worker } => {
                 let worker = WORKERS[worker];
-                let now = self.rig.index.reader().stream(&stream(worker)).unwrap_or_default().generation.0;
+                let now = self.rig.index.stream(&stream(worker)).unwrap_or_default().generation.0;
                 self.rig.restart(worker, now + 1);
                 self.oracle.clear(worker, None);
             }
@@ -92,7 +92,7 @@ impl World {
             }
             Step::Snapshot => {
                 let bytes = self.rig.index.snapshot();
-                let restored = Index::restore(&bytes, IndexLimits::default()).unwrap();
+                let restored = KvIndex::restore(&bytes, IndexLimits::default()).unwrap();
                 assert_eq!(state(&restored), state(&self.rig.index));
                 self.rig.index = restored;
             }
@@ -100,7 +100,7 @@ impl World {
     }
 
     fn compare(&self, path: &[u8]) {
-        compare_scores(&self.rig.index, path);
+        compare_lengths(&self.rig.index, path);
         for found in ask(&self.rig.index, path) {
             let worker = found.worker.id.as_str();
             let whole = self.oracle.prefix(worker, 2, path);
@@ -169,9 +169,9 @@ proptest! {
         rig.store("a", "xyxy", 0);
         let mut bytes = rig.index.snapshot();
         let shorter = &bytes[..cut.index(bytes.len())];
-        prop_assert!(Index::restore(shorter, IndexLimits::default()).is_err());
+        prop_assert!(KvIndex::restore(shorter, IndexLimits::default()).is_err());
         let at = at.index(bytes.len());
         bytes[at] ^= flip;
-        prop_assert!(Index::restore(&bytes, IndexLimits::default()).is_err());
+        prop_assert!(KvIndex::restore(&bytes, IndexLimits::default()).is_err());
     }
 }

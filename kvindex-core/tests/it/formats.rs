@@ -1,10 +1,9 @@
 //! Compares persisted and transmitted formats with golden files, so that they cannot change unnoticed. A new format
 //! version gets a new file.
 
-use kvindex_core::{
-    Command, EngineBlockHash, ForgottenBlocks, Generation, Group, Index, IndexLimits, KvEvent, Registration,
-    Tier,
-};
+use kvindex_core::command::EvictedBlocks;
+use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::{Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Tier};
 
 use crate::rig::{Rig, ask, removed, state, stored, stream};
 
@@ -44,7 +43,7 @@ fn snapshot_version_1() {
     let (rig, _) = history();
     golden("snapshot-v1.bin", &rig.index.snapshot());
     let kept = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/snapshot-v1.bin")).unwrap();
-    let restored = Index::restore(&kept, IndexLimits::default()).unwrap();
+    let restored = KvIndex::restore(&kept, IndexLimits::default()).unwrap();
     assert_eq!(state(&restored), state(&rig.index));
     assert_eq!(restored.snapshot(), kept);
     assert_eq!(ask(&restored, b"xyz"), ask(&rig.index, b"xyz"));
@@ -57,7 +56,7 @@ fn commands_version_1() {
     golden("commands-v1.bin", &bytes);
     let read: Vec<Command> = rmp_serde::from_slice(&bytes).unwrap();
     assert_eq!(read, commands);
-    let mut again = Rig::new(&["a", "b"]);
+    let again = Rig::new(&["a", "b"]);
     for command in &read {
         again.index.apply(command);
     }
@@ -65,8 +64,8 @@ fn commands_version_1() {
 }
 
 #[test]
-fn forget_command_version_1() {
-    let command = Command::Forget(ForgottenBlocks {
+fn evict_command_version_1() {
+    let command = Command::Evict(EvictedBlocks {
         stream: stream("a"),
         generation: Generation(3),
         tier: Tier::Host,
@@ -76,7 +75,7 @@ fn forget_command_version_1() {
         registration: Registration(0),
     });
     let bytes = rmp_serde::to_vec(&command).unwrap();
-    golden("forget-v1.bin", &bytes);
+    golden("evict-v1.bin", &bytes);
     assert_eq!(rmp_serde::from_slice::<Command>(&bytes).unwrap(), command);
 }
 
@@ -95,9 +94,9 @@ fn newer_and_foreign_snapshots_have_different_errors() {
     let (rig, _) = history();
     let mut bytes = rig.index.snapshot();
     bytes[8] = 9;
-    let newer = Index::restore(&bytes, IndexLimits::default()).unwrap_err();
+    let newer = KvIndex::restore(&bytes, IndexLimits::default()).unwrap_err();
     assert!(newer.to_string().contains("has format version 9"), "{newer}");
     let foreign =
-        Index::restore(b"PK\x03\x04 something else altogether", IndexLimits::default()).unwrap_err();
+        KvIndex::restore(b"PK\x03\x04 something else altogether", IndexLimits::default()).unwrap_err();
     assert_eq!(foreign.to_string(), "not a kvindex snapshot");
 }

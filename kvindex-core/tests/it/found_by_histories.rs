@@ -3,13 +3,15 @@
 
 use std::collections::BTreeSet;
 
+use kvindex_core::hash::{BlockHasher, ExtraKey};
+use kvindex_core::state::ChangeEvent;
 use kvindex_core::{
-    BlockHasher, BlockRemoved, BlockStored, ChangeEvent, Command, EngineBlockHash, ExtraKey, Index,
-    IndexLimits, KvEvent, Score, ScoreQuery, Scratch, SequenceHash, Tier, WorkerId, WorkerSpec, score,
+    BlockRemoved, BlockStored, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, SequenceHash, Tier,
+    WorkerId,
 };
 
 use crate::naive::{Naive, View};
-use crate::rig::{BLOCK, MODEL, Rig, engine_hash, on_host, spec, stored, tokens};
+use crate::rig::{BLOCK, Rig, by_hashes, engine_hash, find_checked, on_host, placed, spec, stored, tokens};
 
 /// A block with known position, as its owner's tier and its sequence hash.
 type Held = BTreeSet<(Tier, SequenceHash)>;
@@ -24,21 +26,20 @@ fn chain(path: &[u8]) -> Vec<SequenceHash> {
     chained.collect()
 }
 
-fn scores(index: &Index, path: &[u8]) -> Vec<Score> {
-    let hashes = chain(path);
-    score(&index.reader(), &ScoreQuery::new(MODEL, BLOCK, &hashes), &mut Scratch::default()).unwrap().to_vec()
+/// Returns the workers with a match, and its tokens.
+fn lengths(index: &KvIndex, path: &[u8]) -> Vec<(WorkerId, usize)> {
+    let found = find_checked(index, &by_hashes(&chain(path), BLOCK));
+    found
+        .lengths
+        .iter()
+        .filter(|(_, tokens)| *tokens > 0)
+        .map(|(id, tokens)| (id.worker.clone(), tokens))
+        .collect()
 }
 
-/// Returns the result of a `Scorer`; `None` if the query needs the whole index.
-fn scores_beside(index: &Index, path: &[u8]) -> Option<Vec<Score>> {
-    let hashes = chain(path);
-    let query = ScoreQuery::new(MODEL, BLOCK, &hashes);
-    index.scorer().score(&query, &mut Scratch::default()).unwrap().map(<[Score]>::to_vec)
-}
-
-fn held(index: &Index) -> Held {
+fn held(index: &KvIndex) -> Held {
     index.check_invariants().unwrap();
-    index.reader().entries().map(|(_, tier, _, _, block, _)| (tier.clone(), block)).collect()
+    placed(index).map(|(_, tier, _, _, block, _)| (tier, block)).collect()
 }
 
 fn on(tier: &Tier, path: &[u8], blocks: &[usize]) -> Held {
@@ -46,8 +47,8 @@ fn on(tier: &Tier, path: &[u8], blocks: &[usize]) -> Held {
     blocks.iter().map(|block| (tier.clone(), chain[*block])).collect()
 }
 
-fn restored(index: &Index) -> Index {
-    Index::restore(&index.snapshot(), IndexLimits::default()).unwrap()
+fn restored(index: &KvIndex) -> KvIndex {
+    KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap()
 }
 
 #[test]
@@ -55,18 +56,15 @@ fn changing_a_workers_model_removes_its_blocks() {
     let mut rig = Rig::new(&["a", "b"]);
     rig.store("a", "y", 0);
     rig.store("b", "z", 0);
-    assert_eq!((scores(&rig.index, b"y").len(), scores_beside(&rig.index, b"y").unwrap().len()), (1, 1));
-    let moved = WorkerSpec { model: "n".into(), ..spec("a") };
+    assert_eq!(lengths(&rig.index, b"y"), [(spec("a").id, BLOCK as usize)]);
+    let moved = spec("a").with_model("n".into());
     let outcome = rig.index.apply(&Command::register(moved));
     assert_eq!(outcome.dropped, 1);
     let restored = restored(&rig.index);
     for index in [&rig.index, &restored] {
         assert_eq!(held(index), on(&Tier::Device, b"z", &[0]));
-        assert_eq!(scores(index, b"y"), []);
-        assert_eq!(scores_beside(index, b"y").unwrap(), []);
-        let other = scores(index, b"z");
-        assert_eq!(index.reader().stream_of(other[0].stream).unwrap().worker, WorkerId::new("b").unwrap());
-        assert_eq!(scores_beside(index, b"z"), Some(other), "the other worker's score is unchanged");
+        assert_eq!(lengths(index, b"y"), []);
+        assert_eq!(lengths(index, b"z"), [(spec("b").id, BLOCK as usize)], "the other worker is unchanged");
     }
 }
 
@@ -74,11 +72,7 @@ fn changing_a_workers_model_removes_its_blocks() {
 fn stored_parent_places_waiting_blocks_on_all_tiers() {
     let mut rig = Rig::new(&["a"]);
     let orphans = KvEvent::BlockStored(stored("a", b"rxy", 1));
-    let name = BlockStored {
-        block_hashes: vec![engine_hash("a", b"rx")],
-        tier: Tier::Host,
-        ..BlockStored::default()
-    };
+    let name = BlockStored::default().with_block_hashes(vec![engine_hash("a", b"rx")]).with_tier(Tier::Host);
     rig.send("a", vec![orphans]);
     rig.send("a", vec![KvEvent::BlockStored(name)]);
     assert_eq!(held(&rig.index), Held::new(), "no position is known yet");
@@ -94,7 +88,7 @@ fn stored_parent_places_waiting_blocks_on_all_tiers() {
 fn change_events_report_positions_corrected_by_device_events() {
     let mut rig = Rig::new(&["a"]);
     let salt = vec![vec![ExtraKey::Text("s".into())], vec![]];
-    let salted = BlockStored { carries_extra_keys: true, extra_keys: salt, ..stored("a", b"xy", 0) };
+    let salted = stored("a", b"xy", 0).with_carries_extra_keys(true).with_extra_keys(salt);
     let events = [on_host(KvEvent::BlockStored(stored("a", b"xy", 0))), KvEvent::BlockStored(salted)];
     let (mut followed, mut taken) = (Held::new(), Held::new());
     for event in events {
@@ -117,19 +111,16 @@ fn change_events_report_positions_corrected_by_device_events() {
 /// Returns an event with these engine hashes below `parent`, each with tokens derived from its hash.
 fn named(names: &[u64], parent: Option<u64>) -> BlockStored {
     let letters: Vec<u8> = names.iter().map(|name| b'A' + *name as u8).collect();
-    BlockStored {
-        block_hashes: names.iter().copied().map(EngineBlockHash).collect(),
-        parent: parent.map(EngineBlockHash),
-        ..stored("a", &letters, 0)
-    }
+    stored("a", &letters, 0)
+        .with_block_hashes(names.iter().copied().map(EngineBlockHash).collect())
+        .with_parent(parent.map(EngineBlockHash))
 }
 
 #[test]
 fn only_positions_from_device_events_replace_others() {
     let (mut rig, mut naive) = (Rig::new(&["a"]), Naive::new(IndexLimits::default().max_orphans_per_owner));
     naive.apply(&Command::register(spec("a")));
-    let gone =
-        BlockRemoved { block_hashes: [0, 13].map(EngineBlockHash).to_vec(), ..BlockRemoved::default() };
+    let gone = BlockRemoved::new([0, 13].map(EngineBlockHash).to_vec());
     let events = [
         KvEvent::BlockStored(named(&[9, 13, 0], None)),
         on_host(KvEvent::BlockStored(named(&[10], Some(3)))),
@@ -143,9 +134,9 @@ fn only_positions_from_device_events_replace_others() {
         let command = rig.next_batch("a", vec![event]);
         assert_eq!(rig.index.apply(&command), naive.apply(&command));
         rig.index.check_invariants().unwrap();
-        let reader = rig.index.reader();
-        let entries = reader.entries().map(|(stream, tier, _, namespace, block, copies)| {
-            (&stream.worker, stream.dp_rank, tier, namespace, block, copies)
+        let held: Vec<_> = placed(&rig.index).collect();
+        let entries = held.iter().map(|(stream, tier, _, namespace, block, copies)| {
+            (&stream.worker, stream.dp_rank, tier, namespace, *block, *copies)
         });
         let mut entries: Vec<_> = entries.collect();
         entries.sort_unstable();

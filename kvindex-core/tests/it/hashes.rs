@@ -1,10 +1,10 @@
 //! Checks hashes with Dynamo's published test vectors (crate dynamo-tokens), which were verified with the reference
 //! xxHash.
 
-use kvindex_core::{
-    BlockHasher, BlockStored, Change, EngineBlockHash, EngineProfile, EventBatch, ExtraKey, KvEvent,
-    LocalBlockHash, SequenceHash, local_hash_of_le_bytes,
-};
+use kvindex_core::command::Change;
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::hash::{BlockHasher, ExtraKey, LocalBlockHash, local_hash_of_le_bytes};
+use kvindex_core::{BlockStored, EngineBlockHash, EventBatch, KvEvent, SequenceHash};
 
 #[test]
 fn hashes_match_the_dynamo_test_vectors() {
@@ -53,18 +53,13 @@ fn byte_hashes_convert_to_integer_hashes() {
 /// The adapter's name is part of the namespace, not of the block hash. A salt of the same form stays part of the hash.
 #[test]
 fn adapter_name_is_not_part_of_the_block_hash() {
-    let seal = |lora: Option<&str>, keys: Vec<ExtraKey>| {
-        let stored = BlockStored {
-            block_hashes: vec![EngineBlockHash(1)],
-            token_ids: vec![1, 2],
-            block_size: 2,
-            lora_name: lora.map(Into::into),
-            carries_extra_keys: true,
-            extra_keys: vec![keys],
-            ..BlockStored::default()
-        };
-        let batch = EventBatch { events: vec![KvEvent::BlockStored(stored)], ..EventBatch::default() };
-        match batch.seal(&EngineProfile::default(), &mut BlockHasher::new()).remove(0) {
+    let hash = |lora: Option<&str>, keys: Vec<ExtraKey>| {
+        let stored = BlockStored::new(vec![EngineBlockHash(1)], vec![1, 2], 2)
+            .with_lora_name(lora.map(Into::into))
+            .with_carries_extra_keys(true)
+            .with_extra_keys(vec![keys]);
+        let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
+        match batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new()).remove(0) {
             Change::Stored(run) => (run.lora, run.local_hashes.to_vec()),
             other => panic!("{other:?}"),
         }
@@ -72,7 +67,7 @@ fn adapter_name_is_not_part_of_the_block_hash() {
     let plain = BlockHasher::new().local(&[1, 2], &[]);
     let salted = BlockHasher::new().local(&[1, 2], &[ExtraKey::Text("x".into())]);
     let text = || ExtraKey::Text("x".into());
-    assert_eq!(seal(Some("x"), vec![text()]), (Some("x".into()), vec![plain]));
-    assert_eq!(seal(None, vec![text()]), (None, vec![salted]));
-    assert_eq!(seal(Some("x"), vec![text(), text()]), (Some("x".into()), vec![salted]));
+    assert_eq!(hash(Some("x"), vec![text()]), (Some("x".into()), vec![plain]));
+    assert_eq!(hash(None, vec![text()]), (None, vec![salted]));
+    assert_eq!(hash(Some("x"), vec![text(), text()]), (Some("x".into()), vec![salted]));
 }

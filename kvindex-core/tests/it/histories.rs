@@ -4,13 +4,16 @@
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use kvindex_core::ids::Group;
+use kvindex_core::state::ChangeEvent;
+use kvindex_core::worker::Namespace;
 use kvindex_core::{
-    ChangeEvent, Command, Doubt, EngineBlockHash, Group, Index, IndexLimits, Namespace, Outcome, Prompt,
-    Query, Scratch, SequenceHash, StreamId, Tier, WorkerMatch, explain, find_matches,
+    Command, Doubt, EngineBlockHash, IndexLimits, KvIndex, Outcome, Prompt, Query, SequenceHash, StreamId,
+    Tier, WorkerMatch,
 };
 
 use crate::history::{ADAPTER, Plan, Step, WORKERS, history, local, registration};
-use crate::rig::{BLOCK, MODEL, engine_hash, state, stream};
+use crate::rig::{BLOCK, MODEL, engine_hash, find_checked, placed, state, stream};
 
 /// A small number of orphans, so that the limit is reached.
 pub(crate) fn limits() -> IndexLimits {
@@ -30,14 +33,14 @@ struct Claims {
 }
 
 struct World {
-    index: Index,
-    twin: Option<Index>,
+    index: KvIndex,
+    twin: Option<KvIndex>,
     followed: BTreeSet<Seen>,
 }
 
 impl World {
     fn new() -> Self {
-        let mut index = Index::new(limits());
+        let index = KvIndex::new(limits());
         for worker in WORKERS {
             index.apply(&registration(worker));
         }
@@ -65,7 +68,7 @@ impl World {
     fn step(&mut self, step: &Step) -> Result<(), String> {
         let Some(command) = step.command(&self.index) else {
             let bytes = self.index.snapshot();
-            let twin = Index::restore(&bytes, limits()).map_err(|error| format!("restore: {error}"))?;
+            let twin = KvIndex::restore(&bytes, limits()).map_err(|error| format!("restore: {error}"))?;
             hold(state(&twin) == state(&self.index), "a restored snapshot differs")?;
             self.twin = Some(twin);
             return Ok(());
@@ -83,10 +86,8 @@ impl World {
     }
 
     fn check_followed(&self) -> Result<(), String> {
-        let reader = self.index.reader();
-        let held = reader.entries().map(|(stream, tier, group, namespace, block, _)| {
-            (stream.clone(), tier.clone(), group, namespace.clone(), block)
-        });
+        let held = placed(&self.index)
+            .map(|(stream, tier, group, namespace, block, _)| (stream, tier, group, namespace, block));
         let held: BTreeSet<Seen> = held.collect();
         let wrong = held.symmetric_difference(&self.followed).next();
         wrong.map_or(Ok(()), |block| Err(format!("change events and index differ in {block:?}")))
@@ -134,13 +135,12 @@ pub(crate) struct Answers {
 }
 
 impl Answers {
-    pub(crate) fn of(index: &Index, path: &[u8], unit: usize, lora: Option<&str>) -> Self {
+    pub(crate) fn of(index: &KvIndex, path: &[u8], unit: usize, lora: Option<&str>) -> Self {
         let ask = |prompt: Prompt<'_>| {
             let size = BLOCK * unit as u32;
-            let query = Query { prompt, lora, block_size: Some(size), ..Query::tokens(MODEL, &[]) };
-            let (reader, mut scratch) = (index.reader(), Scratch::default());
-            explain(&reader, &query, &mut scratch).unwrap();
-            find_matches(&reader, &query, &mut scratch).unwrap().workers
+            let query = Query::new(MODEL, prompt).with_lora(lora).with_block_size(Some(size));
+            index.explain(&query).unwrap();
+            find_checked(index, &query).workers
         };
         let mut before = None;
         let chain = path.chunks_exact(unit).map(|block| {

@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
-use kvindex_core::{
-    Batch, BatchSeq, Change, Command, CopyPolicy, EngineBlockHash, EngineKind, GapPolicy, Generation, Group,
-    GroupKind, GroupSpec, HashScheme, Index, LocalBlockHash, Registration, StoredRun, StreamEvents, Tier,
-    WorkerSpec,
-};
+use kvindex_core::command::{Batch, Change, GapPolicy, StoredChain, StreamEvents};
+use kvindex_core::engine::{GroupKind, GroupSpec};
+use kvindex_core::hash::{HashScheme, LocalBlockHash};
+use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::worker::CopyPolicy;
+use kvindex_core::{BatchSeq, Command, EngineBlockHash, EngineKind, KvIndex, Tier, WorkerSpec};
 
 use crate::rig::{BLOCK, engine_hash, spec, stream};
 
@@ -51,9 +52,9 @@ pub(crate) enum Step {
 
 impl Step {
     /// Returns the step as a command that continues the applied state; `None` for a fork.
-    pub(crate) fn command(&self, index: &Index) -> Option<Command> {
+    pub(crate) fn command(&self, index: &KvIndex) -> Option<Command> {
         let next = |worker: usize| {
-            let stamp = index.reader().stream(&stream(WORKERS[worker])).unwrap_or_default();
+            let stamp = index.stream(&stream(WORKERS[worker])).unwrap_or_default();
             (stamp.generation, BatchSeq(stamp.applied.map_or(0, |seq| seq.0 + 1)))
         };
         Some(match self {
@@ -168,7 +169,7 @@ impl Generator {
         let mut changes: Vec<Change> = (0..1 + self.dice.below(4)).map(|_| self.change(worker)).collect();
         if self.plan.sizes && !self.coarse {
             // Larger blocks are split into units because the batch contains smaller blocks too.
-            let fine = self.strides.iter().position(|stride| *stride == 1).unwrap_or(0);
+            let fine = self.strides.iter().position(|hashes_per_block| *hashes_per_block == 1).unwrap_or(0);
             changes.push(Change::Stored(self.run(worker, Group(fine as u16))));
         }
         if self.plan.repeated && self.dice.chance(50) {
@@ -213,7 +214,7 @@ impl Generator {
             }
             _ => {
                 let group = self.group();
-                let coarse = (0u16..).zip(self.strides).find(|(_, stride)| *stride > 1);
+                let coarse = (0u16..).zip(self.strides).find(|(_, hashes_per_block)| *hashes_per_block > 1);
                 let group = coarse.filter(|_| self.coarse).map_or(group, |(coarse, _)| Group(coarse));
                 let mut run = self.run(worker, group);
                 if self.plan.hostile {
@@ -242,13 +243,13 @@ impl Generator {
         EngineBlockHash(1 + self.dice.below(14) as u64)
     }
 
-    fn run(&mut self, worker: usize, group: Group) -> StoredRun {
+    fn run(&mut self, worker: usize, group: Group) -> StoredChain {
         let (path, tier) = (self.dice.path(), self.tier());
-        let stride = self.strides[usize::from(group.0)];
-        let whole = path.len() / stride * stride;
-        let from = if self.dice.chance(50) { 0 } else { (self.dice.below(4) * stride).min(whole) };
-        let mut ends: Vec<usize> = (from + stride..=whole).step_by(stride).collect();
-        let unit = if self.coarse { stride } else { 1 };
+        let hashes_per_block = self.strides[usize::from(group.0)];
+        let whole = path.len() / hashes_per_block * hashes_per_block;
+        let from = if self.dice.chance(50) { 0 } else { (self.dice.below(4) * hashes_per_block).min(whole) };
+        let mut ends: Vec<usize> = (from + hashes_per_block..=whole).step_by(hashes_per_block).collect();
+        let unit = if self.coarse { hashes_per_block } else { 1 };
         let mut local_hashes: Vec<LocalBlockHash> = path[from..whole].chunks(unit).map(local).collect();
         if self.plan.sparse {
             match self.dice.below(8) {
@@ -265,10 +266,10 @@ impl Generator {
         ];
         let kind = self.plan.groups.then(|| kinds[usize::from(group.0)]);
         let content_only = self.plan.content && self.dice.chance(60);
-        StoredRun {
+        StoredChain {
             lora: (self.plan.adapters && self.dice.chance(30)).then(|| Arc::from(ADAPTER)),
             block_size: BLOCK * unit as u32,
-            stride: (stride / unit) as u32,
+            hashes_per_block: (hashes_per_block / unit) as u32,
             scheme: HashScheme { content_only, ..HashScheme::default() },
             tier,
             group,
@@ -281,11 +282,11 @@ impl Generator {
     }
 
     /// Makes a run contradict itself and others.
-    fn spoil(&mut self, run: &mut StoredRun) {
+    fn spoil(&mut self, run: &mut StoredChain) {
         let kinds = [GroupKind::Full, GroupKind::SlidingWindow, GroupKind::Mamba, GroupKind::Other];
         run.kind = self.dice.chance(80).then(|| self.dice.pick(&kinds));
         run.sliding_window = self.dice.pick(&[None, Some(0), Some(3), Some(5), Some(u32::MAX)]);
-        run.stride = self.dice.pick(&[1, 1, 1, 2, 2, 3, 0, u32::MAX]);
+        run.hashes_per_block = self.dice.pick(&[1, 1, 1, 2, 2, 3, 0, u32::MAX]);
         run.block_size = self.dice.pick(&[2, 2, 2, 2, 2, 4, 4, 0]);
         if self.dice.chance(20) {
             run.parent = Some(self.any_name());
@@ -302,11 +303,11 @@ impl Generator {
     }
 
     /// Returns an empty run of an ordinary model in device memory.
-    fn plain() -> StoredRun {
-        StoredRun {
+    fn plain() -> StoredChain {
+        StoredChain {
             lora: None,
             block_size: BLOCK,
-            stride: 1,
+            hashes_per_block: 1,
             scheme: HashScheme::default(),
             tier: Tier::Device,
             group: Group(0),
@@ -323,7 +324,7 @@ impl Generator {
         let path = self.dice.path();
         let cut = 1 + self.dice.below(path.len());
         let part = |from: usize, to: usize| {
-            Change::Stored(StoredRun {
+            Change::Stored(StoredChain {
                 parent: (from > 0).then(|| engine_hash(WORKERS[worker], &path[..from])),
                 engine_hashes: (from + 1..=to)
                     .map(|end| engine_hash(WORKERS[worker], &path[..end]))

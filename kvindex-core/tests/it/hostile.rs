@@ -3,10 +3,13 @@
 
 use std::sync::Arc;
 
+use kvindex_core::command::{Batch, Change, EvictedBlocks, GapPolicy, StoredChain, StreamEvents};
+use kvindex_core::engine::{GroupKind, GroupSpec};
+use kvindex_core::hash::{HashScheme, LocalBlockHash};
+use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::worker::CopyPolicy;
 use kvindex_core::{
-    Batch, BatchSeq, Change, Command, CopyPolicy, DpRank, EngineBlockHash, ForgottenBlocks, GapPolicy,
-    Generation, Group, GroupKind, GroupSpec, HashScheme, Index, LocalBlockHash, Registration, StoredRun,
-    StreamEvents, StreamId, Tier, WorkerId, WorkerSpec,
+    BatchSeq, Command, DpRank, EngineBlockHash, KvIndex, StreamId, Tier, WorkerId, WorkerSpec,
 };
 
 /// Worker that sends the hostile events.
@@ -29,12 +32,12 @@ fn hash(name: u64) -> EngineBlockHash {
 }
 
 /// Returns the blocks `from..to` of the chain identified by `seed`.
-fn run(seed: u64, from: usize, to: usize) -> StoredRun {
+fn run(seed: u64, from: usize, to: usize) -> StoredChain {
     let name = |i: usize| hash(seed << 24 | i as u64);
-    StoredRun {
+    StoredChain {
         lora: None,
         block_size: 2,
-        stride: 1,
+        hashes_per_block: 1,
         scheme: HashScheme::default(),
         tier: Tier::Device,
         group: Group(0),
@@ -46,8 +49,8 @@ fn run(seed: u64, from: usize, to: usize) -> StoredRun {
     }
 }
 
-fn events(index: &Index, worker: &str, changes: Vec<Change>) -> Command {
-    let stamp = index.reader().stream(&stream(worker)).unwrap_or_default();
+fn events(index: &KvIndex, worker: &str, changes: Vec<Change>) -> Command {
+    let stamp = index.stream(&stream(worker)).unwrap_or_default();
     let seq = BatchSeq(stamp.applied.map_or(0, |seq| seq.0 + 1));
     Command::Events(StreamEvents {
         stream: stream(worker),
@@ -60,8 +63,8 @@ fn events(index: &Index, worker: &str, changes: Vec<Change>) -> Command {
 }
 
 /// Returns an index in which two workers hold many short runs.
-pub(crate) fn crowded(runs: u64) -> Index {
-    let mut index = Index::default();
+pub(crate) fn crowded(runs: u64) -> KvIndex {
+    let index = KvIndex::default();
     for worker in ["a", "b", HOSTILE] {
         index.apply(&Command::register(spec(worker)));
     }
@@ -74,9 +77,9 @@ pub(crate) fn crowded(runs: u64) -> Index {
 }
 
 /// Returns the next hostile event.
-pub(crate) fn next(index: &Index, below: &mut dyn FnMut(usize) -> usize) -> Command {
+pub(crate) fn next(index: &KvIndex, below: &mut dyn FnMut(usize) -> usize) -> Command {
     let (id, registration) = (stream(HOSTILE), Registration::default());
-    let generation = index.reader().stream(&id).unwrap_or_default().generation;
+    let generation = index.stream(&id).unwrap_or_default().generation;
     // Some chains equal those of the other workers, with the same engine hashes.
     let seed = below(8) as u64 + if below(100) < 70 { 1 << 30 } else { 0 };
     match below(24) {
@@ -87,8 +90,7 @@ pub(crate) fn next(index: &Index, below: &mut dyn FnMut(usize) -> usize) -> Comm
             registration,
         },
         1 => {
-            let first =
-                BatchSeq(index.reader().stream(&id).and_then(|it| it.applied).map_or(0, |it| it.0 + 1));
+            let first = BatchSeq(index.stream(&id).and_then(|it| it.applied).map_or(0, |it| it.0 + 1));
             let policy = GapPolicy::Purge;
             Command::Gap { stream: id, generation, first, last: first, policy, at_ms: 6, registration }
         }
@@ -103,9 +105,9 @@ pub(crate) fn next(index: &Index, below: &mut dyn FnMut(usize) -> usize) -> Comm
             let (copies, model) =
                 (pick(below, &[CopyPolicy::Count, CopyPolicy::Set]), pick(below, &["m", "m", "n"]));
             let groups = groups.collect();
-            Command::register(WorkerSpec { groups, copies, model: model.into(), ..spec(HOSTILE) })
+            Command::register(spec(HOSTILE).with_groups(groups).with_copies(copies).with_model(model.into()))
         }
-        7 => Command::Forget(ForgottenBlocks {
+        7 => Command::Evict(EvictedBlocks {
             stream: id,
             generation,
             tier: Tier::Device,
@@ -128,7 +130,7 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
         // Many owners with one block each, then a clear.
         0 => {
             let groups = (0..300).map(|group| {
-                let run = StoredRun { group: Group(group), ..run(seed + u64::from(group), 0, 1) };
+                let run = StoredChain { group: Group(group), ..run(seed + u64::from(group), 0, 1) };
                 Change::Stored(run)
             });
             let cleared = (below(100) < 50).then_some(Change::Cleared { tier: None });
@@ -137,7 +139,7 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
         // Each block waits for the previous one, and the first one is sent last.
         1 => {
             let ends = run(seed, 1, long.min(5000));
-            let mut late = vec![Change::Stored(StoredRun { parent: Some(hash(seed << 24)), ..ends })];
+            let mut late = vec![Change::Stored(StoredChain { parent: Some(hash(seed << 24)), ..ends })];
             if below(100) < 70 {
                 late.push(Change::Stored(run(seed, 0, 1)));
             }
@@ -147,7 +149,7 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
         2 => {
             let wait = (1..long.min(5000)).map(|i| {
                 let one = run(seed, i, i + 1);
-                Change::Stored(StoredRun { parent: Some(hash(seed << 24)), ..one })
+                Change::Stored(StoredChain { parent: Some(hash(seed << 24)), ..one })
             });
             wait.chain([Change::Stored(run(seed, 0, 1))]).collect()
         }
@@ -162,7 +164,7 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
         6 => {
             whole.group = Group(1);
             whole.kind = Some(pick(below, &[GroupKind::Full, GroupKind::SlidingWindow, GroupKind::Mamba]));
-            (whole.block_size, whole.stride) = pick(below, &[(1, 1), (2, 2), (3, 1)]);
+            (whole.block_size, whole.hashes_per_block) = pick(below, &[(1, 1), (2, 2), (3, 1)]);
             vec![Change::Stored(whole)]
         }
         _ => vec![Change::Stored(whole)],

@@ -3,11 +3,12 @@
 
 use std::ops::Range;
 
+use kvindex_core::engine::GroupKind;
+use kvindex_core::hash::ExtraKey;
+use kvindex_core::ids::Group;
 use kvindex_core::limits::MAX_SALT_BYTES;
-use kvindex_core::{
-    BlockStored, Doubt, EngineBlockHash, ExtraKey, Group, GroupKind, KvEvent, Prompt, PromptItem, Query,
-    Scratch, Tier, Tokens, WorkerMatch, find_matches,
-};
+use kvindex_core::query::{PromptItem, Tokens};
+use kvindex_core::{BlockStored, Doubt, EngineBlockHash, KvEvent, Prompt, Query, Tier, WorkerMatch};
 
 use crate::rig::{BLOCK, MODEL, Rig, engine_hash, tokens};
 
@@ -19,18 +20,18 @@ const PATH: &[u8] = b"stuvwxyz";
 struct Layout {
     kind: GroupKind,
     /// Units per block.
-    stride: usize,
+    hashes_per_block: usize,
     /// The blocks that the group keeps, by the number of units up to their end.
     ends: &'static [usize],
 }
 
-const FULL: Layout = Layout { kind: GroupKind::Full, stride: 1, ends: &[1, 2, 3, 4, 5, 6, 7, 8] };
-const LARGE_FULL: Layout = Layout { stride: 4, ends: &[4, 8], ..FULL };
+const FULL: Layout = Layout { kind: GroupKind::Full, hashes_per_block: 1, ends: &[1, 2, 3, 4, 5, 6, 7, 8] };
+const LARGE_FULL: Layout = Layout { hashes_per_block: 4, ends: &[4, 8], ..FULL };
 /// This group and the following ones can serve hits of 4 and of 8 units.
-const WINDOW: Layout = Layout { kind: GroupKind::SlidingWindow, stride: 1, ends: &[3, 4, 7, 8] };
+const WINDOW: Layout = Layout { kind: GroupKind::SlidingWindow, hashes_per_block: 1, ends: &[3, 4, 7, 8] };
 const WINDOW_WITH_FIRST_BLOCK: Layout = Layout { ends: &[1, 3, 4, 7, 8], ..WINDOW };
-const LARGE_WINDOW: Layout = Layout { stride: 2, ends: &[4, 8], ..WINDOW };
-const MAMBA: Layout = Layout { kind: GroupKind::Mamba, stride: 1, ends: &[4, 8] };
+const LARGE_WINDOW: Layout = Layout { hashes_per_block: 2, ends: &[4, 8], ..WINDOW };
+const MAMBA: Layout = Layout { kind: GroupKind::Mamba, hashes_per_block: 1, ends: &[4, 8] };
 
 #[derive(Debug, Clone, Copy)]
 struct Request {
@@ -65,19 +66,18 @@ impl Request {
     fn events(self, groups: [Layout; 2], units: Range<usize>) -> Vec<BlockStored> {
         let event = |(group, layout): (u16, Layout)| {
             let ends = layout.ends.iter().copied().filter(|end| units.contains(&(end - 1)));
-            BlockStored {
-                block_hashes: ends.clone().map(|end| self.hash(end)).collect(),
-                parent: (units.start > 0).then(|| self.hash(units.start)),
-                token_ids: tokens(&PATH[units.clone()]),
-                block_size: BLOCK * layout.stride as u32,
-                lora_name: self.lora.map(Into::into),
-                carries_extra_keys: true,
-                extra_keys: ends.map(|end| self.extra_keys(end - layout.stride..end)).collect(),
-                group: Group(group),
-                kind: Some(layout.kind),
-                sliding_window: (layout.kind == GroupKind::SlidingWindow).then_some(2 * BLOCK + 1),
-                ..BlockStored::default()
-            }
+            BlockStored::new(
+                ends.clone().map(|end| self.hash(end)).collect(),
+                tokens(&PATH[units.clone()]),
+                BLOCK * layout.hashes_per_block as u32,
+            )
+            .with_parent((units.start > 0).then(|| self.hash(units.start)))
+            .with_lora_name(self.lora.map(Into::into))
+            .with_carries_extra_keys(true)
+            .with_extra_keys(ends.map(|end| self.extra_keys(end - layout.hashes_per_block..end)).collect())
+            .with_group(Group(group))
+            .with_kind(Some(layout.kind))
+            .with_sliding_window((layout.kind == GroupKind::SlidingWindow).then_some(2 * BLOCK + 1))
         };
         (0..).zip(groups).map(event).collect()
     }
@@ -90,8 +90,8 @@ impl Request {
         let tokens = tokens(&PATH[..units]);
         let prompt =
             Prompt::Tokens { tokens: Tokens::Ids(&tokens), salt: self.salt, items: image.as_slice() };
-        let query = Query { prompt, lora: self.lora, ..Query::tokens(MODEL, &[]) };
-        find_matches(&rig.index.reader(), &query, &mut Scratch::default()).unwrap().workers.remove(0)
+        let query = Query::new(MODEL, prompt).with_lora(self.lora);
+        rig.index.find(&query).unwrap().workers.remove(0)
     }
 
     fn matched_units(self, rig: &Rig, units: usize) -> usize {
@@ -181,11 +181,11 @@ fn salted_window_blocks_match_if_the_full_group_came_in_an_earlier_batch() {
 fn salted_blocks_match_after_they_were_offloaded() {
     let mut rig = Rig::new(&["a"]);
     let events = SALTED.events([FULL, WINDOW], 0..8);
-    let placeholder = |event: &BlockStored| BlockStored {
-        block_hashes: event.block_hashes.clone(),
-        group: event.group,
-        tier: Tier::Host,
-        ..BlockStored::default()
+    let placeholder = |event: &BlockStored| {
+        BlockStored::default()
+            .with_block_hashes(event.block_hashes.clone())
+            .with_group(event.group)
+            .with_tier(Tier::Host)
     };
     let placeholders = events.iter().map(placeholder).collect();
     send(&mut rig, events);

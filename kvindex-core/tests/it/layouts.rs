@@ -4,19 +4,22 @@
 
 use std::collections::BTreeMap;
 
+use kvindex_core::engine::{GroupKind, GroupSpec};
+use kvindex_core::ids::Group;
+use kvindex_core::query::Doubts;
 use kvindex_core::{
-    BlockRemoved, BlockStored, Command, Doubts, EngineBlockHash, Group, GroupKind, GroupSpec, Index,
-    IndexLimits, KvEvent, Prompt, Query, ScoreQuery, Scratch, Tier, WorkerSpec, find_matches, score,
+    BlockRemoved, BlockStored, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Prompt, Query, Tier,
+    WorkerSpec,
 };
 use proptest::prelude::*;
 
-use crate::rig::{BLOCK, MODEL, Rig, engine_hash, hashes, spec, state, tokens};
+use crate::rig::{BLOCK, MODEL, Rig, by_hashes, engine_hash, find_checked, hashes, spec, state, tokens};
 
-/// A group of the model. `stride` is in units of [`BLOCK`] tokens.
+/// A group of the model. `hashes_per_block` is in units of [`BLOCK`] tokens.
 #[derive(Debug, Clone, Copy)]
 struct GroupLayout {
     kind: GroupKind,
-    stride: usize,
+    hashes_per_block: usize,
     /// Size of the sliding window in tokens.
     window: u32,
 }
@@ -48,7 +51,7 @@ impl Layout {
         let group = |(number, layout): (u16, &GroupLayout)| GroupSpec {
             group: Group(number),
             kind: layout.kind,
-            block_size: BLOCK * layout.stride as u32,
+            block_size: BLOCK * layout.hashes_per_block as u32,
             sliding_window: Some(layout.window).filter(|_| layout.kind != GroupKind::Full),
         };
         let chunk = match self.host {
@@ -56,12 +59,10 @@ impl Layout {
             Host::Larger(_) => None,
         };
         let if_registered = |groups: Vec<GroupSpec>| if self.registered { groups } else { Vec::new() };
-        WorkerSpec {
-            groups: if_registered((0..).zip(&self.groups).map(group).collect()),
-            offload_chunk: chunk.filter(|_| self.registered),
-            engine_version: Some("0.33.0".into()),
-            ..spec("a")
-        }
+        spec("a")
+            .with_groups(if_registered((0..).zip(&self.groups).map(group).collect()))
+            .with_offload_chunk(chunk.filter(|_| self.registered))
+            .with_engine_version(Some("0.33.0".into()))
     }
 }
 
@@ -104,11 +105,15 @@ fn path() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn layout() -> impl Strategy<Value = Layout> {
-    let stride = prop::sample::select(vec![1, 2, 4]);
+    let hashes_per_block = prop::sample::select(vec![1, 2, 4]);
     let kinds = vec![GroupKind::Full, GroupKind::SlidingWindow, GroupKind::Mamba];
-    let group = (prop::sample::select(kinds), stride.clone(), 2u32..9 * BLOCK)
-        .prop_map(|(kind, stride, window)| GroupLayout { kind, stride, window });
-    let first = stride.prop_map(|stride| GroupLayout { kind: GroupKind::Full, stride, window: 0 });
+    let group = (prop::sample::select(kinds), hashes_per_block.clone(), 2u32..9 * BLOCK)
+        .prop_map(|(kind, hashes_per_block, window)| GroupLayout { kind, hashes_per_block, window });
+    let first = hashes_per_block.prop_map(|hashes_per_block| GroupLayout {
+        kind: GroupKind::Full,
+        hashes_per_block,
+        window: 0,
+    });
     let groups = (first, prop::collection::vec(group, 0..4))
         .prop_map(|(first, others)| [vec![first], others].concat());
     let host = prop_oneof![
@@ -163,7 +168,7 @@ fn take(held: &mut Held, prefix: &[u8]) {
 
 impl World {
     fn new(layout: Layout) -> Self {
-        let mut rig = Rig { index: Index::default(), now_ms: 1000 };
+        let rig = Rig { index: KvIndex::default(), now_ms: 1000 };
         rig.index.apply(&Command::register(layout.spec()));
         let device = vec![Held::new(); layout.groups.len()];
         Self { layout, rig, device, host: Held::new() }
@@ -182,18 +187,21 @@ impl World {
     }
 
     fn store(&mut self, path: &[u8], from: usize, kept: Kept) {
-        let largest = self.layout.groups.iter().map(|group| group.stride).max().unwrap_or(1);
+        let largest = self.layout.groups.iter().map(|group| group.hashes_per_block).max().unwrap_or(1);
         let start = (from * largest).min(path.len() / largest * largest);
         let mut events = Vec::new();
         for (number, group) in self.layout.groups.clone().into_iter().enumerate() {
-            let stride = group.stride;
-            let all: Vec<usize> =
-                (start / stride + 1..=path.len() / stride).map(|block| block * stride).collect();
+            let hashes_per_block = group.hashes_per_block;
+            let all: Vec<usize> = (start / hashes_per_block + 1..=path.len() / hashes_per_block)
+                .map(|block| block * hashes_per_block)
+                .collect();
             let Some(end) = all.last().copied() else { continue };
             let ends: Vec<usize> = match group.kind {
                 GroupKind::Mamba => vec![end],
                 GroupKind::SlidingWindow => {
-                    let reach = ((group.window - 1).div_ceil(BLOCK * stride as u32) as usize).max(1) * stride;
+                    let reach = ((group.window - 1).div_ceil(BLOCK * hashes_per_block as u32) as usize)
+                        .max(1)
+                        * hashes_per_block;
                     let is_kept = |end: &usize| match kept {
                         Kept::All => true,
                         Kept::Last(unit) => *end > unit,
@@ -207,17 +215,18 @@ impl World {
                 _ => all,
             };
             // The event of a Mamba state covers only its own block.
-            let start = if group.kind == GroupKind::Mamba { end - stride } else { start };
-            events.push(BlockStored {
-                block_hashes: ends.iter().map(|end| engine_hash("a", &path[..*end])).collect(),
-                parent: (start > 0).then(|| engine_hash("a", &path[..start])),
-                token_ids: tokens(&path[start..end]),
-                block_size: BLOCK * stride as u32,
-                group: Group(number as u16),
-                kind: Some(group.kind),
-                sliding_window: Some(group.window).filter(|_| group.kind == GroupKind::SlidingWindow),
-                ..BlockStored::default()
-            });
+            let start = if group.kind == GroupKind::Mamba { end - hashes_per_block } else { start };
+            events.push(
+                BlockStored::new(
+                    ends.iter().map(|end| engine_hash("a", &path[..*end])).collect(),
+                    tokens(&path[start..end]),
+                    BLOCK * hashes_per_block as u32,
+                )
+                .with_parent((start > 0).then(|| engine_hash("a", &path[..start])))
+                .with_group(Group(number as u16))
+                .with_kind(Some(group.kind))
+                .with_sliding_window(Some(group.window).filter(|_| group.kind == GroupKind::SlidingWindow)),
+            );
             ends.iter().for_each(|end| add(&mut self.device[number], &path[..*end]));
         }
         self.send(events);
@@ -226,18 +235,18 @@ impl World {
     /// Returns the units per chunk of the host tier.
     fn chunk(&self) -> usize {
         let (Host::Named(blocks) | Host::Ended(blocks) | Host::Larger(blocks)) = self.layout.host;
-        blocks * self.layout.groups[0].stride
+        blocks * self.layout.groups[0].hashes_per_block
     }
 
     fn offload(&mut self, path: &[u8], backwards: bool) {
-        let (size, stride) = (self.chunk(), self.layout.groups[0].stride);
+        let (size, hashes_per_block) = (self.chunk(), self.layout.groups[0].hashes_per_block);
         let mut ends: Vec<usize> = (1..=path.len() / size).map(|chunk| chunk * size).collect();
         if backwards {
             ends.reverse();
         }
         // Only blocks in device memory can be offloaded.
         let on_device = |end: &usize| {
-            let blocks = (end - size + stride..=*end).step_by(stride);
+            let blocks = (end - size + hashes_per_block..=*end).step_by(hashes_per_block);
             blocks.into_iter().all(|end| self.device[0].contains_key(&path[..end]))
         };
         ends.retain(on_device);
@@ -246,30 +255,28 @@ impl World {
             let start = end - size;
             let parent = (start > 0).then(|| name(start));
             let (token_ids, tier) = (tokens(&path[start..end]), Tier::Host);
-            let block = BlockStored { tier, ..BlockStored::default() };
+            let block = BlockStored::default().with_tier(tier);
             self.send(vec![match self.layout.host {
-                Host::Named(_) => BlockStored {
-                    block_hashes: (start + stride..=end).step_by(stride).map(name).collect(),
-                    parent,
-                    token_ids,
-                    block_size: BLOCK * stride as u32,
-                    ..block
-                },
-                Host::Ended(_) => BlockStored { block_hashes: vec![name(end)], ..block },
-                Host::Larger(_) => BlockStored {
-                    block_hashes: vec![name(end)],
-                    parent,
-                    token_ids,
-                    block_size: BLOCK * size as u32,
-                    ..block
-                },
+                Host::Named(_) => block
+                    .with_block_hashes(
+                        (start + hashes_per_block..=end).step_by(hashes_per_block).map(name).collect(),
+                    )
+                    .with_parent(parent)
+                    .with_token_ids(token_ids)
+                    .with_block_size(BLOCK * hashes_per_block as u32),
+                Host::Ended(_) => block.with_block_hashes(vec![name(end)]),
+                Host::Larger(_) => block
+                    .with_block_hashes(vec![name(end)])
+                    .with_parent(parent)
+                    .with_token_ids(token_ids)
+                    .with_block_size(BLOCK * size as u32),
             }]);
             add(&mut self.host, &path[..end]);
         }
     }
 
     fn remove(&mut self, tier: Tier, group: usize, block_hashes: Vec<EngineBlockHash>) {
-        let removed = BlockRemoved { block_hashes, group: Group(group as u16), tier };
+        let removed = BlockRemoved::new(block_hashes).with_group(Group(group as u16)).with_tier(tier);
         self.rig.send("a", vec![KvEvent::BlockRemoved(removed)]);
     }
 
@@ -286,11 +293,16 @@ impl World {
             Step::RemoveFromHost { path } => {
                 if self.host.contains_key(&path) {
                     take(&mut self.host, &path);
-                    let (start, stride) = (path.len() - self.chunk(), self.layout.groups[0].stride);
-                    let named =
-                        if let Host::Named(_) = self.layout.host { start + stride } else { path.len() };
-                    let names =
-                        (named..=path.len()).step_by(stride).map(|end| engine_hash("a", &path[..end]));
+                    let (start, hashes_per_block) =
+                        (path.len() - self.chunk(), self.layout.groups[0].hashes_per_block);
+                    let named = if let Host::Named(_) = self.layout.host {
+                        start + hashes_per_block
+                    } else {
+                        path.len()
+                    };
+                    let names = (named..=path.len())
+                        .step_by(hashes_per_block)
+                        .map(|end| engine_hash("a", &path[..end]));
                     self.remove(Tier::Host, 0, names.collect());
                 }
             }
@@ -302,7 +314,7 @@ impl World {
             Step::Snapshot => {
                 let bytes = self.rig.index.snapshot();
                 let before = state(&self.rig.index);
-                self.rig.index = Index::restore(&bytes, IndexLimits::default()).unwrap();
+                self.rig.index = KvIndex::restore(&bytes, IndexLimits::default()).unwrap();
                 assert_eq!(state(&self.rig.index), before);
             }
         }
@@ -318,26 +330,26 @@ impl World {
         };
         let serves = |end: &usize| {
             self.layout.groups.iter().enumerate().all(|(number, group)| {
-                let blocks = end / group.stride;
+                let blocks = end / group.hashes_per_block;
                 let seen = match group.kind {
                     GroupKind::Mamba => return holds(number, *end),
                     GroupKind::SlidingWindow => {
                         let tokens = (group.window - 1).max(1);
-                        tokens.div_ceil(BLOCK * group.stride as u32) as usize
+                        tokens.div_ceil(BLOCK * group.hashes_per_block as u32) as usize
                     }
                     _ => blocks,
                 };
-                end.is_multiple_of(group.stride)
+                end.is_multiple_of(group.hashes_per_block)
                     && (blocks.saturating_sub(seen) + 1..=blocks)
-                        .all(|block| holds(number, block * group.stride))
+                        .all(|block| holds(number, block * group.hashes_per_block))
             })
         };
         (1..=path.len()).rev().find(serves).unwrap_or(0)
     }
 
     fn ask(&self, prompt: Prompt<'_>, block_size: Option<u32>) -> (usize, Doubts) {
-        let query = Query { prompt, block_size, ..Query::tokens(MODEL, &[]) };
-        let found = find_matches(&self.rig.index.reader(), &query, &mut Scratch::default()).unwrap().workers;
+        let query = Query::new(MODEL, prompt).with_block_size(block_size);
+        let found = self.rig.index.find(&query).unwrap().workers;
         (found[0].matched_tokens / BLOCK as usize, found[0].doubts)
     }
 
@@ -357,12 +369,8 @@ impl World {
         if self.layout.registered || !matches!(self.layout.host, Host::Named(_) | Host::Ended(_)) {
             assert_eq!(by_name.0, expected, "by engine hash on {shown:?}");
         }
-        let hashes = hashes(path);
-        let query = ScoreQuery::new(MODEL, BLOCK, &hashes);
-        let scored =
-            score(&self.rig.index.reader(), &query, &mut Scratch::default()).unwrap().first().copied();
-        let matched = self.ask(Prompt::SequenceHashes(&hashes), Some(BLOCK)).0;
-        assert_eq!(scored.map_or(0, |score| score.blocks as usize), matched, "score on {shown:?}");
+        find_checked(&self.rig.index, &Query::tokens(MODEL, &tokens));
+        find_checked(&self.rig.index, &by_hashes(&hashes(path), BLOCK));
     }
 }
 

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod against_naive;
+mod batch_numbers;
 mod beside_a_writer;
 mod bounded_steps;
 #[cfg(feature = "replication")]

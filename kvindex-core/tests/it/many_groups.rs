@@ -4,11 +4,11 @@
 
 use std::time::{Duration, Instant};
 
-use kvindex_core::{
-    Batch, BatchSeq, BlockHasher, Change, Command, EngineBlockHash, Generation, Group, GroupKind, HashScheme,
-    Index, LocalBlockHash, Matches, Prompt, Query, Registration, Scratch, StoredRun, StreamEvents, Tier,
-    explain, find_matches,
-};
+use kvindex_core::command::{Batch, Change, StoredChain, StreamEvents};
+use kvindex_core::engine::GroupKind;
+use kvindex_core::hash::{BlockHasher, HashScheme, LocalBlockHash};
+use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::{BatchSeq, Command, EngineBlockHash, KvIndex, Matches, Prompt, Query, Tier};
 
 use crate::rig::{MODEL, spec, stream};
 
@@ -33,11 +33,11 @@ fn name(seed: u32, block: usize) -> EngineBlockHash {
 }
 
 /// Returns blocks of a prompt as announced by one group.
-fn run(group: u16, seed: u32, blocks: std::ops::Range<usize>) -> StoredRun {
-    StoredRun {
+fn run(group: u16, seed: u32, blocks: std::ops::Range<usize>) -> StoredChain {
+    StoredChain {
         lora: None,
         block_size: BLOCK,
-        stride: 1,
+        hashes_per_block: 1,
         scheme: HashScheme::default(),
         tier: Tier::Device,
         group: Group(group),
@@ -49,7 +49,7 @@ fn run(group: u16, seed: u32, blocks: std::ops::Range<usize>) -> StoredRun {
     }
 }
 
-fn send(index: &mut Index, worker: &str, seq: u64, changes: Vec<Change>) {
+fn send(index: &KvIndex, worker: &str, seq: u64, changes: Vec<Change>) {
     let batches = vec![Batch { seq: BatchSeq(seq), changes: changes.into() }].into();
     index.apply(&Command::Events(StreamEvents {
         stream: stream(worker),
@@ -62,14 +62,14 @@ fn send(index: &mut Index, worker: &str, seq: u64, changes: Vec<Change>) {
 }
 
 /// Adds ordinary engines. Each holds its own prompt and most of the queried one.
-fn fleet() -> Index {
-    let mut index = Index::default();
+fn fleet() -> KvIndex {
+    let index = KvIndex::default();
     for engine in 0..ENGINES {
         let worker = format!("ordinary-{engine:02}");
         index.apply(&Command::register(spec(&worker)));
-        let own = StoredRun { kind: None, ..run(0, 100 + engine as u32, 0..LENGTH) };
-        let shared = StoredRun { kind: None, ..run(0, 0, 0..LENGTH - 10 * engine) };
-        send(&mut index, &worker, 0, vec![Change::Stored(own), Change::Stored(shared)]);
+        let own = StoredChain { kind: None, ..run(0, 100 + engine as u32, 0..LENGTH) };
+        let shared = StoredChain { kind: None, ..run(0, 0, 0..LENGTH - 10 * engine) };
+        send(&index, &worker, 0, vec![Change::Stored(own), Change::Stored(shared)]);
     }
     index
 }
@@ -77,13 +77,13 @@ fn fleet() -> Index {
 /// An engine that uses as many groups as possible, as the changes that it sends.
 type Strange = (&'static str, fn() -> Vec<Change>);
 
-fn each(announce: impl Fn(u16) -> StoredRun) -> Vec<Change> {
+fn each(announce: impl Fn(u16) -> StoredChain) -> Vec<Change> {
     (0..GROUPS).map(|group| Change::Stored(announce(group))).collect()
 }
 
-fn window(group: u16, seed: u32, blocks: std::ops::Range<usize>, reach: u32) -> StoredRun {
+fn window(group: u16, seed: u32, blocks: std::ops::Range<usize>, reach: u32) -> StoredChain {
     let sliding_window = Some(reach * BLOCK + 1);
-    StoredRun { kind: Some(GroupKind::SlidingWindow), sliding_window, ..run(group, seed, blocks) }
+    StoredChain { kind: Some(GroupKind::SlidingWindow), sliding_window, ..run(group, seed, blocks) }
 }
 
 /// Removes blocks of the queried prompt.
@@ -99,7 +99,7 @@ const STRANGE: [Strange; 13] = [
     ("every block, of other prompts", || each(|group| run(group, 7, 0..4))),
     ("windows, of other prompts", || each(|group| window(group, 7, 0..4, 2))),
     ("states, of other prompts", || {
-        each(|group| StoredRun { kind: Some(GroupKind::Mamba), ..run(group, 7, 0..4) })
+        each(|group| StoredChain { kind: Some(GroupKind::Mamba), ..run(group, 7, 0..4) })
     }),
     ("every block, all of the prompt", || each(|group| run(group, 0, 0..LENGTH))),
     ("windows, all of the prompt", || each(|group| window(group, 0, 0..LENGTH, u32::from(group) + 1))),
@@ -115,7 +115,7 @@ const STRANGE: [Strange; 13] = [
         without(each(|group| window(group, 0, 0..LENGTH, 1)), |group, block| block % 64 == usize::from(group))
     }),
     ("states, each group has other blocks", || {
-        let states = each(|group| StoredRun { kind: Some(GroupKind::Mamba), ..run(group, 0, 0..LENGTH) });
+        let states = each(|group| StoredChain { kind: Some(GroupKind::Mamba), ..run(group, 0, 0..LENGTH) });
         without(states, |group, block| block % 64 != usize::from(group))
     }),
     ("blocks of many sizes", || {
@@ -123,11 +123,11 @@ const STRANGE: [Strange; 13] = [
             let size = [1, 2, 3, 4, 5, 6, 8, 10, 12, 15, 20, 24, 30, 40, 60, 120][usize::from(group) % 16];
             let all = run(group, 0, 0..960);
             let ends = (size - 1..960).step_by(size).map(|end| name(0, end));
-            StoredRun { stride: size as u32, engine_hashes: ends.collect(), ..all }
+            StoredChain { hashes_per_block: size as u32, engine_hashes: ends.collect(), ..all }
         })
     }),
     ("a tier for each group", || {
-        each(|group| StoredRun {
+        each(|group| StoredChain {
             tier: Tier::from_medium(Some(&format!("tier {group}"))),
             ..run(0, 0, 0..LENGTH)
         })
@@ -136,7 +136,7 @@ const STRANGE: [Strange; 13] = [
         each(|group| {
             let tier = if group < 32 { Tier::Device } else { Tier::Host };
             let size = if group < 32 { LENGTH } else { LENGTH / usize::from(group) * usize::from(group) };
-            StoredRun { tier, ..window(group % 32, 0, 0..size, 2) }
+            StoredChain { tier, ..window(group % 32, 0, 0..size, 2) }
         })
     }),
     ("one group that needs every block, and windows", || {
@@ -159,10 +159,9 @@ fn time<A>(mut ask: impl FnMut() -> A) -> Duration {
 
 /// Measures queries by tokens, sequence hashes and engine hashes, and an explanation. Engines may hold the first
 /// `known` blocks of the prompt.
-fn times(index: &Index, (known, blocks): (usize, usize)) -> [Duration; 4] {
+fn times(index: &KvIndex, (known, blocks): (usize, usize)) -> [Duration; 4] {
     let mut tokens = prompt(0, known);
     tokens.extend(&prompt(1, blocks)[tokens.len()..]);
-    let mut scratch = Scratch::default();
     let names: Vec<EngineBlockHash> =
         (0..blocks).map(|block| name(u32::from(block >= known), block)).collect();
     let mut before = None;
@@ -171,14 +170,13 @@ fn times(index: &Index, (known, blocks): (usize, usize)) -> [Duration; 4] {
         before.unwrap()
     });
     let chain: Vec<_> = chain.collect();
-    let by = |prompt| Query { prompt, block_size: Some(BLOCK), ..Query::tokens(MODEL, &[]) };
-    let reader = index.reader();
-    let mut find = |query: &Query<'_>| -> Matches { find_matches(&reader, query, &mut scratch).unwrap() };
+    let by = |prompt| Query::new(MODEL, prompt).with_block_size(Some(BLOCK));
+    let reader = index;
+    let find = |query: &Query<'_>| -> Matches { reader.find(query).unwrap() };
     let by_tokens = time(|| find(&Query::tokens(MODEL, &tokens)));
     let by_hashes = time(|| find(&by(Prompt::SequenceHashes(&chain))));
     let by_names = time(|| find(&by(Prompt::EngineHashes(&names))));
-    let explained =
-        time(|| explain(&reader, &Query::tokens(MODEL, &tokens), &mut Scratch::default()).unwrap());
+    let explained = time(|| reader.explain(&Query::tokens(MODEL, &tokens)).unwrap());
     [by_tokens, by_hashes, by_names, explained]
 }
 
@@ -193,12 +191,9 @@ fn measure_queries_next_to_an_engine_with_many_groups() {
         );
         println!("{:<50} {alone:?}", "ordinary engines");
         for (what, changes) in STRANGE {
-            let mut index = fleet();
-            index.apply(&Command::register(kvindex_core::WorkerSpec {
-                offload_chunk: None,
-                ..spec("strange")
-            }));
-            send(&mut index, "strange", 0, changes());
+            let index = fleet();
+            index.apply(&Command::register(spec("strange").with_offload_chunk(None)));
+            send(&index, "strange", 0, changes());
             let beside = times(&index, blocks);
             let times = alone
                 .iter()

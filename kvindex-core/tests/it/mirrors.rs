@@ -193,14 +193,9 @@ fn check_namespace(vector: &Value) {
 #[test]
 fn sglang_events_with_eagle_are_not_compared() {
     let profile = HashProfile::Sglang(SglangProfile::default());
-    let plain = BlockStored {
-        block_hashes: vec![EngineBlockHash(1)],
-        token_ids: vec![1, 2],
-        block_size: 2,
-        ..BlockStored::default()
-    };
+    let plain = BlockStored::new(vec![EngineBlockHash(1)], vec![1, 2], 2);
     assert!(profile.compare(&plain, true, 1).is_some());
-    assert_eq!(profile.compare(&BlockStored { lookahead: vec![vec![3]], ..plain }, true, 1), None);
+    assert_eq!(profile.compare(&plain.with_lookahead(vec![vec![3]]), true, 1), None);
 }
 
 #[test]

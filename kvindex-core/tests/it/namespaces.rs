@@ -2,13 +2,14 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kvindex_core::limits::MAX_NAMESPACES_PER_TENANT;
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::limits::MAX_NAMESPACES_PER_WORKER;
+use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::{
-    BlockRemoved, BlockStored, Command, EngineBlockHash, EngineKind, EngineProfile, Index, IndexLimits,
-    KvEvent, PreparedQuery, Query, ScoreQuery, Scratch, SequenceHash, WorkerSpec, find_matches,
+    BlockRemoved, Command, EngineBlockHash, EngineKind, IndexLimits, KvEvent, KvIndex, Query,
 };
 
-use crate::rig::{BLOCK, MODEL, Rig, evict, hashes, spec, stored, tokens};
+use crate::rig::{MODEL, Rig, evict, publish, spec, stored, tokens};
 
 /// First engine hash in the events of an adapter. Different adapters have different ranges.
 fn first(adapter: usize) -> u64 {
@@ -22,60 +23,62 @@ fn name(adapter: usize) -> Option<String> {
 /// Returns an event that stores the blocks of `path` from block `from` on, for an adapter.
 fn store(adapter: usize, path: &[u8], from: usize) -> KvEvent {
     let hash = |at: usize| EngineBlockHash(first(adapter) + at as u64);
-    KvEvent::BlockStored(BlockStored {
-        block_hashes: (from..path.len()).map(hash).collect(),
-        parent: from.checked_sub(1).map(hash),
-        lora_name: name(adapter),
-        ..stored("", path, from)
-    })
+    KvEvent::BlockStored(
+        stored("", path, from)
+            .with_block_hashes((from..path.len()).map(hash).collect())
+            .with_parent(from.checked_sub(1).map(hash))
+            .with_lora_name(name(adapter)),
+    )
 }
 
 fn remove(adapter: usize, at: u64) -> KvEvent {
     let block_hashes = vec![EngineBlockHash(first(adapter) + at)];
-    KvEvent::BlockRemoved(BlockRemoved { block_hashes, ..BlockRemoved::default() })
+    KvEvent::BlockRemoved(BlockRemoved::new(block_hashes))
 }
 
 /// Returns the number of blocks of `path` that each worker holds for an adapter.
-fn hits(index: &Index, adapter: usize, path: &[u8]) -> Vec<(String, usize)> {
+fn hits(index: &KvIndex, adapter: usize, path: &[u8]) -> Vec<(String, usize)> {
     let (tokens, lora) = (tokens(path), name(adapter));
-    let query = Query { lora: lora.as_deref(), min_blocks: 1, ..Query::tokens(MODEL, &tokens) };
-    let found = find_matches(&index.reader(), &query, &mut Scratch::default()).unwrap().workers;
+    let query = Query::tokens(MODEL, &tokens).with_lora(lora.as_deref()).with_min_blocks(1);
+    let found = index.find(&query).unwrap().workers;
     found.into_iter().map(|found| (found.worker.id.to_string(), found.matched_blocks)).collect()
 }
 
 fn namespaces(rig: &Rig) -> usize {
     rig.index.check_invariants().unwrap();
-    assert_eq!(rig.index.reader().all_namespaces().count(), rig.index.stats().namespaces);
+    assert_eq!(rig.index.namespaces().len(), rig.index.stats().namespaces);
     rig.index.stats().namespaces
 }
 
-/// Returns a rig in which worker `a` uses the maximum number of adapters per tenant.
+/// Returns a rig in which worker `a` uses the maximum number of adapters per worker.
 fn full() -> Rig {
     let mut rig = Rig::new(&[]);
     // No journal, which would keep removed blocks.
-    rig.index = Index::new(IndexLimits { journal_removals: 0, ..IndexLimits::default() });
+    rig.index = KvIndex::new(IndexLimits { journal_removals: 0, ..IndexLimits::default() });
     for worker in ["a", "b"] {
         rig.index.apply(&Command::register(spec(worker)));
     }
-    for some in (0..MAX_NAMESPACES_PER_TENANT).collect::<Vec<_>>().chunks(1000) {
+    for some in (0..MAX_NAMESPACES_PER_WORKER).collect::<Vec<_>>().chunks(1000) {
         rig.send("a", some.iter().map(|adapter| store(*adapter, b"x", 0)).collect());
     }
-    let refused = rig.send("a", vec![store(MAX_NAMESPACES_PER_TENANT, b"x", 0)]).refused;
-    assert_eq!((refused, namespaces(&rig)), (1, MAX_NAMESPACES_PER_TENANT));
-    let again = (0..MAX_NAMESPACES_PER_TENANT).step_by(7).map(|adapter| store(adapter, b"x", 0)).collect();
+    let refused = rig.send("a", vec![store(MAX_NAMESPACES_PER_WORKER, b"x", 0)]).refused;
+    assert_eq!((refused, namespaces(&rig)), (1, MAX_NAMESPACES_PER_WORKER));
+    let again = (0..MAX_NAMESPACES_PER_WORKER).step_by(7).map(|adapter| store(adapter, b"x", 0)).collect();
     assert_eq!(rig.send("a", again).refused, 0, "existing namespaces are found");
     rig
 }
 
 #[test]
 fn removed_adapters_free_their_namespaces() {
-    let other = MAX_NAMESPACES_PER_TENANT;
+    let other = MAX_NAMESPACES_PER_WORKER;
     let unregister = |worker: &str| Command::Unregister { worker: spec(worker).id };
     let mut rig = full();
     let before = rig.index.stats().bytes;
     // One adapter is removed and another one added in the same batch.
     assert_eq!(rig.send("a", vec![remove(8, 0), store(other, b"x", 0)]).refused, 0);
-    assert_eq!(rig.send("b", vec![store(other + 1, b"x", 0)]).refused, 1);
+    assert_eq!(rig.send("a", vec![store(other + 1, b"x", 0)]).refused, 1);
+    assert_eq!(rig.send("b", vec![store(other + 1, b"x", 0)]).refused, 0, "the limit is per worker");
+    rig.send("b", vec![KvEvent::AllBlocksCleared]);
     assert_eq!(hits(&rig.index, other, b"x"), [("a".to_owned(), 1)]);
     // All adapters are removed and as many others added in one batch.
     let mut all = vec![KvEvent::AllBlocksCleared];
@@ -84,8 +87,8 @@ fn removed_adapters_free_their_namespaces() {
     assert_eq!((namespaces(&rig), hits(&rig.index, 2 * other - 1, b"x").len()), (other, 1));
     // Namespaces restored from a snapshot are removed too.
     let limits = IndexLimits { journal_removals: 0, ..IndexLimits::default() };
-    let mut restored = Index::restore(&rig.index.snapshot(), limits).unwrap();
-    for index in [&mut rig.index, &mut restored] {
+    let restored = KvIndex::restore(&rig.index.snapshot(), limits).unwrap();
+    for index in [&rig.index, &restored] {
         index.apply(&unregister("a"));
         index.check_invariants().unwrap();
         let left = index.stats();
@@ -93,16 +96,34 @@ fn removed_adapters_free_their_namespaces() {
         assert!(left.bytes < before / 50, "{} of {before} bytes are left", left.bytes);
     }
     rig.index = restored;
-    let model = WorkerSpec { model: "another".into(), ..spec("c") };
+    let model = spec("c").with_model("another".into());
     rig.index.apply(&Command::register(model));
     assert_eq!(rig.send("c", vec![store(1, b"x", 0)]).refused, 0);
+}
+
+/// Together the workers have more adapters than one of them may have.
+#[test]
+fn adapters_of_two_workers_give_equal_digests_in_any_order() {
+    const ADAPTERS: usize = 8_200;
+    const { assert!(2 * ADAPTERS > MAX_NAMESPACES_PER_WORKER) };
+    let digests = [[0, 0, 1, 1], [1, 1, 0, 0], [0, 1, 0, 1], [1, 0, 0, 1]].map(|order| {
+        let mut rig = Rig::new(&["a", "b"]);
+        let mut adapters = [0..ADAPTERS, ADAPTERS..2 * ADAPTERS];
+        for worker in order {
+            let half = adapters[worker].by_ref().take(ADAPTERS / 2).map(|adapter| store(adapter, b"x", 0));
+            assert_eq!(rig.send(["a", "b"][worker], half.collect()).refused, 0);
+        }
+        assert_eq!(namespaces(&rig), 2 * ADAPTERS);
+        rig.index.digest()
+    });
+    assert_eq!(digests, [digests[0]; 4]);
 }
 
 #[test]
 fn refused_blocks_create_no_namespace() {
     let limits = IndexLimits { max_orphans_per_owner: 1, ..IndexLimits::default() };
     let mut rig = Rig::new(&[]);
-    rig.index = Index::new(limits);
+    rig.index = KvIndex::new(limits);
     rig.index.apply(&Command::register(spec("a")));
     rig.send("a", vec![store(0, b"xy", 1)]);
     assert_eq!(rig.send("a", (1..50).map(|adapter| store(adapter, b"xy", 1)).collect()).unjoinable, 49);
@@ -132,25 +153,25 @@ fn namespace_exists_while_it_has_orphans() {
     rig.restart("a", 2);
     assert_eq!(namespaces(&rig), 0);
     wait(&mut rig);
-    let restored = Index::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
+    let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
     assert_eq!((restored.stats().namespaces, restored.digest()), (1, rig.index.digest()));
     rig.index = restored;
-    evict(&mut rig.index, 9);
+    evict(&rig.index, 9);
     assert_eq!(namespaces(&rig), 0);
 }
 
 #[test]
 fn namespace_exists_while_its_content_is_remembered() {
     let engine_version = Some("0.5.5".to_owned());
-    let worker = WorkerSpec { engine: EngineKind::Sglang, engine_version, ..spec("s") };
+    let worker = spec("s").with_engine(EngineKind::Sglang).with_engine_version(engine_version);
     let profile: EngineProfile = worker.profile();
     let mut rig = Rig::new(&[]);
     rig.index.apply(&Command::register(worker));
     rig.send_as("s", vec![store(1, b"x", 0), store(2, b"x", 0)], &profile);
     rig.send_as("s", vec![remove(1, 0)], &profile);
     assert_eq!((rig.index.stats().runs, namespaces(&rig)), (1, 2));
-    let without_tokens = BlockStored { token_ids: Vec::new(), ..stored("", b"x", 0) };
-    let back = BlockStored { block_hashes: vec![EngineBlockHash(first(1))], ..without_tokens };
+    let without_tokens = stored("", b"x", 0).with_token_ids(Vec::new());
+    let back = without_tokens.with_block_hashes(vec![EngineBlockHash(first(1))]);
     rig.send_as("s", vec![KvEvent::BlockStored(back)], &profile);
     assert_eq!(hits(&rig.index, 1, b"x"), [("s".to_owned(), 1)]);
     rig.send_as("s", vec![KvEvent::AllBlocksCleared], &profile);
@@ -160,7 +181,7 @@ fn namespace_exists_while_its_content_is_remembered() {
 #[test]
 fn content_of_removed_adapters_is_forgotten() {
     let engine_version = Some("0.5.5".to_owned());
-    let worker = WorkerSpec { engine: EngineKind::Sglang, engine_version, ..spec("s") };
+    let worker = spec("s").with_engine(EngineKind::Sglang).with_engine_version(engine_version);
     let profile: EngineProfile = worker.profile();
     let mut rig = Rig::new(&[]);
     rig.index.apply(&Command::register(worker));
@@ -173,7 +194,7 @@ fn content_of_removed_adapters_is_forgotten() {
     }
     assert!(most < 1500, "{most} namespaces for one adapter with blocks");
     assert_eq!(hits(&rig.index, 0, b"xy"), [("s".to_owned(), 2)]);
-    let restored = Index::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
+    let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
     assert_eq!(restored.digest(), rig.index.digest());
 }
 
@@ -184,7 +205,7 @@ fn import_removes_namespaces_without_blocks() {
     target.send("a", vec![store(3, b"xy", 0), store(4, b"xy", 1), store(1, b"xy", 0)]);
     target.send("b", vec![store(5, b"x", 0)]);
     let worker = spec("a").id;
-    target.index.import(&source.index.reader().export(&[worker])).unwrap();
+    target.index.import(&source.index.export(&[worker])).unwrap();
     assert_eq!(namespaces(&target), 3);
     assert_eq!(hits(&target.index, 1, b"xyz"), [("a".to_owned(), 3)]);
     assert_eq!(hits(&target.index, 3, b"xy"), []);
@@ -196,12 +217,11 @@ fn prepared_query_never_matches_another_adapter() {
     let mut rig = Rig::new(&["a"]);
     rig.send("a", vec![store(1, b"xy", 0)]);
     let (ids, lora) = (tokens(b"xy"), name(1));
-    let query = Query { lora: lora.as_deref(), ..Query::tokens(MODEL, &ids) };
-    let mut prepared = PreparedQuery::new(&rig.index.reader(), &query).unwrap();
+    let query = Query::tokens(MODEL, &ids).with_lora(lora.as_deref());
+    let mut prepared = PreparedQuery::new(&rig.index, &query).unwrap();
     prepared.hash();
-    let found = |prepared: &mut PreparedQuery<'_>, rig: &Rig| {
-        prepared.find(&rig.index.reader(), &mut Scratch::default()).workers[0].matched_blocks
-    };
+    let found =
+        |prepared: &mut PreparedQuery<'_>, rig: &Rig| prepared.find(&rig.index).workers[0].matched_blocks;
     // The namespace of another adapter gets the same number.
     rig.send("a", vec![KvEvent::AllBlocksCleared, store(2, b"xy", 0)]);
     assert_eq!(found(&mut prepared, &rig), 0);
@@ -213,35 +233,20 @@ fn prepared_query_never_matches_another_adapter() {
 /// Two workers serve the same prompt with different adapters that are added and removed, so that namespace numbers are
 /// constantly reused. A query for one adapter must never return the other worker.
 #[test]
-fn scorer_never_matches_another_adapter() {
-    let mut rig = Rig::new(&["a", "b"]);
-    let chain: Vec<SequenceHash> = hashes(b"xyz");
-    // Store one block each, so that both streams get a number.
-    rig.send("a", vec![store(0, b"xyz", 0)]);
-    rig.send("b", vec![store(1, b"xyz", 0)]);
-    let adapters: Vec<String> = (0..6).filter_map(name).collect();
-    let query = |adapter: usize| {
-        let lora = Some(adapters[adapter].as_str());
-        ScoreQuery { lora, ..ScoreQuery::new(MODEL, BLOCK, &chain) }
-    };
-    let scorer = rig.index.scorer();
-    let streams = [0, 1].map(|adapter| {
-        let mut scratch = Scratch::default();
-        scorer.score(&query(adapter), &mut scratch).unwrap().unwrap()[0].stream
-    });
-    let over = AtomicBool::new(false);
+fn concurrent_query_never_matches_another_adapter() {
+    let rig = Rig::new(&["a", "b"]);
+    let (over, index) = (AtomicBool::new(false), &rig.index);
     std::thread::scope(|scope| {
-        let (over, query, streams) = (&over, &query, &streams);
+        let over = &over;
         let readers = [0, 1].map(|reader| {
-            let scorer = scorer.clone();
             scope.spawn(move || {
-                let (mut scratch, mut matched) = (Scratch::default(), 0);
+                let mut matched = 0;
                 loop {
                     // The last round starts after the last change and finds the remaining blocks.
                     let last = over.load(Ordering::SeqCst);
                     for adapter in (0..6).map(|adapter| (adapter + reader) % 6) {
-                        let found = scorer.score(&query(adapter), &mut scratch).unwrap().unwrap();
-                        assert!(found.iter().all(|score| score.stream == streams[adapter % 2]));
+                        let found = hits(index, adapter, b"xyz");
+                        assert!(found.iter().all(|(worker, _)| worker == ["a", "b"][adapter % 2]));
                         matched += found.len();
                     }
                     if last {
@@ -252,7 +257,12 @@ fn scorer_never_matches_another_adapter() {
         });
         for round in 0..4000 {
             let (worker, adapter) = (["a", "b"][round % 2], round % 6);
-            rig.send(worker, vec![KvEvent::AllBlocksCleared, store(adapter, b"xyz", 0)]);
+            publish(
+                index,
+                worker,
+                round as u64 / 2,
+                vec![KvEvent::AllBlocksCleared, store(adapter, b"xyz", 0)],
+            );
         }
         over.store(true, Ordering::SeqCst);
         assert!(readers.into_iter().all(|reader| reader.join().unwrap() > 0));

@@ -1,18 +1,22 @@
 //! Regression tests for the position of blocks whose engine hash could belong to several positions.
 
+use kvindex_core::engine::{EngineProfile, GroupKind, HiddenIdentity};
+use kvindex_core::hash::ExtraKey;
+use kvindex_core::ids::Group;
+use kvindex_core::query::Tokens;
 use kvindex_core::*;
 
 use crate::rig::{BLOCK, MODEL, Rig, ask, engine_hash, removed, stored, tokens};
 
 fn blocks(path: &[u8], from: usize) -> BlockStored {
-    BlockStored { carries_extra_keys: true, ..stored("a", path, from) }
+    stored("a", path, from).with_carries_extra_keys(true)
 }
 
-fn asked(index: &Index, path: &[u8], lora: Option<&str>, salt: Option<&str>) -> WorkerMatch {
+fn asked(index: &KvIndex, path: &[u8], lora: Option<&str>, salt: Option<&str>) -> WorkerMatch {
     let tokens = tokens(path);
     let prompt = Prompt::Tokens { tokens: Tokens::Ids(&tokens), salt, items: &[] };
-    let query = Query { prompt, lora, ..Query::tokens(MODEL, &tokens) };
-    find_matches(&index.reader(), &query, &mut Scratch::default()).unwrap().workers.remove(0)
+    let query = Query::tokens(MODEL, &tokens).with_prompt(prompt).with_lora(lora);
+    index.find(&query).unwrap().workers.remove(0)
 }
 
 /// SGLang 0.5.22: events contain the adapter's name, but hashes do not cover it, so two namespaces share engine hashes.
@@ -24,7 +28,7 @@ fn adapter_blocks_are_not_placed_in_the_base_namespace() {
     rig.index.apply(&Command::register(spec));
     let profile = EngineProfile { kind: EngineKind::Sglang, version: Some((0, 5, 22)), ..Default::default() };
     rig.send_as("a", vec![KvEvent::BlockStored(blocks(b"x", 0))], &profile);
-    let adapted = BlockStored { lora_name: Some("ad".into()), ..blocks(b"xy", 0) };
+    let adapted = blocks(b"xy", 0).with_lora_name(Some("ad".into()));
     rig.send_as("a", vec![KvEvent::BlockStored(adapted)], &profile);
     assert_eq!(asked(&rig.index, b"xy", None, None).matched_blocks, 1, "y was stored for the adapter alone");
     let found = asked(&rig.index, b"xy", Some("ad"), None);
@@ -36,15 +40,15 @@ fn adapter_blocks_are_not_placed_in_the_base_namespace() {
 #[test]
 fn smaller_hash_unit_marks_existing_chains_as_unplaced() {
     let mut rig = Rig::new(&["a"]);
-    let large = |path: &[u8]| BlockStored {
-        block_size: 2 * BLOCK,
-        block_hashes: vec![engine_hash("a", path)],
-        kind: Some(GroupKind::Full),
-        ..blocks(path, 0)
+    let large = |path: &[u8]| {
+        blocks(path, 0)
+            .with_block_size(2 * BLOCK)
+            .with_block_hashes(vec![engine_hash("a", path)])
+            .with_kind(Some(GroupKind::Full))
     };
     rig.send("a", vec![KvEvent::BlockStored(large(b"xy"))]);
     let (group, kind, sliding_window) = (Group(1), Some(GroupKind::SlidingWindow), Some(2 * BLOCK + 1));
-    let small = BlockStored { group, kind, sliding_window, ..blocks(b"xy", 0) };
+    let small = blocks(b"xy", 0).with_group(group).with_kind(kind).with_sliding_window(sliding_window);
     rig.send("a", vec![KvEvent::BlockStored(large(b"vw")), KvEvent::BlockStored(small)]);
     let found = ask(&rig.index, b"xy").remove(0);
     assert!(found.matched_blocks == 2 || found.doubts.contains(Doubt::UnplacedBlocks), "{found:?}");
@@ -54,9 +58,8 @@ fn smaller_hash_unit_marks_existing_chains_as_unplaced() {
 #[test]
 fn device_event_corrects_a_position_derived_from_tokens() {
     let mut rig = Rig::new(&["a"]);
-    let host = BlockStored { tier: Tier::Host, ..blocks(b"xy", 0) };
-    let salted =
-        BlockStored { extra_keys: vec![vec![ExtraKey::Text("s".into())], vec![]], ..blocks(b"xy", 0) };
+    let host = blocks(b"xy", 0).with_tier(Tier::Host);
+    let salted = blocks(b"xy", 0).with_extra_keys(vec![vec![ExtraKey::Text("s".into())], vec![]]);
     rig.send("a", vec![KvEvent::BlockStored(host), KvEvent::BlockStored(salted)]);
     rig.send("a", (1..=2).map(|end| KvEvent::BlockRemoved(removed("a", &b"xy"[..end]))).collect());
     let found = asked(&rig.index, b"xy", None, Some("s"));

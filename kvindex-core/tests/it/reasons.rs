@@ -1,16 +1,16 @@
 //! Each reason that `explain` can return, with a history that causes it.
 
-use kvindex_core::{
-    BatchSeq, BlockStored, Command, GapPolicy, Generation, Index, IndexLimits, KvEvent, Query, Reason,
-    Registration, Scratch, WorkerExplanation, WorkerId, WorkerSpec, explain,
-};
+use kvindex_core::command::GapPolicy;
+use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::query::{Reason, WorkerExplanation};
+use kvindex_core::{BatchSeq, Command, IndexLimits, KvEvent, KvIndex, Query, WorkerId, WorkerSpec};
 
 use crate::rig::{MODEL, Rig, on_host, removed, stored, stream, tokens};
 
 fn why(rig: &Rig, path: &str) -> WorkerExplanation {
     let tokens = tokens(path.as_bytes());
     let query = Query::tokens(MODEL, &tokens);
-    explain(&rig.index.reader(), &query, &mut Scratch::default()).unwrap().workers.remove(0)
+    rig.index.explain(&query).unwrap().workers.remove(0)
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn clears_restarts_and_gaps_are_reported() {
 #[test]
 fn blocks_held_for_another_adapter_are_reported() {
     let mut rig = Rig::new(&["a"]);
-    let stored = BlockStored { lora_name: Some("sql".into()), ..stored("a", b"xy", 0) };
+    let stored = stored("a", b"xy", 0).with_lora_name(Some("sql".into()));
     rig.send("a", vec![KvEvent::BlockStored(stored)]);
     assert_eq!(why(&rig, "xy").reason.to_string(), "held in another namespace: with LoRA adapter sql");
 }
@@ -95,7 +95,7 @@ fn workers_without_events_are_reported() {
 #[test]
 fn full_journal_reports_its_start() {
     let limits = IndexLimits { journal_removals: 1, ..IndexLimits::default() };
-    let mut rig = Rig { index: Index::new(limits), now_ms: 0 };
+    let mut rig = Rig { index: KvIndex::new(limits), now_ms: 0 };
     rig.index.apply(&Command::register(WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL)));
     rig.store("a", "xy", 0);
     rig.remove("a", "xy");
@@ -110,6 +110,6 @@ fn restored_index_reports_no_earlier_removals() {
     let mut rig = Rig::new(&["a"]);
     rig.store("a", "xy", 0);
     rig.remove("a", "xy");
-    rig.index = Index::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
+    rig.index = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
     assert_eq!(why(&rig, "xy").reason, Reason::BeforeJournal { since_ms: rig.now_ms });
 }

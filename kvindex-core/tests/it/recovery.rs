@@ -3,43 +3,40 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use kvindex_core::limits::MAX_PANICS_PER_GENERATION;
-use kvindex_core::{Command, Coverage, Index, IndexLimits, KvEvent, WorkerId, inject_panics};
+use kvindex_core::visits::inject_panics;
+use kvindex_core::{Command, Coverage, IndexLimits, KvEvent, KvIndex};
 
 use crate::history::{Plan, WORKERS, history, registration};
 use crate::rig::{Rig, eviction, stored, stream};
 
 /// Applies a command with a panic at this access. Returns the recovered index, or `None` if there are fewer accesses.
-fn recover(mut index: Index, command: &Command, access: u64) -> Option<Index> {
+fn recover(index: KvIndex, command: &Command, access: u64) -> Option<KvIndex> {
     inject_panics(access, 0);
     let applied = catch_unwind(AssertUnwindSafe(|| index.apply(command)));
     inject_panics(0, 0);
-    applied.err()?;
-    let workers = WORKERS.map(|worker| stream(worker).worker);
-    let others: Vec<WorkerId> = workers.into_iter().filter(|worker| worker != command.worker()).collect();
-    let mut recovered = index.after_panic(command);
-    recovered.import(&index.reader().export(&others)).unwrap();
-    Some(recovered)
+    applied.is_err().then_some(index)
 }
 
-fn copy(index: &Index) -> Index {
-    Index::restore(&index.snapshot(), IndexLimits::default()).unwrap()
+fn copy(index: &KvIndex) -> KvIndex {
+    KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap()
 }
 
 /// Applies a command, and compares the result with that of a panic at each of its accesses. Returns their number.
-fn check_command(index: &mut Index, command: &Command) -> usize {
-    let recovered: Vec<Index> = (1..).map_while(|access| recover(copy(index), command, access)).collect();
+fn check_command(index: &KvIndex, command: &Command) -> usize {
+    let recovered: Vec<KvIndex> = (1..).map_while(|access| recover(copy(index), command, access)).collect();
     index.apply(command);
-    let (worker, expected) = (command.worker(), index.reader());
+    let (worker, expected) = (command.worker(), index);
     for index in &recovered {
         index.check_invariants().unwrap();
-        let found = index.reader();
+        let found = index;
         assert_eq!(found.digest(), recovered[0].digest(), "the point of the panic matters in {command:?}");
         assert_eq!(found.digest_of(|other| other != worker), expected.digest_of(|other| other != worker));
-        assert_eq!((found.worker(worker), found.entries_of(worker)), (expected.worker(worker), 0));
+        assert_eq!(found.worker(worker), expected.worker(worker));
+        assert_eq!(found.worker_streams(worker).map_or(0, |streams| streams.entries()), 0);
         let id = stream(worker.as_str());
         let stamp = expected
             .stream(&id)
-            .map(|stamp| kvindex_core::StreamStamp { coverage: Coverage::Incomplete, ..stamp });
+            .map(|stamp| kvindex_core::state::StreamStamp { coverage: Coverage::Incomplete, ..stamp });
         assert_eq!(found.stream(&id), stamp, "after {command:?}");
     }
     recovered.len()
@@ -52,13 +49,13 @@ fn panic_at_any_point_costs_only_the_blocks_of_one_worker() {
     let (histories, min_panics) = kvindex_tiers::count((6, 1000), (24, 5000));
     let mut panics = 0;
     for (seed, plan) in (1..=histories).zip(plans.into_iter().cycle()) {
-        let mut index = Index::default();
+        let index = KvIndex::default();
         for worker in WORKERS {
             index.apply(&registration(worker));
         }
         for step in history(plan, seed).0 {
             let commands = step.command(&index).map_or_else(|| eviction(&index, 5), |command| vec![command]);
-            panics += commands.iter().map(|command| check_command(&mut index, command)).sum::<usize>();
+            panics += commands.iter().map(|command| check_command(&index, command)).sum::<usize>();
         }
     }
     assert!(panics > min_panics, "{panics}");
@@ -77,5 +74,5 @@ fn stream_that_keeps_causing_panics_is_ignored_until_its_engine_restarts() {
     assert_eq!(rig.store("b", "pq", 0).stored, 2);
     rig.restart("a", 1);
     assert_eq!(rig.store("a", "pq", 0).stored, 2);
-    assert_eq!(rig.index.reader().stream(&stream("a")).unwrap().coverage, Coverage::Complete);
+    assert_eq!(rig.index.stream(&stream("a")).unwrap().coverage, Coverage::Complete);
 }

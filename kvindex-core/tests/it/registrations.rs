@@ -1,9 +1,12 @@
 //! Commands created for one registration of a worker have no effect on another.
 
+use kvindex_core::command::{Batch, EvictedBlocks, GapPolicy, StreamEvents};
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::{
-    Batch, BatchSeq, BlockHasher, Command, Coverage, EngineBlockHash, EngineProfile, EventBatch,
-    ForgottenBlocks, GapPolicy, Generation, Group, Index, IndexLimits, KvEvent, Outcome, Registration,
-    StreamEvents, Tier, WorkerId,
+    BatchSeq, Command, Coverage, EngineBlockHash, EventBatch, IndexLimits, KvEvent, KvIndex, Outcome, Tier,
+    WorkerId,
 };
 
 use crate::rig::{Rig, engine_hash, spec, state, stored, stream};
@@ -12,6 +15,7 @@ const ANOTHER: Outcome = Outcome {
     other_registration: 1,
     batches: 0,
     duplicates: 0,
+    jumps: 0,
     stale: 0,
     unknown_worker: 0,
     generations: 0,
@@ -27,7 +31,7 @@ const ANOTHER: Outcome = Outcome {
     evicted: 0,
 };
 
-fn register(index: &mut Index, number: u64) {
+fn register(index: &KvIndex, number: u64) {
     index.apply(&Command::Register(Box::new(spec("a")), Registration(number)));
 }
 
@@ -37,8 +41,8 @@ fn worker() -> WorkerId {
 
 fn batch(seq: u64, registration: u64) -> Command {
     let event = KvEvent::BlockStored(stored("a", b"xy", 0));
-    let batch = EventBatch { events: vec![event], ..EventBatch::default() };
-    let changes = batch.seal(&EngineProfile::default(), &mut BlockHasher::new());
+    let batch = EventBatch::new(vec![event]);
+    let changes = batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
     Command::Events(StreamEvents {
         stream: stream("a"),
         generation: Generation(0),
@@ -62,7 +66,7 @@ fn of_every_kind(registration: u64) -> [Command; 4] {
             registration: number,
         },
         Command::Gap { stream: stream("a"), generation, first, last, policy, at_ms, registration: number },
-        Command::Forget(ForgottenBlocks {
+        Command::Evict(EvictedBlocks {
             stream: stream("a"),
             generation,
             tier: Tier::Device,
@@ -78,23 +82,23 @@ fn of_every_kind(registration: u64) -> [Command; 4] {
 /// registered again. It was applied as the first batch of the new registration, without detecting a gap.
 #[test]
 fn late_batch_of_an_earlier_registration_is_ignored() {
-    let mut index = Index::default();
-    register(&mut index, 3);
+    let index = KvIndex::default();
+    register(&index, 3);
     assert_eq!(index.apply(&batch(0, 3)).batches, 1);
     index.apply(&Command::Unregister { worker: worker() });
-    register(&mut index, 8);
+    register(&index, 8);
     let before = index.digest();
     assert_eq!(index.apply(&batch(1, 3)), ANOTHER);
-    assert_eq!((index.digest(), index.reader().stream(&stream("a"))), (before, None));
+    assert_eq!((index.digest(), index.stream(&stream("a"))), (before, None));
     assert_eq!(index.apply(&batch(0, 8)).batches, 1);
-    let stamp = index.reader().stream(&stream("a")).unwrap();
+    let stamp = index.stream(&stream("a")).unwrap();
     assert_eq!((stamp.applied, stamp.coverage), (Some(BatchSeq(0)), Coverage::Complete));
 }
 
 #[test]
 fn commands_of_other_registrations_do_not_change_a_stream() {
-    let mut index = Index::default();
-    register(&mut index, 8);
+    let index = KvIndex::default();
+    register(&index, 8);
     index.apply(&batch(0, 8));
     let before = state(&index);
     for other in [3, 9] {
@@ -110,26 +114,26 @@ fn commands_of_other_registrations_do_not_change_a_stream() {
 
 #[test]
 fn reregistered_worker_keeps_its_registration_number() {
-    let mut index = Index::default();
-    register(&mut index, 3);
+    let index = KvIndex::default();
+    register(&index, 3);
     index.apply(&batch(0, 3));
-    register(&mut index, 8);
-    assert_eq!(index.reader().registration(&worker()), Some(Registration(3)));
+    register(&index, 8);
+    assert_eq!(index.registration(&worker()), Some(Registration(3)));
     assert_eq!(index.apply(&batch(1, 3)).batches, 1);
 }
 
 #[test]
 fn snapshots_and_exports_keep_registration_numbers() {
-    let mut index = Index::default();
-    register(&mut index, 3);
-    let silent = Index::restore(&index.snapshot(), IndexLimits::default()).unwrap();
+    let index = KvIndex::default();
+    register(&index, 3);
+    let silent = KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap();
     index.apply(&batch(0, 3));
-    let restored = Index::restore(&index.snapshot(), IndexLimits::default()).unwrap();
-    let mut shared = Index::default();
-    shared.import(&index.reader().export(&[worker()])).unwrap();
+    let restored = KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap();
+    let shared = KvIndex::default();
+    shared.import(&index.export(&[worker()])).unwrap();
     assert_eq!([restored.digest(), shared.digest()], [index.digest(); 2]);
-    for mut index in [silent, restored, shared] {
-        assert_eq!(index.reader().registration(&worker()), Some(Registration(3)));
+    for index in [silent, restored, shared] {
+        assert_eq!(index.registration(&worker()), Some(Registration(3)));
         assert_eq!(index.apply(&batch(1, 2)), ANOTHER);
         assert_eq!(index.apply(&batch(1, 3)).batches, 1);
     }
@@ -138,8 +142,8 @@ fn snapshots_and_exports_keep_registration_numbers() {
 #[test]
 fn digest_covers_the_registration_number() {
     let digest = |number| {
-        let mut index = Index::default();
-        register(&mut index, number);
+        let index = KvIndex::default();
+        register(&index, number);
         index.digest()
     };
     assert_eq!(digest(3), digest(3));
@@ -148,8 +152,8 @@ fn digest_covers_the_registration_number() {
 
 #[test]
 fn commands_without_registration_number_are_accepted() {
-    let mut index = Index::default();
-    register(&mut index, 3);
+    let index = KvIndex::default();
+    register(&index, 3);
     assert_eq!(index.apply(&batch(0, 0)).batches, 1, "logs of older releases have no numbers");
     let mut rig = Rig::new(&["a"]);
     assert_eq!(rig.index.apply(&batch(0, 3)), ANOTHER);

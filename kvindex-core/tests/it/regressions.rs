@@ -2,14 +2,20 @@
 
 use std::collections::BTreeSet;
 
+use kvindex_core::command::{Batch, Change, StoredChain, StreamEvents};
+use kvindex_core::engine::{EngineProfile, GroupKind, GroupSpec, HiddenIdentity};
+use kvindex_core::hash::{ExtraKey, HashScheme, LocalBlockHash};
+use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::query::{Reason, Tokens};
+use kvindex_core::state::ChangeEvent;
 use kvindex_core::{
-    Batch, BatchSeq, BlockStored, Change, ChangeEvent, Command, Doubt, EngineBlockHash, EngineKind,
-    EngineProfile, ExtraKey, Generation, Group, GroupKind, GroupSpec, HashScheme, HiddenIdentity, Index,
-    IndexLimits, KvEvent, LocalBlockHash, Outcome, Prompt, Query, Reason, Registration, Scratch, StoredRun,
-    StreamEvents, Tier, Tokens, WorkerId, WorkerMatch, WorkerSpec, explain, find_matches,
+    BatchSeq, BlockStored, Command, Doubt, EngineBlockHash, EngineKind, IndexLimits, KvEvent, KvIndex,
+    Outcome, Prompt, Query, Tier, WorkerId, WorkerMatch, WorkerSpec,
 };
 
-use crate::rig::{BLOCK, MODEL, Rig, ask, engine_hash, on_host, removed, state, stored, stream, tokens};
+use crate::rig::{
+    BLOCK, MODEL, Rig, ask, engine_hash, on_host, placed, removed, state, stored, stream, tokens,
+};
 
 fn spec(change: impl FnOnce(&mut WorkerSpec)) -> Command {
     let mut spec = WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL);
@@ -18,7 +24,7 @@ fn spec(change: impl FnOnce(&mut WorkerSpec)) -> Command {
 }
 
 fn worker(change: impl FnOnce(&mut WorkerSpec)) -> Rig {
-    let mut rig = Rig::new(&[]);
+    let rig = Rig::new(&[]);
     rig.index.apply(&spec(change));
     rig
 }
@@ -30,7 +36,7 @@ fn offloading() -> Rig {
 
 /// Returns an event of an engine whose events show everything that its hashes cover.
 fn blocks(path: &[u8], from: usize) -> BlockStored {
-    BlockStored { carries_extra_keys: true, ..stored("a", path, from) }
+    stored("a", path, from).with_carries_extra_keys(true)
 }
 
 fn store(path: &[u8], from: usize) -> KvEvent {
@@ -41,32 +47,32 @@ fn evict(path: &[u8]) -> KvEvent {
     KvEvent::BlockRemoved(removed("a", path))
 }
 
-fn restored(index: &Index) -> Index {
-    Index::restore(&index.snapshot(), IndexLimits::default()).unwrap()
+fn restored(index: &KvIndex) -> KvIndex {
+    KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap()
 }
 
-fn by_tokens(index: &Index, path: &[u8]) -> WorkerMatch {
+fn by_tokens(index: &KvIndex, path: &[u8]) -> WorkerMatch {
     index.check_invariants().unwrap();
     ask(index, path).remove(0)
 }
 
-fn by_names(index: &Index, names: &[EngineBlockHash], size: u32) -> WorkerMatch {
+fn by_names(index: &KvIndex, names: &[EngineBlockHash], size: u32) -> WorkerMatch {
     let prompt = Prompt::EngineHashes(names);
-    let query = Query { prompt, block_size: Some(size), ..Query::tokens(MODEL, &[]) };
-    find_matches(&index.reader(), &query, &mut Scratch::default()).unwrap().workers.remove(0)
+    let query = Query::new(MODEL, prompt).with_block_size(Some(size));
+    index.find(&query).unwrap().workers.remove(0)
 }
 
 /// Returns the match by the engine's own hashes.
-fn by_engine(index: &Index, path: &[u8]) -> usize {
+fn by_engine(index: &KvIndex, path: &[u8]) -> usize {
     let names: Vec<EngineBlockHash> = (1..=path.len()).map(|end| engine_hash("a", &path[..end])).collect();
     by_names(index, &names, BLOCK).matched_blocks
 }
 
-fn with_salt(index: &Index, path: &[u8], salt: &str) -> WorkerMatch {
+fn with_salt(index: &KvIndex, path: &[u8], salt: &str) -> WorkerMatch {
     let tokens = tokens(path);
     let prompt = Prompt::Tokens { tokens: Tokens::Ids(&tokens), salt: Some(salt), items: &[] };
-    let query = Query { prompt, ..Query::tokens(MODEL, &tokens) };
-    find_matches(&index.reader(), &query, &mut Scratch::default()).unwrap().workers.remove(0)
+    let query = Query::tokens(MODEL, &tokens).with_prompt(prompt);
+    index.find(&query).unwrap().workers.remove(0)
 }
 
 fn doubts(found: &WorkerMatch) -> Vec<Doubt> {
@@ -81,7 +87,7 @@ fn offloaded_block_keeps_the_salt_of_its_device_copy() {
     });
     let salted = vec![vec![ExtraKey::Text("s".into())], vec![]];
     // Events of offload connectors have tokens, but never extra keys.
-    let events = [KvEvent::BlockStored(BlockStored { extra_keys: salted, ..blocks(b"xy", 0) })];
+    let events = [KvEvent::BlockStored(blocks(b"xy", 0).with_extra_keys(salted))];
     let offloaded = [store(b"x", 0), store(b"xy", 1)].map(on_host);
     rig.send("a", events.into_iter().chain(offloaded).collect());
     for _ in 0..2 {
@@ -104,7 +110,7 @@ fn offloaded_block_placed_by_tokens_alone_adds_doubt() {
 #[test]
 fn offloaded_child_of_a_parent_with_extra_keys_is_unplaced() {
     let mut rig = offloading();
-    let ahead = BlockStored { lookahead: vec![vec![9]], ..blocks(b"x", 0) };
+    let ahead = blocks(b"x", 0).with_lookahead(vec![vec![9]]);
     rig.send("a", vec![KvEvent::BlockStored(ahead), on_host(store(b"xy", 1))]);
     let found = by_tokens(&rig.index, b"xy");
     assert_eq!((found.matched_blocks, doubts(&found)), (0, vec![Doubt::UnplacedBlocks]));
@@ -115,8 +121,8 @@ fn offloaded_child_of_a_parent_with_extra_keys_is_unplaced() {
 fn device_event_of_a_parent_applies_to_offloaded_children() {
     let mut rig = offloading();
     // The disk copy is placed by its tokens. The device event then shows that the hash covers more than them.
-    let ahead = BlockStored { lookahead: vec![vec![9]], ..blocks(b"x", 0) };
-    let on_disk = BlockStored { tier: Tier::Disk, ..blocks(b"x", 0) };
+    let ahead = blocks(b"x", 0).with_lookahead(vec![vec![9]]);
+    let on_disk = blocks(b"x", 0).with_tier(Tier::Disk);
     rig.send("a", vec![KvEvent::BlockStored(on_disk), KvEvent::BlockStored(ahead), on_host(store(b"xy", 1))]);
     let found = by_tokens(&rig.index, b"xy");
     assert_eq!((found.matched_blocks, doubts(&found)), (0, vec![Doubt::UnplacedBlocks]));
@@ -128,7 +134,7 @@ fn window_needs_at_least_the_last_block() {
     for (window, known) in [(0, false), (1, true)] {
         let mut rig = worker(|_| {});
         let kind = Some(GroupKind::SlidingWindow);
-        let event = BlockStored { kind, sliding_window: Some(window), ..blocks(b"z", 0) };
+        let event = blocks(b"z", 0).with_kind(kind).with_sliding_window(Some(window));
         rig.send("a", vec![KvEvent::BlockStored(event)]);
         let found = by_tokens(&rig.index, b"xyx");
         assert_eq!((found.matched_blocks, by_engine(&rig.index, b"xyx")), (0, 0), "window {window}");
@@ -140,11 +146,7 @@ fn window_needs_at_least_the_last_block() {
 #[test]
 fn wrong_registered_block_size_does_not_hide_blocks() {
     let mut rig = worker(|_| {});
-    let event = BlockStored {
-        block_size: 2 * BLOCK,
-        block_hashes: vec![engine_hash("a", b"xy")],
-        ..blocks(b"xy", 0)
-    };
+    let event = blocks(b"xy", 0).with_block_size(2 * BLOCK).with_block_hashes(vec![engine_hash("a", b"xy")]);
     rig.send("a", vec![KvEvent::BlockStored(event)]);
     assert_eq!(by_tokens(&rig.index, b"xy").matched_tokens, 4);
     let bad = GroupSpec { group: Group(0), kind: GroupKind::Mamba, block_size: BLOCK, sliding_window: None };
@@ -163,7 +165,8 @@ fn group_kind_of_an_empty_event_applies_to_existing_chains() {
     rig.send("a", (1..=4096).map(|end| evict(&path[..end])).collect());
     assert_eq!(by_tokens(&rig.index, &path).matched_blocks, 0);
     let (kind, sliding_window) = (Some(GroupKind::SlidingWindow), Some(5));
-    let empty = BlockStored { block_hashes: Vec::new(), kind, sliding_window, ..blocks(b"x", 0) };
+    let empty =
+        blocks(b"x", 0).with_block_hashes(Vec::new()).with_kind(kind).with_sliding_window(sliding_window);
     rig.send("a", vec![KvEvent::BlockStored(empty)]);
     assert_eq!((by_tokens(&rig.index, &path).matched_blocks, by_engine(&rig.index, &path)), (5000, 5000));
     assert_eq!(ask(&restored(&rig.index), &path), ask(&rig.index, &path));
@@ -188,7 +191,7 @@ fn group_announced_only_by_placeholders_counts() {
     let mut rig = offloading();
     let hold = |path| {
         let block_hashes = vec![engine_hash("a", path)];
-        let event = BlockStored { block_hashes, group: Group(1), ..BlockStored::default() };
+        let event = BlockStored::default().with_block_hashes(block_hashes).with_group(Group(1));
         on_host(KvEvent::BlockStored(event))
     };
     rig.send("a", vec![store(b"xy", 0), hold(b"xy"), hold(b"x"), evict(b"xy")]);
@@ -201,16 +204,14 @@ fn group_announced_only_by_placeholders_counts() {
 fn tier_with_larger_blocks_does_not_shorten_matches() {
     let mut rig = offloading();
     let block_hashes = vec![engine_hash("a", b"xy"), engine_hash("a", b"xyzw")];
-    let large = BlockStored { block_size: 2 * BLOCK, block_hashes, ..blocks(b"xyzw", 0) };
+    let large = blocks(b"xyzw", 0).with_block_size(2 * BLOCK).with_block_hashes(block_hashes);
     rig.send("a", vec![store(b"xyzw", 0)]);
     rig.send("a", vec![on_host(KvEvent::BlockStored(large))]);
     assert_eq!((by_tokens(&rig.index, b"xyzw").matched_blocks, by_engine(&rig.index, b"xyzw")), (4, 4));
-    let state = BlockStored {
-        group: Group(1),
-        kind: Some(GroupKind::Mamba),
-        block_hashes: vec![engine_hash("a", b"xyzw")],
-        ..blocks(b"xyzw", 0)
-    };
+    let state = blocks(b"xyzw", 0)
+        .with_group(Group(1))
+        .with_kind(Some(GroupKind::Mamba))
+        .with_block_hashes(vec![engine_hash("a", b"xyzw")]);
     rig.send("a", vec![KvEvent::BlockStored(state)]);
     assert_eq!((by_tokens(&rig.index, b"xyzw").matched_blocks, by_engine(&rig.index, b"xyzw")), (4, 4));
 }
@@ -220,7 +221,7 @@ fn event_with_another_block_size_keeps_existing_matches() {
     let mut rig = worker(|_| {});
     rig.send("a", vec![store(b"xyxy", 0)]);
     let block_hashes = vec![EngineBlockHash(5)];
-    let other = BlockStored { block_size: 2 * BLOCK, block_hashes, ..blocks(b"zz", 0) };
+    let other = blocks(b"zz", 0).with_block_size(2 * BLOCK).with_block_hashes(block_hashes);
     rig.send("a", vec![KvEvent::BlockStored(other)]);
     let (old, new) = (by_tokens(&rig.index, b"xyxy"), by_tokens(&rig.index, b"zz"));
     assert_eq!((old.matched_tokens, old.block_size), (8, BLOCK));
@@ -257,11 +258,11 @@ fn no_silent_clear_doubt_if_the_device_holds_the_match() {
 
 /// Sends one run of a one-unit chain for each (group, units per block).
 fn send_runs(rig: &mut Rig, strides: &[u32]) -> Outcome {
-    let run = |(group, stride): (u16, &u32)| {
-        Change::Stored(StoredRun {
+    let run = |(group, hashes_per_block): (u16, &u32)| {
+        Change::Stored(StoredChain {
             lora: None,
             block_size: 1,
-            stride: *stride,
+            hashes_per_block: *hashes_per_block,
             scheme: HashScheme::default(),
             tier: Tier::Device,
             group: Group(group),
@@ -334,7 +335,7 @@ fn content_hash_doubt_remains_after_a_registered_upgrade() {
 fn content_hash_without_tokens_restores_the_block() {
     let profile = EngineProfile { kind: EngineKind::Sglang, version: Some((0, 5, 4)), ..Default::default() };
     let mut rig = worker(|spec| spec.engine = EngineKind::Sglang);
-    let without_tokens = BlockStored { token_ids: Vec::new(), ..blocks(b"x", 0) };
+    let without_tokens = blocks(b"x", 0).with_token_ids(Vec::new());
     for event in [store(b"xy", 0), evict(b"x"), KvEvent::BlockStored(without_tokens)] {
         rig.send_as("a", vec![event], &profile);
         rig.index.check_invariants().unwrap();
@@ -348,13 +349,15 @@ fn explain_names_only_a_group_with_missing_blocks() {
     let mut rig = worker(|_| {});
     let event = |group, kind, sliding_window, n| {
         let (group, kind) = (Group(group), Some(kind));
-        KvEvent::BlockStored(BlockStored { group, kind, sliding_window, ..blocks(&b"xyz"[..n], 0) })
+        KvEvent::BlockStored(
+            blocks(&b"xyz"[..n], 0).with_group(group).with_kind(kind).with_sliding_window(sliding_window),
+        )
     };
     let window = event(1, GroupKind::SlidingWindow, Some(5), 3);
     rig.send("a", vec![event(0, GroupKind::Full, None, 3), window, event(2, GroupKind::Mamba, None, 1)]);
     let tokens = tokens(b"xyz");
     let query = Query::tokens(MODEL, &tokens);
-    let explained = explain(&rig.index.reader(), &query, &mut Scratch::default()).unwrap().workers.remove(0);
+    let explained = rig.index.explain(&query).unwrap().workers.remove(0);
     assert_eq!(explained.broke_at, Some(1));
     let need = "the state at a boundary (mamba)".to_owned();
     assert_eq!(explained.reason, Reason::GroupLacks { group: Group(2), need });
@@ -363,7 +366,7 @@ fn explain_names_only_a_group_with_missing_blocks() {
 #[test]
 fn change_events_report_one_position_per_engine_hash() {
     let mut rig = worker(|_| {});
-    let twice = BlockStored { block_hashes: vec![EngineBlockHash(1); 2], ..blocks(b"xy", 0) };
+    let twice = blocks(b"xy", 0).with_block_hashes(vec![EngineBlockHash(1); 2]);
     let command = rig.next_batch("a", vec![KvEvent::BlockStored(twice)]);
     let mut seen = BTreeSet::new();
     rig.index.apply_observed(&command, &mut |notice| match notice {
@@ -371,7 +374,7 @@ fn change_events_report_one_position_per_engine_hash() {
         ChangeEvent::Removed { block, .. } => assert!(seen.remove(&block.0)),
         _ => {}
     });
-    let held: BTreeSet<u64> = rig.index.reader().entries().map(|(.., block, _)| block.0).collect();
+    let held: BTreeSet<u64> = placed(&rig.index).map(|(.., block, _)| block.0).collect();
     assert_eq!((seen.len(), seen), (1, held));
 }
 
@@ -380,7 +383,7 @@ fn engine_hash_in_two_namespaces_keeps_its_position() {
     // The adapter's chain continues a block of the other namespace, or an unknown one.
     for parent in [engine_hash("a", b"x"), EngineBlockHash(77)] {
         let lora_name = Some("adapter".to_owned());
-        let adapted = BlockStored { lora_name, parent: Some(parent), ..blocks(b"xyz", 1) };
+        let adapted = blocks(b"xyz", 1).with_lora_name(lora_name).with_parent(Some(parent));
         for (order, held) in [
             ([store(b"xyz", 0), KvEvent::BlockStored(adapted.clone())], 3),
             ([KvEvent::BlockStored(adapted), store(b"x", 0)], 1),

@@ -1,9 +1,16 @@
 //! Helpers for creating commands and queries.
 
+use std::cmp::Reverse;
+
+use kvindex_core::command::{Batch, StreamEvents};
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::worker::Namespace;
 use kvindex_core::{
-    Batch, BatchSeq, BlockHasher, BlockRemoved, BlockStored, Command, DpRank, EngineBlockHash, EngineProfile,
-    EventBatch, Generation, Index, KvEvent, Outcome, Query, Registration, ScoreQuery, Scratch, SequenceHash,
-    StreamEvents, StreamId, Tier, WorkerId, WorkerMatch, WorkerSpec, find_matches, score,
+    BatchSeq, BlockRemoved, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, Filter, KvEvent,
+    KvIndex, Matches, Outcome, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerMatch,
+    WorkerSpec,
 };
 
 pub(crate) const MODEL: &str = "m";
@@ -26,34 +33,38 @@ pub(crate) fn tokens(path: &[u8]) -> Vec<u32> {
 
 /// Returns an event that stores the blocks of `path` from block `from` on.
 pub(crate) fn stored(worker: &str, path: &[u8], from: usize) -> BlockStored {
-    BlockStored {
-        block_hashes: (from..path.len()).map(|i| engine_hash(worker, &path[..=i])).collect(),
-        parent: (from > 0).then(|| engine_hash(worker, &path[..from])),
-        token_ids: tokens(&path[from..]),
-        block_size: BLOCK,
-        ..BlockStored::default()
-    }
+    BlockStored::new(
+        (from..path.len()).map(|i| engine_hash(worker, &path[..=i])).collect(),
+        tokens(&path[from..]),
+        BLOCK,
+    )
+    .with_parent((from > 0).then(|| engine_hash(worker, &path[..from])))
 }
 
 /// Returns an event that removes one copy of the last block of `path`.
 pub(crate) fn removed(worker: &str, path: &[u8]) -> BlockRemoved {
-    BlockRemoved { block_hashes: vec![engine_hash(worker, path)], ..BlockRemoved::default() }
+    BlockRemoved::new(vec![engine_hash(worker, path)])
 }
 
 /// Returns a worker whose offload tiers store single blocks, as the oracle assumes.
 pub(crate) fn spec(worker: &str) -> WorkerSpec {
-    WorkerSpec { offload_chunk: Some(1), ..WorkerSpec::new(WorkerId::new(worker).unwrap(), MODEL) }
+    WorkerSpec::new(WorkerId::new(worker).unwrap(), MODEL).with_offload_chunk(Some(1))
+}
+
+/// Applies a batch with this number, as an embedding program does.
+pub(crate) fn publish(index: &KvIndex, worker: &str, seq: u64, events: Vec<KvEvent>) -> Outcome {
+    index.apply_batch(&stream(worker), BatchSeq(seq), &EventBatch::new(events))
 }
 
 /// An index to which batches are applied one at a time.
 pub(crate) struct Rig {
-    pub(crate) index: Index,
+    pub(crate) index: KvIndex,
     pub(crate) now_ms: u64,
 }
 
 impl Rig {
     pub(crate) fn new(workers: &[&str]) -> Self {
-        let mut index = Index::default();
+        let index = KvIndex::default();
         for worker in workers {
             index.apply(&Command::register(spec(worker)));
         }
@@ -78,10 +89,10 @@ impl Rig {
 
     fn batch_as(&mut self, worker: &str, events: Vec<KvEvent>, profile: &EngineProfile) -> Command {
         self.now_ms += 10;
-        let stamp = self.index.reader().stream(&stream(worker)).unwrap_or_default();
+        let stamp = self.index.stream(&stream(worker)).unwrap_or_default();
         let seq = BatchSeq(stamp.applied.map_or(0, |seq| seq.0 + 1));
-        let batch = EventBatch { events, ..EventBatch::default() };
-        let changes = batch.seal(profile, &mut BlockHasher::new());
+        let batch = EventBatch::new(events);
+        let changes = batch.hash_tokens(profile, &mut BlockHasher::new());
         Command::Events(StreamEvents {
             stream: stream(worker),
             generation: stamp.generation,
@@ -118,13 +129,13 @@ impl Rig {
 }
 
 /// Returns digests of everything that affects queries, later commands and evictions.
-pub(crate) fn state(index: &Index) -> [u64; 2] {
-    [index.digest(), index.reader().layout_digest()]
+pub(crate) fn state(index: &KvIndex) -> [u64; 2] {
+    [index.digest(), index.layout_digest()]
 }
 
-pub(crate) fn ask(index: &Index, path: &[u8]) -> Vec<WorkerMatch> {
+pub(crate) fn ask(index: &KvIndex, path: &[u8]) -> Vec<WorkerMatch> {
     let tokens = tokens(path);
-    find_matches(&index.reader(), &Query::tokens(MODEL, &tokens), &mut Scratch::default()).unwrap().workers
+    index.find(&Query::tokens(MODEL, &tokens)).unwrap().workers
 }
 
 /// Moves an event to host memory.
@@ -132,7 +143,7 @@ pub(crate) fn on_host(mut event: KvEvent) -> KvEvent {
     match &mut event {
         KvEvent::BlockStored(stored) => stored.tier = Tier::Host,
         KvEvent::BlockRemoved(removed) => removed.tier = Tier::Host,
-        KvEvent::AllBlocksCleared => {}
+        _ => {}
     }
     event
 }
@@ -148,41 +159,86 @@ pub(crate) fn hashes(path: &[u8]) -> Vec<SequenceHash> {
     hashes.collect()
 }
 
-/// Checks that `score` and `find_matches` agree: for all streams, with `top_k`, and with candidates.
-pub(crate) fn compare_scores(index: &Index, path: &[u8]) {
-    let hashes = hashes(path);
-    let (reader, mut scratch) = (index.reader(), Scratch::default());
-    let matches = ask(index, path);
-    let expected = |id: &StreamId| {
-        let found = matches.iter().find(|w| w.worker.id == id.worker && w.dp_rank == id.dp_rank);
-        found.map_or(0, |w| w.matched_blocks)
+/// Returns a query by sequence hashes.
+pub(crate) fn by_hashes(hashes: &[SequenceHash], block_size: u32) -> Query<'_> {
+    Query::new(MODEL, Prompt::SequenceHashes(hashes)).with_block_size(Some(block_size))
+}
+
+/// Returns the held blocks with known position, each with its number of copies.
+pub(crate) fn placed(
+    index: &KvIndex,
+) -> impl Iterator<Item = (StreamId, Tier, Group, Namespace, SequenceHash, u32)> {
+    index.held_blocks().filter_map(|held| {
+        let (namespace, hash) = held.position?;
+        Some((held.stream, held.tier, held.group, namespace, hash, held.copies))
+    })
+}
+
+/// Checks that an answer without `top_k` is in order, and that its lengths are those of its described streams.
+fn check_lengths(found: &Matches) {
+    let ranks = found.workers.iter().map(|it| (Reverse(it.matched_tokens), &it.worker.id, it.dp_rank));
+    assert!(ranks.is_sorted_by(|one, next| one < next), "out of order: {found:?}");
+    let compare = |lengths: Vec<(&StreamId, usize)>, tokens: &dyn Fn(&WorkerMatch) -> usize| {
+        let mut lengths: Vec<_> =
+            lengths.iter().map(|(id, tokens)| (&id.worker, id.dp_rank, *tokens)).collect();
+        let mut described: Vec<_> =
+            found.workers.iter().map(|it| (&it.worker.id, it.dp_rank, tokens(it))).collect();
+        lengths.sort_unstable();
+        described.sort_unstable();
+        assert_eq!(lengths, described, "{found:?}");
     };
-    let query = ScoreQuery::new(MODEL, BLOCK, &hashes);
-    let all = score(&reader, &query, &mut scratch).unwrap().to_vec();
-    assert!(all.windows(2).all(|pair| pair[0].blocks >= pair[1].blocks), "{all:?}");
-    let scored: Vec<(StreamId, usize)> =
-        all.iter().map(|s| (reader.stream_of(s.stream).unwrap().clone(), s.blocks as usize)).collect();
-    for (id, blocks) in &scored {
-        assert_eq!(*blocks, expected(id), "{id}");
+    compare(found.lengths.iter().collect(), &|it| it.matched_tokens);
+    for tier in [Tier::Device, Tier::Host] {
+        compare(found.lengths.up_to(&tier).collect(), &|it| {
+            let slowest = it.tiers.iter().rfind(|part| part.tier <= tier);
+            slowest.map_or(0, |part| part.prefix_blocks * it.block_size as usize)
+        });
     }
-    let matched = matches.iter().filter(|w| w.matched_blocks > 0).count();
-    assert_eq!(scored.len(), matched, "each once, none left out");
-    for top_k in [0, 1, 2] {
-        let few = score(&reader, &ScoreQuery { top_k, ..query }, &mut scratch).unwrap();
-        let lengths: Vec<u32> = few.iter().map(|s| s.blocks).collect();
-        let best: Vec<u32> = all.iter().map(|s| s.blocks).take(top_k).collect();
-        assert_eq!(lengths, best);
+}
+
+/// Checks that the short form of each match agrees with its row.
+fn check_stamped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
+    let short = index.find(&query.clone().with_top_k(Some(0)).with_stamp_lengths(true)).unwrap();
+    let mut found: Vec<_> = short.lengths.stamped().unwrap().collect();
+    found.sort_by_key(|it| (Reverse(it.tokens), it.id));
+    let found = found
+        .iter()
+        .map(|it| (&it.id.worker, it.id.dp_rank, it.tokens, it.device_tokens, it.block_size, it.stamp));
+    let expected = all.workers.iter().map(|it| {
+        let device = it.tiers.first().filter(|part| part.tier == Tier::Device);
+        let device_tokens = device.map_or(0, |part| part.prefix_blocks * it.block_size as usize);
+        (&it.worker.id, it.dp_rank, it.matched_tokens, device_tokens, it.block_size, it.stream)
+    });
+    assert_eq!(Vec::from_iter(found), Vec::from_iter(expected));
+}
+
+/// Returns the full answer. Checks that its lengths agree with it, and so do the answers with `top_k` and candidates.
+pub(crate) fn find_checked(index: &KvIndex, query: &Query<'_>) -> Matches {
+    let all = index.find(query).unwrap();
+    check_lengths(&all);
+    check_stamped_lengths(index, query, &all);
+    for top_k in [0, 1, 2, 20].into_iter().filter(|top_k| *top_k <= all.workers.len()) {
+        let few = index.find(&query.clone().with_top_k(Some(top_k))).unwrap();
+        assert_eq!(few.workers, all.workers[..top_k]);
+        assert_eq!(few.lengths, all.lengths);
     }
-    let some: Vec<&StreamId> = scored.iter().map(|(id, _)| id).step_by(2).collect();
-    let candidates = reader.candidates(some.iter().copied());
-    let query = ScoreQuery { candidates: Some(&candidates), ..query };
-    let chosen = score(&reader, &query, &mut scratch).unwrap().to_vec();
-    assert_eq!(chosen.len(), some.len());
-    assert!(chosen.iter().all(|s| some.contains(&reader.stream_of(s.stream).unwrap())));
+    let candidates: Vec<&str> = all.workers.iter().map(|it| it.worker.id.as_str()).step_by(2).collect();
+    let filter = Filter { candidates: &candidates, ..query.filter };
+    let chosen = index.find(&query.clone().with_filter(filter)).unwrap();
+    check_lengths(&chosen);
+    let wanted = all.workers.iter().filter(|it| candidates.contains(&it.worker.id.as_str()));
+    assert_eq!(chosen.workers, wanted.cloned().collect::<Vec<_>>());
+    all
+}
+
+/// Checks that all forms of the answer for a path agree, and that its hashes match as much as its tokens.
+pub(crate) fn compare_lengths(index: &KvIndex, path: &[u8]) {
+    let by_tokens = find_checked(index, &Query::tokens(MODEL, &tokens(path)));
+    assert_eq!(find_checked(index, &by_hashes(&hashes(path), BLOCK)).lengths, by_tokens.lengths);
 }
 
 /// Evicts at least `entries` entries, as a node above its size limit does.
-pub(crate) fn evict(index: &mut Index, entries: usize) -> Outcome {
+pub(crate) fn evict(index: &KvIndex, entries: usize) -> Outcome {
     let plan = eviction(index, entries);
     plan.iter().fold(Outcome::default(), |mut all, command| {
         all += index.apply(command);
@@ -191,8 +247,7 @@ pub(crate) fn evict(index: &mut Index, entries: usize) -> Outcome {
 }
 
 /// Returns commands that evict at least `entries` entries.
-pub(crate) fn eviction(index: &Index, entries: usize) -> Vec<Command> {
-    let reader = index.reader();
-    let keep = reader.entry_count().saturating_sub(entries);
-    reader.plan_eviction(&reader.eviction_to_entries(keep, |_| true), 77, |_| true)
+pub(crate) fn eviction(index: &KvIndex, entries: usize) -> Vec<Command> {
+    let keep = index.entry_count().saturating_sub(entries);
+    index.plan_eviction(&index.eviction_to_entries(keep, |_| true), 77, |_| true)
 }

@@ -1,9 +1,12 @@
 //! One rule per test: copies, gaps in chains, orphans, engine hashes, generations, lost batches, limits.
 
+use kvindex_core::command::GapPolicy;
+use kvindex_core::engine::{ClearPolicy, EngineProfile};
+use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::query::Tokens;
 use kvindex_core::{
-    BlockStored, ClearPolicy, Command, Coverage, EngineBlockHash, EngineProfile, GapPolicy, Generation,
-    Index, IndexLimits, KvEvent, Prompt, Query, QueryError, Registration, Scratch, SequenceHash, Tokens,
-    WorkerId, WorkerSpec, find_matches,
+    BlockStored, Command, Coverage, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Prompt, Query,
+    QueryError, SequenceHash, WorkerId, WorkerSpec,
 };
 
 use crate::rig::{MODEL, Rig, engine_hash, stored, stream, tokens};
@@ -36,7 +39,7 @@ fn refilled_gap_restores_the_whole_prefix() {
     rig.store("b", "abcdefghij", 0);
     rig.remove("a", "abcd");
     assert_eq!((rig.hit("a", "abcdefghij"), rig.hit("b", "abcdefghij")), (3, 10));
-    rig.send("a", vec![KvEvent::BlockStored(BlockStored { ..one(b"abcd") })]);
+    rig.send("a", vec![KvEvent::BlockStored(one(b"abcd"))]);
     assert_eq!(rig.hit("a", "abcdefghij"), 10);
 }
 
@@ -75,7 +78,7 @@ fn block_is_held_until_all_its_hashes_are_removed() {
     rig.send("a", vec![KvEvent::BlockStored(other)]);
     rig.remove("a", "x");
     assert_eq!(rig.hit("a", "xy"), 2, "the other engine hash still holds it");
-    let gone = kvindex_core::BlockRemoved { block_hashes: vec![EngineBlockHash(1)], ..Default::default() };
+    let gone = kvindex_core::BlockRemoved::new(vec![EngineBlockHash(1)]);
     rig.send("a", vec![KvEvent::BlockRemoved(gone)]);
     assert_eq!(rig.hit("a", "xy"), 0);
     rig.index.check_invariants().unwrap();
@@ -84,7 +87,7 @@ fn block_is_held_until_all_its_hashes_are_removed() {
 #[test]
 fn blocks_without_tokens_are_known_by_engine_hash_only() {
     let mut rig = Rig::new(&["a"]);
-    let placeholder = BlockStored { token_ids: vec![], block_size: 0, ..stored("a", b"x", 0) };
+    let placeholder = stored("a", b"x", 0).with_token_ids(vec![]).with_block_size(0);
     rig.send("a", vec![KvEvent::BlockStored(placeholder)]);
     assert_eq!(rig.hit("a", "x"), 0);
     assert_eq!(rig.index.stats().entries, 1);
@@ -102,7 +105,7 @@ fn a_new_generation_clears_and_an_old_one_is_ignored() {
     assert_eq!(rig.restart("a", 1).generations, 1);
     assert_eq!(rig.hit("a", "xy"), 0);
     assert_eq!(rig.index.apply(&late).stale, 1);
-    let stamp = rig.index.reader().stream(&stream("a")).unwrap();
+    let stamp = rig.index.stream(&stream("a")).unwrap();
     assert_eq!((stamp.generation, stamp.applied, stamp.coverage), (Generation(1), None, Coverage::Complete));
 }
 
@@ -152,9 +155,9 @@ fn device_clear_after_a_gap_leaves_coverage_incomplete() {
         registration: Registration(0),
     });
     // An imported or restored stream must report the same coverage.
-    let mut shared = Index::default();
-    shared.import(&rig.index.reader().export(&[WorkerId::new("a").unwrap()])).unwrap();
-    let restored = Index::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
+    let shared = KvIndex::default();
+    shared.import(&rig.index.export(&[WorkerId::new("a").unwrap()])).unwrap();
+    let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
     let twins = [shared, restored].map(|index| Rig { index, now_ms: rig.now_ms });
     for mut rig in [rig].into_iter().chain(twins) {
         rig.send("a", vec![KvEvent::AllBlocksCleared]);
@@ -168,7 +171,7 @@ fn device_clear_after_a_gap_leaves_coverage_incomplete() {
 #[test]
 fn excess_orphans_are_stored_but_not_joined() {
     let limits = IndexLimits { max_orphans_per_owner: 2, ..IndexLimits::default() };
-    let mut rig = Rig { index: Index::new(limits), now_ms: 0 };
+    let mut rig = Rig { index: KvIndex::new(limits), now_ms: 0 };
     rig.index.apply(&Command::register(WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL)));
     let outcome = rig.store("a", "vwxyz", 1);
     assert_eq!((outcome.orphaned, outcome.unjoinable), (2, 2));
@@ -192,14 +195,14 @@ fn queries_match_only_their_own_namespace() {
     let tokens = tokens(b"xy");
     let base = Query::tokens(MODEL, &tokens);
     let hit = |query: &Query<'_>| {
-        let found = find_matches(&rig.index.reader(), query, &mut Scratch::default()).unwrap();
+        let found = rig.index.find(query).unwrap();
         found.workers.iter().map(|w| w.matched_blocks).max()
     };
     assert_eq!(hit(&base), Some(2));
-    assert_eq!(hit(&Query { lora: Some("l"), ..base.clone() }), Some(0));
-    assert_eq!(hit(&Query { model: "n", ..base.clone() }), None);
-    assert_eq!(hit(&Query { tenant: "t", ..base.clone() }), None);
-    assert_eq!(hit(&Query { block_size: Some(4), ..base.clone() }), Some(0));
+    assert_eq!(hit(&base.clone().with_lora(Some("l"))), Some(0));
+    assert_eq!(hit(&base.clone().with_model("n")), None);
+    assert_eq!(hit(&base.clone().with_tenant("t")), None);
+    assert_eq!(hit(&base.clone().with_block_size(Some(4))), Some(0));
 }
 
 #[test]
@@ -209,7 +212,7 @@ fn all_prompt_forms_give_the_same_match() {
     let ids = tokens(b"xyw");
     let packed: Vec<u8> = ids.iter().flat_map(|t| t.to_le_bytes()).collect();
     let mut before = None;
-    let mut hasher = kvindex_core::BlockHasher::new();
+    let mut hasher = kvindex_core::hash::BlockHasher::new();
     let sequence: Vec<SequenceHash> = ids
         .chunks(2)
         .map(|block| {
@@ -218,29 +221,28 @@ fn all_prompt_forms_give_the_same_match() {
         })
         .collect();
     let engine: Vec<_> = (1..=3).map(|n| engine_hash("a", &b"xyw"[..n])).collect();
-    let base = Query { block_size: Some(2), ..Query::tokens(MODEL, &ids) };
+    let base = Query::tokens(MODEL, &ids).with_block_size(Some(2));
     let le = Prompt::Tokens { tokens: Tokens::LeBytes(&packed), salt: None, items: &[] };
     for prompt in [base.prompt, le, Prompt::SequenceHashes(&sequence), Prompt::EngineHashes(&engine)] {
-        let query = Query { prompt, ..base.clone() };
-        let found = find_matches(&rig.index.reader(), &query, &mut Scratch::default()).unwrap();
+        let query = base.clone().with_prompt(prompt);
+        let found = rig.index.find(&query).unwrap();
         assert_eq!((found.prompt_tokens, found.workers[0].matched_tokens), (6, 4), "{prompt:?}");
     }
 }
 
 #[test]
 fn invalid_queries_return_specific_errors() {
-    let index = Index::default();
+    let index = KvIndex::default();
     let base = Query::tokens(MODEL, &[]);
-    let refused =
-        |query: &Query<'_>| find_matches(&index.reader(), query, &mut Scratch::default()).unwrap_err();
-    let hashes = Query { prompt: Prompt::SequenceHashes(&[SequenceHash(1)]), ..base.clone() };
+    let refused = |query: &Query<'_>| index.find(query).unwrap_err();
+    let hashes = base.clone().with_prompt(Prompt::SequenceHashes(&[SequenceHash(1)]));
     assert_eq!(refused(&hashes), QueryError::NoBlockSize);
-    assert_eq!(refused(&Query { block_size: Some(0), ..base.clone() }), QueryError::BlockSize(0));
+    assert_eq!(refused(&base.clone().with_block_size(Some(0))), QueryError::BlockSize(0));
     let torn = Prompt::Tokens { tokens: Tokens::LeBytes(&[1, 2, 3]), salt: None, items: &[] };
-    assert_eq!(refused(&Query { prompt: torn, ..base.clone() }), QueryError::MisalignedTokens(3));
+    assert_eq!(refused(&base.clone().with_prompt(torn)), QueryError::MisalignedTokens(3));
     let long = vec![0u8; (kvindex_core::limits::MAX_PROMPT_TOKENS + 1) * 4];
     let long = Prompt::Tokens { tokens: Tokens::LeBytes(&long), salt: None, items: &[] };
-    assert!(refused(&Query { prompt: long, ..base }).to_string().contains("the limit is"));
+    assert!(refused(&base.with_prompt(long)).to_string().contains("the limit is"));
 }
 
 /// Chains longer than a run, with branches in the middle and repeated stores, stay complete.
@@ -276,7 +278,7 @@ fn number_of_tiers_per_stream_is_limited() {
     let mut refused = 0;
     for i in 0..300 {
         let tier = kvindex_core::Tier::Other(format!("tier-{i}"));
-        let event = BlockStored { tier, ..stored("a", b"x", 0) };
+        let event = stored("a", b"x", 0).with_tier(tier);
         refused += rig.send("a", vec![KvEvent::BlockStored(event)]).refused;
     }
     assert_eq!(refused, 300 - kvindex_core::limits::MAX_OWNERS_PER_STREAM as u64);
@@ -287,14 +289,15 @@ fn number_of_tiers_per_stream_is_limited() {
 #[test]
 fn repeated_engine_hash_in_one_event_can_be_removed() {
     let mut rig = Rig::new(&["a", "b"]);
-    let twice = BlockStored {
-        block_hashes: vec![EngineBlockHash(7), EngineBlockHash(7), EngineBlockHash(9)],
-        ..stored("a", b"xxy", 0)
-    };
+    let twice = stored("a", b"xxy", 0).with_block_hashes(vec![
+        EngineBlockHash(7),
+        EngineBlockHash(7),
+        EngineBlockHash(9),
+    ]);
     rig.send("a", vec![KvEvent::BlockStored(twice)]);
     rig.index.check_invariants().unwrap();
     let hashes = vec![EngineBlockHash(7), EngineBlockHash(7), EngineBlockHash(9)];
-    let gone = kvindex_core::BlockRemoved { block_hashes: hashes, ..Default::default() };
+    let gone = kvindex_core::BlockRemoved::new(hashes);
     rig.send("a", vec![KvEvent::BlockRemoved(gone)]);
     let stats = rig.index.stats();
     assert_eq!((stats.entries, stats.blocks), (0, 0));
@@ -307,12 +310,12 @@ fn repeated_engine_hash_in_one_event_can_be_removed() {
 #[test]
 fn orphan_stored_again_with_known_position_is_joined() {
     let mut rig = Rig::new(&["a"]);
-    let orphan = BlockStored { parent: Some(EngineBlockHash(99)), ..stored("a", b"x", 0) };
+    let orphan = stored("a", b"x", 0).with_parent(Some(EngineBlockHash(99)));
     rig.send("a", vec![KvEvent::BlockStored(orphan)]);
     rig.store("a", "x", 0);
     rig.index.check_invariants().unwrap();
     assert_eq!((rig.hit("a", "x"), rig.index.stats().orphans), (1, 0));
-    Index::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
+    KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
 }
 
 /// Found in review: a block was placed in the namespace of its parent instead of its own.
@@ -320,7 +323,7 @@ fn orphan_stored_again_with_known_position_is_joined() {
 fn parent_in_another_namespace_is_ignored() {
     let mut rig = Rig::new(&["a"]);
     rig.store("a", "x", 0);
-    let child = BlockStored { lora_name: Some("l".into()), ..one(b"xy") };
+    let child = one(b"xy").with_lora_name(Some("l".into()));
     rig.send("a", vec![KvEvent::BlockStored(child)]);
     assert_eq!(rig.hit("a", "xy"), 1);
     rig.index.check_invariants().unwrap();
@@ -332,7 +335,7 @@ fn an_unreadable_event_makes_the_stream_suspect_until_a_clear() {
     rig.store("a", "x", 0);
     let mut command = rig.next_batch("a", vec![]);
     if let Command::Events(events) = &mut command {
-        events.batches[0].changes.push(kvindex_core::Change::Unreadable);
+        events.batches[0].changes.push(kvindex_core::command::Change::Unreadable);
     }
     rig.index.apply(&command);
     assert_eq!((rig.hit("a", "x"), rig.ask("x")[0].stream.coverage), (1, Coverage::Suspect));
@@ -356,7 +359,7 @@ fn device_clear_keeps_other_tiers_incomplete() {
     };
     rig.index.apply(&gap);
     // A restored index must report the same coverage as the original.
-    let restored = Index::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
+    let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
     let mut restored = Rig { index: restored, now_ms: rig.now_ms };
     for rig in [&mut rig, &mut restored] {
         rig.send("a", vec![KvEvent::AllBlocksCleared]);
@@ -365,16 +368,17 @@ fn device_clear_keeps_other_tiers_incomplete() {
 }
 
 #[test]
-fn number_of_block_sizes_is_limited() {
-    let names: Vec<String> = (1..=100).map(|size| format!("w{size}")).collect();
-    let mut rig = Rig::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
-    let mut refused = 0;
-    for (size, name) in (1..).zip(&names) {
-        let event =
-            BlockStored { block_size: size, token_ids: vec![1; size as usize], ..stored(name, b"x", 0) };
-        refused += rig.send(name, vec![KvEvent::BlockStored(event)]).refused;
+fn number_of_block_sizes_is_limited_per_worker() {
+    let mut rig = Rig::new(&["a", "b"]);
+    for (name, sizes) in [("a", 1..=100), ("b", 101..=200)] {
+        let events = sizes.map(|size: u8| {
+            let token_ids = vec![1; size.into()];
+            KvEvent::BlockStored(
+                stored(name, &[size], 0).with_block_size(size.into()).with_token_ids(token_ids),
+            )
+        });
+        assert_eq!(rig.send(name, events.collect()).refused, 100 - 64);
     }
-    assert_eq!(refused, 100 - 64);
 }
 
 /// Found in review: a chain continued below a repeated engine hash with the hashes of another chain, so that a run

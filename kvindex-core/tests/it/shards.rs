@@ -5,7 +5,7 @@
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use kvindex_core::{Command, Index, IndexLimits, Outcome, Scratch, WorkerId};
+use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, WorkerId};
 
 use crate::against_naive;
 use crate::histories::{self, Answers};
@@ -35,7 +35,7 @@ impl Logs {
     }
 
     /// Applies the next command and appends it to the log of its worker's shard.
-    fn write(&mut self, index: &mut Index, command: Command) {
+    fn write(&mut self, index: &KvIndex, command: Command) {
         let worker = match &command {
             Command::Register(spec, _) => &spec.id,
             Command::Unregister { worker } => worker,
@@ -43,7 +43,7 @@ impl Logs {
             Command::NewGeneration { stream, .. }
             | Command::Gap { stream, .. }
             | Command::Clear { stream, .. } => &stream.worker,
-            Command::Forget(blocks) => &blocks.stream.worker,
+            Command::Evict(blocks) => &blocks.stream.worker,
         };
         let shard = self.workers.iter().position(|workers| workers.contains(worker)).unwrap();
         let outcome = index.apply(&command);
@@ -51,10 +51,10 @@ impl Logs {
     }
 
     /// Evicts from one shard, as its leader would.
-    fn evict(&mut self, index: &mut Index, entries: usize, dice: &mut Dice) -> Vec<Command> {
+    fn evict(&mut self, index: &KvIndex, entries: usize, dice: &mut Dice) -> Vec<Command> {
         let workers = self.workers[dice.below(self.workers.len())].clone();
         let of = |worker: &WorkerId| workers.contains(worker);
-        let reader = index.reader();
+        let reader = index;
         // Limit the number of entries, or the size in bytes.
         let keep = reader.entry_count().saturating_sub(entries);
         let plan = match dice.below(2) {
@@ -65,22 +65,22 @@ impl Logs {
         plan
     }
 
-    fn digest_of(&self, index: &Index, shard: usize) -> u64 {
-        index.reader().digest_of(|worker| self.workers[shard].contains(worker))
+    fn digest_of(&self, index: &KvIndex, shard: usize) -> u64 {
+        index.digest_of(|worker| self.workers[shard].contains(worker))
     }
 }
 
 /// An index that has applied a part of each log.
 struct Replica<'a> {
     logs: &'a Logs,
-    index: Index,
+    index: KvIndex,
     /// Number of commands applied from each log.
     applied: Vec<usize>,
 }
 
 impl<'a> Replica<'a> {
     fn new(logs: &'a Logs) -> Self {
-        Self { logs, index: Index::new(logs.limits), applied: vec![0; logs.logs.len()] }
+        Self { logs, index: KvIndex::new(logs.limits), applied: vec![0; logs.logs.len()] }
     }
 
     /// Applies the shard's next command and checks that its outcome is the recorded one.
@@ -110,8 +110,8 @@ impl<'a> Replica<'a> {
         let mut rest = workers.as_slice();
         while !rest.is_empty() {
             let (piece, after) = rest.split_at(1 + dice.below(rest.len()));
-            let share = source.index.reader().export(piece);
-            let known = piece.iter().filter(|worker| source.index.reader().worker(worker).is_some());
+            let share = source.index.export(piece);
+            let known = piece.iter().filter(|worker| source.index.worker(worker).is_some());
             let imported = self.index.import(&share).map_err(|error| error.to_string())?;
             hold(imported.iter().eq(known), || format!("imported {imported:?}"))?;
             self.index.check_invariants()?;
@@ -145,7 +145,7 @@ fn check_replicas(
     logs: &Logs,
     digest: u64,
     dice: &mut Dice,
-    mut agrees: impl FnMut(&Index) -> Result<(), String>,
+    mut agrees: impl FnMut(&KvIndex) -> Result<(), String>,
 ) -> Result<(), String> {
     let ends: Vec<usize> = logs.logs.iter().map(Vec::len).collect();
     let mut finished = |replica: &Replica<'_>, how: &str| {
@@ -186,26 +186,26 @@ fn ordinary(seed: u64) -> Result<(), String> {
     let (history, mut dice) = (naive::history::history(seed), Dice::new(seed ^ 77));
     let workers: Vec<WorkerId> = history.fleet.workers.iter().map(|spec| spec.id.clone()).collect();
     let limits = against_naive::limits(&history.fleet);
-    let (mut logs, mut index) = (Logs::new(limits, &workers, &mut dice), Index::new(limits));
+    let (mut logs, index) = (Logs::new(limits, &workers, &mut dice), KvIndex::new(limits));
     let mut model = Naive::new(history.fleet.max_orphans);
     let specs = history.fleet.workers.iter().map(|spec| Command::register(spec.clone()));
     for command in specs {
         model.apply(&command);
-        logs.write(&mut index, command);
+        logs.write(&index, command);
     }
     for step in &history.steps {
         if let Step::Evict { percent } = step {
-            let plan = logs.evict(&mut index, (model.entries() * percent).div_ceil(100), &mut dice);
+            let plan = logs.evict(&index, (model.entries() * percent).div_ceil(100), &mut dice);
             for command in &plan {
                 model.apply(command);
             }
         } else if let Some(command) = step.command(&history.fleet, |id| model.progress(id)) {
             model.apply(&command);
-            logs.write(&mut index, command);
+            logs.write(&index, command);
         }
     }
     let view = View::of(&model);
-    let agrees = |index: &Index| compare(index, &view, &history, &mut Scratch::default());
+    let agrees = |index: &KvIndex| compare(index, &view, &history);
     agrees(&index)?;
     check_replicas(&logs, index.digest(), &mut dice, agrees)
 }
@@ -216,15 +216,15 @@ fn any_model(seed: u64, plan: Plan) -> Result<(), String> {
     let mut dice = Dice::new(seed ^ 99);
     let workers = WORKERS.map(|worker| WorkerId::new(worker).unwrap());
     let limits = histories::limits();
-    let (mut logs, mut index) = (Logs::new(limits, &workers, &mut dice), Index::new(limits));
-    WORKERS.iter().for_each(|worker| logs.write(&mut index, registration(worker)));
+    let (mut logs, index) = (Logs::new(limits, &workers, &mut dice), KvIndex::new(limits));
+    WORKERS.iter().for_each(|worker| logs.write(&index, registration(worker)));
     for step in &steps {
         match step.command(&index) {
-            Some(command) => logs.write(&mut index, command),
-            None => drop(logs.evict(&mut index, 1 + dice.below(9), &mut dice)),
+            Some(command) => logs.write(&index, command),
+            None => drop(logs.evict(&index, 1 + dice.below(9), &mut dice)),
         }
     }
-    let answers = |index: &Index| -> Vec<Answers> {
+    let answers = |index: &KvIndex| -> Vec<Answers> {
         let kinds = [(1, None), (2, None), (1, Some(ADAPTER))];
         let of = |path: &Vec<u8>| kinds.map(|(unit, lora)| Answers::of(index, path, unit, lora));
         paths.iter().flat_map(of).collect()

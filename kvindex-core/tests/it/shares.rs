@@ -3,14 +3,14 @@
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kvindex_core::{
-    BatchSeq, Command, Coverage, DpRank, GapPolicy, Generation, Group, Index, KvEvent, Registration,
-    ScoreQuery, Scratch, SnapshotError, StreamId, Tier, WorkerId,
-};
+use kvindex_core::command::GapPolicy;
+use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::sharded::SnapshotError;
+use kvindex_core::{BatchSeq, Command, Coverage, DpRank, KvEvent, KvIndex, StreamId, Tier, WorkerId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::history::Dice;
-use crate::rig::{BLOCK, MODEL, Rig, hashes, spec, stored, stream};
+use crate::rig::{BLOCK, Rig, by_hashes, hashes, spec, stored, stream};
 
 fn id(worker: &str) -> WorkerId {
     WorkerId::new(worker).unwrap()
@@ -42,15 +42,15 @@ fn other() -> Rig {
     rig
 }
 
-fn digest_of(index: &Index, worker: &str) -> u64 {
-    index.reader().digest_of(|id| id.as_str() == worker)
+fn digest_of(index: &KvIndex, worker: &str) -> u64 {
+    index.digest_of(|id| id.as_str() == worker)
 }
 
 #[test]
 fn import_works_with_differently_split_runs() {
-    let (source, mut target) = (rig(), other());
+    let (source, target) = (rig(), other());
     let before = ["c", "d"].map(|worker| digest_of(&target.index, worker));
-    let share = source.index.reader().export(&[id("b"), id("nobody"), id("a"), id("b")]);
+    let share = source.index.export(&[id("b"), id("nobody"), id("a"), id("b")]);
     assert_eq!(target.index.import(&share).unwrap(), [id("a"), id("b")]);
     target.index.check_invariants().unwrap();
     assert_eq!(["a", "b"].map(|worker| target.hit(worker, "abcd")), [3, 4]);
@@ -60,7 +60,7 @@ fn import_works_with_differently_split_runs() {
         assert_eq!(digest_of(&target.index, worker), digest_of(&source.index, worker));
     }
     assert_eq!(["c", "d"].map(|worker| digest_of(&target.index, worker)), before);
-    assert_eq!(target.index.reader().stream(&stream("a")), source.index.reader().stream(&stream("a")));
+    assert_eq!(target.index.stream(&stream("a")), source.index.stream(&stream("a")));
 }
 
 #[test]
@@ -69,26 +69,23 @@ fn import_replaces_existing_blocks() {
     target.index.apply(&Command::register(spec("a")));
     target.store("a", "ghij", 0);
     target.store("a", "abcdef", 0);
-    target.index.import(&source.index.reader().export(&[id("a")])).unwrap();
+    target.index.import(&source.index.export(&[id("a")])).unwrap();
     target.index.check_invariants().unwrap();
     assert_eq!((target.hit("a", "ghij"), target.hit("a", "abcdef")), (0, 3));
     assert_eq!(digest_of(&target.index, "a"), digest_of(&source.index, "a"));
-    assert_eq!(target.index.reader().stats().orphans, 2);
+    assert_eq!(target.index.stats().orphans, 2);
 }
 
 /// Queries during the import of a shard's snapshot: matches of other workers do not change, and imported workers never
 /// match blocks that they did not hold.
 #[test]
 fn queries_return_correct_matches_during_an_import() {
-    let (source, mut target) = (rig(), other());
-    let share = source.index.reader().export(&[id("a"), id("b")]);
-    let (scorer, path) = (target.index.scorer(), hashes(b"abcdef"));
-    let done = AtomicBool::new(false);
-    let query = ScoreQuery::new(MODEL, BLOCK, &path);
+    let (source, target) = (rig(), other());
+    let share = source.index.export(&[id("a"), id("b")]);
+    let (done, path) = (AtomicBool::new(false), hashes(b"abcdef"));
     let ask = || {
-        let mut scratch = Scratch::default();
-        let found = scorer.score(&query, &mut scratch).unwrap();
-        let mut found: Vec<u32> = found.unwrap().iter().map(|score| score.blocks).collect();
+        let found = target.index.find(&by_hashes(&path, BLOCK)).unwrap().workers;
+        let mut found: Vec<usize> = found.iter().map(|it| it.matched_blocks).collect();
         found.sort_unstable_by_key(|blocks| Reverse(*blocks));
         found
     };
@@ -150,8 +147,8 @@ fn digest_covers_only_the_selected_workers() {
 
 #[test]
 fn damaged_exports_are_refused_without_changes() {
-    let (source, mut target) = (rig(), other());
-    let share = source.index.reader().export(&[id("a"), id("b")]);
+    let (source, target) = (rig(), other());
+    let share = source.index.export(&[id("a"), id("b")]);
     let before = target.index.digest();
     for at in 0..share.len() {
         let mut damaged = share.clone();
@@ -169,10 +166,10 @@ fn damaged_exports_are_refused_without_changes() {
 #[test]
 fn forged_exports_keep_the_invariants() {
     let source = rig();
-    let share = source.index.reader().export(&[id("a"), id("b")]);
+    let share = source.index.export(&[id("a"), id("b")]);
     let (mut dice, mut taken) = (Dice::new(5), 0);
     for _ in 0..20_000 {
-        let mut target = other();
+        let target = other();
         let before = ["c", "d"].map(|worker| digest_of(&target.index, worker));
         let mut forged = share.clone();
         let end = forged.len() - 8;
@@ -196,17 +193,17 @@ fn forged_exports_keep_the_invariants() {
 fn eviction_plan_affects_only_its_workers_and_generation() {
     let mut rig = rig();
     let (a, b) = (digest_of(&rig.index, "a"), digest_of(&rig.index, "b"));
-    let (reader, of_a) = (rig.index.reader(), |worker: &WorkerId| worker.as_str() == "a");
+    let (reader, of_a) = (&rig.index, |worker: &WorkerId| worker.as_str() == "a");
     let plan = reader.plan_eviction(&reader.eviction_to_entries(0, of_a), 9, of_a);
     for command in &plan {
-        assert!(matches!(command, Command::Forget(blocks) if blocks.stream == stream("a")
+        assert!(matches!(command, Command::Evict(blocks) if blocks.stream == stream("a")
             && blocks.tier == Tier::Device && blocks.group == Group(0)));
         rig.index.apply(command);
     }
     assert_eq!(digest_of(&rig.index, "b"), b);
     assert_ne!(digest_of(&rig.index, "a"), a);
     assert_eq!((rig.hit("a", "abxy"), rig.hit("b", "abxy")), (0, 4));
-    assert_eq!(rig.index.reader().stream(&stream("a")).unwrap().coverage, Coverage::Incomplete);
+    assert_eq!(rig.index.stream(&stream("a")).unwrap().coverage, Coverage::Incomplete);
     rig.index.check_invariants().unwrap();
     // After a restart, the same engine hashes identify other blocks.
     rig.restart("a", 1);

@@ -1,15 +1,16 @@
 //! Offload tiers, and repeated announcements that are not new copies: ambiguities in the events, and the doubts that
 //! report them.
 
+use kvindex_core::engine::{ClearPolicy, EngineProfile, HiddenIdentity};
 use kvindex_core::{
-    BlockStored, ClearPolicy, Command, Doubt, EngineKind, EngineProfile, Filter, HiddenIdentity, Index,
-    IndexLimits, KvEvent, Query, Scratch, Tier, WorkerId, WorkerMatch, WorkerSpec, find_matches,
+    BlockStored, Command, Doubt, EngineKind, Filter, IndexLimits, KvEvent, KvIndex, Query, Tier, WorkerId,
+    WorkerMatch, WorkerSpec,
 };
 
 use crate::rig::{MODEL, Rig, ask, engine_hash, on_host, removed, stored, tokens};
 
 fn worker(change: impl FnOnce(&mut WorkerSpec)) -> Rig {
-    let mut rig = Rig::new(&[]);
+    let rig = Rig::new(&[]);
     let mut spec = WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL);
     change(&mut spec);
     rig.index.apply(&Command::register(spec));
@@ -18,23 +19,21 @@ fn worker(change: impl FnOnce(&mut WorkerSpec)) -> Rig {
 
 /// Returns an event of an engine whose events show everything that its hashes cover.
 fn store(path: &[u8], from: usize) -> KvEvent {
-    KvEvent::BlockStored(BlockStored { carries_extra_keys: true, ..stored("a", path, from) })
+    KvEvent::BlockStored(stored("a", path, from).with_carries_extra_keys(true))
 }
 
 /// Returns an event with an engine hash and no tokens, as sent by vLLM's offloading connector by default.
 fn placeholder(path: &[u8]) -> KvEvent {
-    KvEvent::BlockStored(BlockStored {
-        block_hashes: vec![engine_hash("a", path)],
-        tier: Tier::Host,
-        ..BlockStored::default()
-    })
+    KvEvent::BlockStored(
+        BlockStored::default().with_block_hashes(vec![engine_hash("a", path)]).with_tier(Tier::Host),
+    )
 }
 
 fn on_tier(rig: &Rig, path: &[u8], tier: &str) -> WorkerMatch {
     let tokens = tokens(path);
     let filter = Filter { tier: Some(tier), ..Filter::default() };
-    let query = Query { filter, ..Query::tokens(MODEL, &tokens) };
-    find_matches(&rig.index.reader(), &query, &mut Scratch::default()).unwrap().workers.remove(0)
+    let query = Query::tokens(MODEL, &tokens).with_filter(filter);
+    rig.index.find(&query).unwrap().workers.remove(0)
 }
 
 #[test]
@@ -108,7 +107,7 @@ fn clear_event_adds_doubt_about_offload_tiers() {
         );
         let device = on_tier(&rig, b"xy", "device");
         assert_eq!((device.matched_blocks, device.doubts.is_empty()), (0, true), "the device is cleared");
-        let restored = Index::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
+        let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
         assert_eq!(&ask(&restored, b"xy")[0], found);
         rig.restart("a", 1);
         rig.send("a", vec![store(b"x", 0)]);
@@ -131,7 +130,7 @@ fn repeated_hits_are_not_counted_as_copies() {
     reported(&mut rig, b"xy", b"xyu");
     reported(&mut rig, b"xyw", b"xywv");
     assert!(ask(&rig.index, b"xy")[0].doubts.contains(Doubt::RepeatedReports));
-    let restored = Index::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
+    let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
     assert_eq!(restored.digest(), rig.index.digest());
     // Each block has one copy, so one removal is enough, also for copies counted before the mode was detected.
     for path in [&b"xywv"[..], b"xyw", b"xyu", b"xyz", b"xy"] {
@@ -174,10 +173,8 @@ fn hidden_identity_adds_doubt_unless_declared_unused() {
                 spec.engine_version = Some(version.into());
                 spec.hidden_identity = hidden;
             });
-            let parsed = WorkerSpec {
-                engine_version: Some(version.into()),
-                ..WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL)
-            };
+            let parsed =
+                WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL).with_engine_version(Some(version.into()));
             let profile =
                 EngineProfile { kind: engine, version: parsed.version(), ..EngineProfile::default() };
             let mut event = stored("a", b"xy", 0);
@@ -185,9 +182,8 @@ fn hidden_identity_adds_doubt_unless_declared_unused() {
             event.lora_name = lora.map(Into::into);
             rig.send_as("a", vec![KvEvent::BlockStored(event)], &profile);
             let tokens = tokens(b"xy");
-            let query = Query { lora, ..Query::tokens(MODEL, &tokens) };
-            let found =
-                find_matches(&rig.index.reader(), &query, &mut Scratch::default()).unwrap().workers.remove(0);
+            let query = Query::tokens(MODEL, &tokens).with_lora(lora);
+            let found = rig.index.find(&query).unwrap().workers.remove(0);
             assert_eq!(found.matched_blocks, 2);
             let expected = doubted && hidden == HiddenIdentity::Possible;
             assert_eq!(

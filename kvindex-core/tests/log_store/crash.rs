@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::{
-    BackendKind, Durability, LogChange, LogStore, Mark, StoredShard, WriteMode,
+    BackendKind, Durability, LogChange, LogStore, StateField, StoredShard, WriteMode,
 };
 use std::collections::BTreeMap;
 use std::fmt;
@@ -114,16 +114,16 @@ async fn work(store: LogStore, shard: ShardId, log: Range<u64>, votes_every: u64
         print_line(&format!("entries {} {next}", shard.0));
         if next.is_multiple_of(votes_every) {
             votes += 1;
-            let change = LogChange::Mark { shard, mark: Mark::Vote, record: vote(votes) };
+            let change = LogChange::SetField { shard, field: StateField::Vote, record: vote(votes) };
             store.write(vec![change], WriteMode::Flushed).await.unwrap();
             print_line(&format!("vote {} {votes}", shard.0));
         }
         if next - first > KEPT + 100 {
             let last = next - KEPT;
-            // Write the mark first, as a Raft log does, because the removal may be interrupted.
+            // Write the field first, as a Raft log does, because the removal may be interrupted.
             let record = Bytes::copy_from_slice(&(last + 1).to_le_bytes());
-            let mark = LogChange::Mark { shard, mark: Mark::Purged, record };
-            let purge = vec![mark, LogChange::Remove { shard, first, last }];
+            let field = LogChange::SetField { shard, field: StateField::Purged, record };
+            let purge = vec![field, LogChange::Remove { shard, first, last }];
             store.write(purge, WriteMode::Normal).await.unwrap();
             first = last + 1;
         }
@@ -154,7 +154,7 @@ fn run_child(
         command.env("PL_KEEP", if fault == Fault::Torn { "50" } else { "0" });
         command.env("PL_MS", after.as_millis().to_string());
         if !opening {
-            command.env("PL_MARK", READY);
+            command.env("PL_FIELD", READY);
         }
     }
     let mut child = command.spawn().unwrap();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
-use kvindex_core::replication::log_store::{BackendKind, Durability, LogBackend, LogChange, Mark};
+use kvindex_core::replication::log_store::{BackendKind, Durability, LogBackend, LogChange, StateField};
 use std::fs::{self, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -203,12 +203,20 @@ async fn corruption_never_returns_wrong_entries() {
 #[tokio::test]
 async fn wrong_byte_in_fjalls_journal_is_refused_or_harmless() {
     let kind = BackendKind::Fjall;
-    let vote = |term: u8| LogChange::Mark { shard: SHARD, mark: Mark::Vote, record: Bytes::from(vec![term]) };
+    let vote = |term: u8| LogChange::SetField {
+        shard: SHARD,
+        field: StateField::Vote,
+        record: Bytes::from(vec![term]),
+    };
     let commits = [
         vec![vote(1), append(SHARD, 0, 1), append(SHARD, 1, 1)],
         vec![vote(2), LogChange::Remove { shard: SHARD, first: 1, last: 1 }],
         // The commit counter checks only the last commit, so the second must not be the last.
-        vec![LogChange::Mark { shard: SHARD, mark: Mark::Committed, record: Bytes::from_static(b"0") }],
+        vec![LogChange::SetField {
+            shard: SHARD,
+            field: StateField::Committed,
+            record: Bytes::from_static(b"0"),
+        }],
     ];
     let whole = TempDir::new().unwrap();
     let backend = open(kind, whole.path(), Durability::Fsync).unwrap();

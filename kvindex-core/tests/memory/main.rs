@@ -4,10 +4,12 @@
 mod allocator;
 
 use allocator::{live, take_moved};
+use kvindex_core::command::{Batch, Change, Column, StoredChain, StreamEvents};
+use kvindex_core::hash::{HashScheme, LocalBlockHash};
+use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::{
-    Batch, BatchSeq, Change, Column, Command, DpRank, EngineBlockHash, EngineKind, Generation, Group,
-    HashScheme, Index, IndexLimits, LocalBlockHash, Registration, StoredRun, StreamEvents, StreamId, Tier,
-    WorkerId, WorkerSpec,
+    BatchSeq, Command, DpRank, EngineBlockHash, EngineKind, IndexLimits, KvIndex, StreamId, Tier, WorkerId,
+    WorkerSpec,
 };
 
 /// Maximum relative error of the index's own count.
@@ -23,7 +25,7 @@ fn worker(number: usize) -> WorkerId {
 /// An index under load, with one change per batch.
 struct Load {
     before: isize,
-    index: Index,
+    index: KvIndex,
     batches: Vec<u64>,
 }
 
@@ -31,10 +33,10 @@ impl Load {
     /// Creates an index whose workers alternate between two tenants.
     fn new(workers: usize) -> Self {
         let before = live();
-        let mut index = Index::default();
+        let index = KvIndex::default();
         for number in 0..workers {
             let tenant = if number % 2 == 0 { "even" } else { "odd" };
-            let spec = WorkerSpec { tenant: tenant.into(), ..WorkerSpec::new(worker(number), "model") };
+            let spec = WorkerSpec::new(worker(number), "model").with_tenant(tenant.into());
             index.apply(&Command::register(spec));
         }
         Self { before, index, batches: Vec::new() }.with(workers)
@@ -63,10 +65,10 @@ impl Load {
 
     /// Stores the blocks `content` below `parent`, with engine hashes that depend on `salt`.
     fn store(&mut self, number: usize, parent: Option<u64>, content: &[u64], salt: u64) {
-        let run = StoredRun {
+        let run = StoredChain {
             lora: None,
             block_size: 16,
-            stride: 1,
+            hashes_per_block: 1,
             scheme: HashScheme::default(),
             tier: Tier::Device,
             group: Group(0),
@@ -90,7 +92,7 @@ impl Load {
 
     /// Compares the index's own memory count with the allocated memory.
     fn check(&self, of: &str) {
-        let (stats, usage, live) = (self.index.stats(), self.index.reader().usage(), self.bytes());
+        let (stats, usage, live) = (self.index.stats(), self.index.usage(), self.bytes());
         let off = (stats.bytes as f64 - live as f64) / live as f64;
         println!(
             "{of}: {} entries, {live} bytes live, {} counted, {:+.1} %",
@@ -181,7 +183,7 @@ fn memory_is_attributed_to_the_right_tenant() {
     for number in 0..30_000 {
         load.store(usize::from(number % 10 == 0), None, &chain(number, 8), 0);
     }
-    let usage = load.index.reader().usage();
+    let usage = load.index.usage();
     let [even, odd] = &usage.tenants[..] else { panic!("{usage:?}") };
     assert_eq!((even.tenant.as_str(), odd.tenant.as_str()), ("even", "odd"));
     assert_eq!((even.entries, odd.entries), (27_000 * 8, 3000 * 8));
@@ -227,10 +229,10 @@ fn removing_all_blocks_frees_their_memory() {
 
 #[test]
 fn evicting_all_blocks_frees_their_memory() {
-    let mut load = mixture();
+    let load = mixture();
     let full = load.bytes();
     while load.index.stats().entries > 0 {
-        let reader = load.index.reader();
+        let reader = &load.index;
         let keep = reader.entry_count().saturating_sub(800_000);
         for command in reader.plan_eviction(&reader.eviction_to_entries(keep, |_| true), 1, |_| true) {
             load.index.apply(&command);
@@ -243,7 +245,7 @@ fn evicting_all_blocks_frees_their_memory() {
 
 #[test]
 fn removing_all_workers_frees_their_memory() {
-    let mut load = mixture();
+    let load = mixture();
     let full = load.bytes();
     for number in 0..8 {
         load.index.apply(&Command::Unregister { worker: worker(number) });
@@ -259,9 +261,9 @@ fn removing_all_workers_frees_their_memory() {
 fn greatest_costs<C: PartialOrd + Copy>(runs: u64, mut cost: impl FnMut() -> C) -> (C, C) {
     let mut load = Load::new(4);
     // Exclude memory with a fixed limit: the journal, and vLLM's repeated hits, which are remembered for a while.
-    load.index = Index::new(IndexLimits { journal_removals: 0, ..IndexLimits::default() });
+    load.index = KvIndex::new(IndexLimits { journal_removals: 0, ..IndexLimits::default() });
     for number in 0..4 {
-        let spec = WorkerSpec { engine: EngineKind::Sglang, ..WorkerSpec::new(worker(number), "model") };
+        let spec = WorkerSpec::new(worker(number), "model").with_engine(EngineKind::Sglang);
         load.index.apply(&Command::register(spec));
     }
     let salt = |number: u64| number % 4;
@@ -349,7 +351,7 @@ fn measure_storing_and_memory_queries() {
     }
     println!("3.2 M entries of 8 workers, stored and dropped: {stored:?}");
     for (of, load) in [("a thousand hot chains of 200 workers", &load), ("400,000 runs", &long)] {
-        let reader = load.index.reader();
+        let reader = &load.index;
         let asked =
             least(&mut || timed(&mut || drop(std::hint::black_box((reader.usage(), reader.stats())))));
         println!("{of}, {} entries: usage and stats {asked:?}", reader.entry_count());

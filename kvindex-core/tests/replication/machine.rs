@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use kvindex_core::replication::{LogPosition, Piece, ShardCommand, ShardId, StateMachine, WorkerRange};
-use kvindex_core::{Command, Index, WorkerId};
+use kvindex_core::{Command, KvIndex, WorkerId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(crate) struct Counting {
-    pub(crate) index: Mutex<Index>,
+    pub(crate) index: Mutex<KvIndex>,
     pub(crate) words: Mutex<BTreeMap<ShardId, Vec<String>>>,
     applied: Mutex<BTreeMap<ShardId, u64>>,
 }

@@ -1,6 +1,6 @@
 //! Proposals and reads.
 
-use kvindex_core::replication::log_store::{LogBackend, LogChange, Mark};
+use kvindex_core::replication::log_store::{LogBackend, LogChange, StateField};
 use kvindex_core::replication::{ProposeError, ReadLevel, ShardId, encode};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -149,7 +149,7 @@ async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
         rig.stop(node).await;
     }
     for (node, record) in known {
-        let change = LogChange::Mark { shard: ShardId(0), mark: Mark::Committed, record };
+        let change = LogChange::SetField { shard: ShardId(0), field: StateField::Committed, record };
         rig.disks[&node].backend.commit(vec![change], true).await.unwrap();
         rig.start(node).await;
     }

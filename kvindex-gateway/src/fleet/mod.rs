@@ -10,7 +10,7 @@ mod workers;
 
 use futures_util::future::join_all;
 use kvindex_client::{Client, v1};
-use kvindex_core::HashScheme;
+use kvindex_core::hash::HashScheme;
 use kvindex_engines::{BlockHashing, EngineCall, EngineClient};
 use parking_lot::RwLock;
 use std::collections::{HashMap, HashSet};

@@ -99,9 +99,10 @@ impl Affinity {
         let has_prefill = ranks.iter().any(|rank| rank.engine.role != EngineRole::Decode);
         let computes = |rank: &RankMatch<'_>| !has_prefill || rank.engine.role != EngineRole::Decode;
         // Not `matched`, in which a suspect stream counts half.
-        let length = |rank: &RankMatch<'_>| rank.row.map_or(0, |row| row.matched_tokens);
-        let tolerance =
-            |rank: &RankMatch<'_>| rank.row.map_or(0, |row| TOLERANCE_BLOCKS * u64::from(row.block_size));
+        let length = |rank: &RankMatch<'_>| rank.row.map_or(0, |row| row.length.matched_tokens);
+        let tolerance = |rank: &RankMatch<'_>| {
+            rank.row.map_or(0, |row| TOLERANCE_BLOCKS * u64::from(row.length.block_size))
+        };
         let longest = ranks.iter().filter(|rank| computes(rank)).map(length).max().unwrap_or(0);
         let is_holder = |rank: &RankMatch<'_>| computes(rank) && length(rank) + tolerance(rank) >= longest;
         let mut holders = Vec::from_iter(ranks.iter_mut().filter(|rank| is_holder(rank)));

@@ -5,12 +5,12 @@ use kvindex_client::Answer;
 use kvindex_client::v1::{self, TrustState};
 use kvindex_engines::{BlockHashing, ModelSelection, PartialPrompt, PromptRequest, large_work};
 use prost::Message;
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::Pipeline;
 use super::affinity::Affinity;
 use super::caller::Caller;
+use super::lengths::Lengths;
 use super::rendering::{LONG_BYTES, RenderJob, Rendered};
 use super::request::ClientRequest;
 use crate::fleet::Backend;
@@ -87,8 +87,7 @@ pub(crate) struct MatchedPrompt {
     pub(super) caller: Option<Caller>,
     /// The prompt of the answered query. A long one follows as hashes, which is how its next turn will ask.
     pub(super) forms: Vec<v1::Prompt>,
-    /// Matches by worker id, one for each rank.
-    pub(super) matches: HashMap<String, Vec<v1::WorkerMatch>>,
+    pub(super) lengths: Lengths,
     pub(super) affinity: Option<Affinity>,
 }
 
@@ -101,27 +100,23 @@ struct PromptQuery {
     outcome: Outcome,
 }
 
-pub(super) fn has_state(row: &v1::WorkerMatch, state: TrustState) -> bool {
-    row.trust.as_ref().is_some_and(|trust| trust.state() == state)
-}
-
 impl MatchedPrompt {
     fn without_matches(outcome: Outcome, tokens: u64, caller: Option<Caller>) -> Self {
-        Self { outcome, tokens, caller, forms: Vec::new(), matches: HashMap::new(), affinity: None }
+        Self { outcome, tokens, caller, forms: Vec::new(), lengths: Lengths::default(), affinity: None }
     }
 
     /// Returns the memory of the token ids and the matches.
     pub(crate) fn held_bytes(&self) -> usize {
-        let rows = self.matches.values().map(Vec::capacity).sum::<usize>();
-        self.forms.iter().map(Message::encoded_len).sum::<usize>() + rows * size_of::<v1::WorkerMatch>()
+        self.forms.iter().map(Message::encoded_len).sum::<usize>() + self.lengths.held_bytes()
     }
 
     /// Returns an error if no engine has a match that can be relied on.
     fn check_trust(&self, engines: &[Arc<Backend>]) -> Result<(), &'static str> {
         let rows = engines.iter().flat_map(|engine| self.rows(engine)).filter_map(|(_, row)| row);
-        let mut rows = rows.filter(|row| !has_state(row, TrustState::Pending)).peekable();
-        rows.peek().ok_or("not_indexed")?;
-        rows.find(|row| !has_state(row, TrustState::Suspect)).map(drop).ok_or("suspect")
+        let states = rows.map(|row| row.length.trust_state());
+        let mut states = states.filter(|state| *state != TrustState::Pending).peekable();
+        states.peek().ok_or("not_indexed")?;
+        states.find(|state| *state != TrustState::Suspect).map(drop).ok_or("suspect")
     }
 }
 
@@ -197,10 +192,7 @@ impl Pipeline {
         let lease = self.rendering.budget.lease(2 * query.forms[0].encoded_len());
         let answer = lease.run(self.query_index(&query, job.scope)).await.map_err(|_| "displaced")??;
         matched.forms = query.forms;
-        for row in answer.workers {
-            // Most workers have one rank.
-            matched.matches.entry(row.worker_id.clone()).or_insert_with(|| Vec::with_capacity(1)).push(row);
-        }
+        matched.lengths = Lengths::new(answer.lengths);
         if answer.no_match.is_some_and(|why| why.reason != "short_prompt") {
             return Err("not_indexed");
         }
@@ -210,6 +202,8 @@ impl Pipeline {
     async fn query_index(&self, query: &PromptQuery, scope: u64) -> Result<v1::MatchResponse, &'static str> {
         let request = v1::MatchRequest {
             prompt: Some(query.forms[0].clone()),
+            top_k: Some(1),
+            lengths: true,
             will_report: true,
             total_tokens: if query.outcome == Outcome::Matched { 0 } else { query.total_tokens },
             ..v1::MatchRequest::default()

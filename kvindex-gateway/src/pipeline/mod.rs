@@ -12,6 +12,7 @@ mod affinity;
 mod caller;
 mod candidates;
 mod flight;
+mod lengths;
 mod matching;
 mod rendering;
 mod request;

@@ -4,7 +4,7 @@ use kvindex_client::v1::{self, TrustState};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::matching::{MatchedPrompt, has_state};
+use super::matching::MatchedPrompt;
 use crate::choose::{Choice, choose, weighted_tokens};
 use crate::fleet::{Backend, EngineRank};
 use crate::refusal::Refusal;
@@ -41,7 +41,7 @@ pub(super) struct RankMatch<'a> {
     pub(super) engine: &'a Arc<Backend>,
     /// `None` if the engine has one rank.
     pub(super) header: Option<u32>,
-    pub(super) row: Option<&'a v1::WorkerMatch>,
+    pub(super) row: Option<v1::StreamLength<'a>>,
     /// By the index, and beyond that by affinity.
     pub(super) matched: u64,
     pub(super) estimated: u64,
@@ -80,12 +80,11 @@ impl MatchedPrompt {
     pub(super) fn rows<'a>(
         &'a self,
         engine: &'a Backend,
-    ) -> impl Iterator<Item = (Option<&'a EngineRank>, Option<&'a v1::WorkerMatch>)> {
+    ) -> impl Iterator<Item = (Option<&'a EngineRank>, Option<v1::StreamLength<'a>>)> {
         let ranks = engine.ranks.iter().map(Some).chain(engine.ranks.is_empty().then_some(None));
         ranks.map(|rank| {
-            let rows = self.matches.get(rank.map_or(&engine.worker, |rank| &rank.worker));
-            let is_of_rank = |row: &&v1::WorkerMatch| rank.is_none_or(|rank| rank.dp_rank == row.dp_rank);
-            (rank, rows.and_then(|rows| rows.iter().find(is_of_rank)))
+            let worker = rank.map_or(&engine.worker, |rank| &rank.worker);
+            (rank, self.lengths.get(worker, rank.map(|rank| rank.dp_rank)))
         })
     }
 
@@ -100,7 +99,7 @@ impl MatchedPrompt {
             rank: ranks[i].header.filter(|_| ranks[i].benefit() > 0),
             cached: ranks[i].cached(),
             queued: candidates[i].queued,
-            row: ranks[i].row.cloned(),
+            row: ranks[i].row.map(|row| row.to_match()),
         };
         let best_match = ranks.iter().map(RankMatch::cached).max().unwrap_or(0);
         let reason = match ranks[prefill] {
@@ -122,7 +121,10 @@ impl MatchedPrompt {
                 header: rank.filter(|_| engine.has_ranks()).map(|rank| rank.header),
                 row,
                 matched: row.map_or(0, |row| {
-                    weighted_tokens(row.matched_tokens, has_state(row, TrustState::Suspect))
+                    weighted_tokens(
+                        row.length.matched_tokens,
+                        row.length.trust_state() == TrustState::Suspect,
+                    )
                 }),
                 estimated: 0,
                 preference: 0,

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::Pipeline;
 use super::caller::Caller;
-use super::matching::{MatchedPrompt, has_state};
+use super::matching::MatchedPrompt;
 use super::route::{Route, RouteTarget};
 
 /// Number of remembered prefixes.
@@ -35,7 +35,8 @@ impl Pipeline {
         // Both engines of a pair get the same request.
         let accepts = |target: &RouteTarget| {
             let ranks = &target.engine.ranks;
-            let is_rebuilding = target.row.as_ref().is_some_and(|row| has_state(row, TrustState::Rebuilding));
+            let is_rebuilding =
+                target.row.as_ref().is_some_and(|row| row.trust_state() == TrustState::Rebuilding);
             is_rebuilding && !ranks.is_empty() && ranks.iter().all(|rank| rank.accepts_reports)
         };
         let (true, Some(caller), Some(prompt), Some(row)) =

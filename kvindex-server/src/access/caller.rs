@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use kvindex_core::DEFAULT_TENANT;
+use kvindex_core::worker::DEFAULT_TENANT;
 use tokio::sync::OwnedMutexGuard;
 
 use super::capacity::{Account, CallBudget, Capacity};
@@ -202,7 +202,8 @@ impl Caller {
         Err(Denied::WorkerIdPrefix { token: token.name.clone(), tenant: tenant.to_owned() })
     }
 
-    /// Checks that the caller may register a worker of `tenant` with an endpoint or address on this host, see [`engines`].
+    /// Checks that the caller may register a worker of `tenant` with an endpoint or address on this host, see
+    /// [`engines`].
     ///
     /// # Errors
     /// Returns an error if the host is not allowed.

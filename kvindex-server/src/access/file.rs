@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, SystemTime};
 use tokio::sync::Mutex;
 
-use kvindex_core::check_name;
+use kvindex_core::ids::check_name;
 
 use super::caller::Right;
 use super::capacity::Account;

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use kvindex_core::{PreparedQuery, WorkerId};
+use kvindex_core::WorkerId;
+use kvindex_core::sharded::PreparedQuery;
 use kvindex_proto::{Encoded, v1};
 use tokio::task::JoinError;
 
@@ -16,7 +17,8 @@ use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
 use crate::net::Endpoint;
 use crate::node::{
-    ChangeAnswer, FindOptions, Node, PublishError, Registered, WorkerChange, WorkerOrigin, unix_ms,
+    ChangeAnswer, FindOptions, Node, PublishError, Registered, WorkerChange, WorkerOrigin, effective_query,
+    unix_ms,
 };
 use crate::pool::PoolLookup;
 use crate::workers::{RawWorker, WorkerDefinition};
@@ -154,7 +156,9 @@ impl Api {
     ) -> Result<ChargedQuery<'a>, ApiError> {
         let validated =
             ValidatedQuery::from_match(request, &self.limits, caller)?.with_first_name(&self.node);
-        let in_index = self.node.cost(&validated.query(), PreparedQuery::new)?;
+        let in_index = self
+            .node
+            .cost(&effective_query(&validated.query(), validated.group_rollup), PreparedQuery::new)?;
         let cost = Cost::of(request.prompt.as_ref(), &request.candidates, request.pool, in_index);
         self.charge_cost(caller, validated.tenant, cost)?;
         if request.report_applied {
@@ -163,7 +167,8 @@ impl Api {
         Ok(ChargedQuery { request, validated, cost })
     }
 
-    /// Queries the index, and prepares the lookup in the pool if the request has one. The caller must hold a query slot.
+    /// Queries the index, and prepares the lookup in the pool if the request has one. The caller must hold a query
+    /// slot.
     fn find_now(
         &self,
         caller: &Caller,
@@ -176,9 +181,11 @@ impl Api {
             group_rollup: validated.group_rollup,
             counted: super::hits::query_context(request),
         };
-        let found = self.with_memory(caller, *cost, || self.node.find(&validated.query(), options))??;
-        self.reserve_rows(caller, found.rows().map(|row| &**row.worker))?;
+        let mut found = self.with_memory(caller, *cost, || self.node.find(&validated.query(), options))??;
+        self.reserve_rows(caller, found.rows().map(|row| &*row.worker))?;
+        self.reserve_lengths(caller, &found.lengths)?;
         let sample_id = found.sample.map_or(0, |sample| self.sample_id(sample));
+        found.lengths.iter_mut().for_each(|length| length.sample_id = sample_id);
         let lookup = if request.pool { self.pools.prepare(&validated.query()) } else { None };
         Ok((MatchAnswer { found, pool: None, freshness, decode_us, sample_id }, lookup))
     }
@@ -200,7 +207,7 @@ impl Api {
         self.charge_cost(caller, validated.tenant, cost)?;
         let slot = self.query_slot(caller, 1, cost.work, arrived).await?;
         let explained = self.with_memory(caller, cost, || self.node.explain(&validated.query()))??;
-        self.reserve_rows(caller, explained.workers.iter().map(|(row, _)| &**row.matched.worker))?;
+        self.reserve_rows(caller, explained.workers.iter().map(|(row, _)| &*row.matched.worker))?;
         let lookup = self.pools.prepare(&validated.query());
         drop(slot);
         let mut pool = None;
@@ -453,7 +460,7 @@ impl Api {
                     // It may just have been registered through another node.
                     self.catch_up_on(cluster, worker).await?;
                 }
-                cluster.publish(self.node.seal(publication)?).await?
+                cluster.publish(self.node.hash_batch(publication)?).await?
             }
             None => {
                 // Usually too short to be worth another thread. If it must wait, it takes one by itself.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvindex_core::WorkerId;
-use kvindex_core::replication::{NodeId, ReadLevel, Role, ShardId, ShardStatus, shard_of};
+use kvindex_core::replication::{NodeId, ReadLevel, Role, ShardId, ShardStatus};
 use kvindex_proto::v1;
 
 use super::Api;
@@ -119,14 +119,11 @@ impl Api {
         });
         let nodes = join_all(nodes).await;
         let shards = cluster.status();
-        let count = shards.len() as u16;
         if request.digests {
-            // Reads the whole index.
+            // Reads every worker.
             caller.budget().continue_long().await;
         }
-        let digest = |shard: ShardId| {
-            request.digests.then(|| self.node.digest_of(|worker| shard_of(worker, count) == shard))
-        };
+        let digest = |shard: ShardId| request.digests.then(|| self.node.shard_digest(shard.0));
         Ok(v1::ClusterStatusResponse {
             cluster_id: identity.map(|identity| identity.cluster.to_string()).unwrap_or_default(),
             node_id: identity.map_or(0, |identity| identity.node.0),
@@ -172,7 +169,7 @@ impl Api {
             quorum_check
                 .map_err(|reason| ApiError::for_field(ApiErrorKind::Precondition, "node_id", reason))?;
         }
-        self.change_directory(DirectoryChange::Dismiss(node)).await
+        self.change_directory(DirectoryChange::Remove(node)).await
     }
 
     pub(super) async fn set_voter(

@@ -3,7 +3,8 @@
 //!
 //! Work is measured in bytes to hash. Other kinds of work are converted at the rates below.
 
-use kvindex_core::{QueryCost, WorkerSpec};
+use kvindex_core::WorkerSpec;
+use kvindex_core::query::QueryCost;
 use kvindex_proto::v1;
 
 use super::Api;
@@ -26,6 +27,9 @@ const MATCH_BYTES: usize = size_of::<TrustedMatch>();
 
 /// Memory of a worker in an answer, in bytes, without its description: the message and its encoding.
 const ROW_BYTES: usize = 1 << 10;
+
+/// Memory of a stream in the lengths of an answer, in bytes, without its id.
+const LENGTH_BYTES: usize = 64;
 
 /// Copies of a worker's description for each row: in the message, and in an encoding buffer that doubles as it grows.
 const DESCRIPTION_COPIES: usize = 3;
@@ -116,6 +120,17 @@ impl Api {
     ) -> Result<(), ApiError> {
         let bytes = workers.map(|worker| ROW_BYTES + DESCRIPTION_COPIES * description_bytes(worker)).sum();
         self.take(caller, Resource::AnswerBytes, bytes)
+    }
+
+    /// Takes the memory for the lengths of an answer: the message and its encoding.
+    pub(super) fn reserve_lengths(
+        &self,
+        caller: &Caller,
+        lengths: &[v1::MatchLength],
+    ) -> Result<(), ApiError> {
+        let ids = lengths.iter().flat_map(|length| &length.worker_ids);
+        let bytes = ids.map(|id| LENGTH_BYTES + DESCRIPTION_COPIES * id.len()).sum::<usize>();
+        self.take(caller, Resource::AnswerBytes, bytes + lengths.len() * ROW_BYTES)
     }
 
     /// Takes a resource from the caller's share, and counts a refusal.

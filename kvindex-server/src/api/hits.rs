@@ -10,7 +10,7 @@ use super::arrived::Arrived;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::hits::{
-    self, Bin, HitCounts, ModelTimeline, QueryContext, QueryExtent, RETENTION_MS, RouteReport, Timeline,
+    self, Bin, HitCounts, ModelTimeline, QueryContext, QueryScope, RETENTION_MS, RouteReport, Timeline,
     UnmatchedRequest,
 };
 
@@ -209,7 +209,7 @@ fn model_hits(ModelTimeline { tenant, model, timeline }: ModelTimeline) -> v1::M
         requests: total
             .requests
             .iter()
-            .map(|(extent, sum)| request_group(extent, sum.requests, sum.tokens))
+            .map(|(scope, sum)| request_group(scope, sum.requests, sum.tokens))
             .collect(),
         engines: total.engines.hit_rate().map(|hit_rate| v1::EngineHits {
             prompt_tokens: total.engines.all as u64,
@@ -219,8 +219,8 @@ fn model_hits(ModelTimeline { tenant, model, timeline }: ModelTimeline) -> v1::M
     }
 }
 
-fn request_group(extent: &QueryExtent, requests: f64, tokens: f64) -> v1::RequestGroup {
-    let (kind, reason) = extent.names();
+fn request_group(scope: &QueryScope, requests: f64, tokens: f64) -> v1::RequestGroup {
+    let (kind, reason) = scope.names();
     v1::RequestGroup {
         kind: kind.into(),
         reason: reason.into(),

@@ -75,7 +75,7 @@ pub(crate) struct Api {
     dialects: DialectsConfig,
     /// Calls of the enabled dialects.
     dialect_calls: Vec<DialectCall>,
-    gap_policy: kvindex_core::GapPolicy,
+    gap_policy: kvindex_core::command::GapPolicy,
     /// Becomes true when the server stops, which ends long-lived calls.
     stopping: watch::Receiver<bool>,
     ready: AtomicBool,

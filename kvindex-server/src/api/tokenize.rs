@@ -3,7 +3,8 @@
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use kvindex_core::{Tokens, WorkerId};
+use kvindex_core::WorkerId;
+use kvindex_core::query::Tokens;
 use kvindex_engines::{
     Api as EngineApi, EngineAddress, EngineModel, MAX_RENDERED_BYTES, ModelSelection, PartialPrompt,
     PromptError, PromptRequest, RequestBody, select_model,

@@ -319,7 +319,10 @@ mod tests {
     use crate::ingest::{IngestError, Resume, Subscription};
     use futures_util::FutureExt;
     use futures_util::future::{BoxFuture, pending};
-    use kvindex_core::{DpRank, EngineProfile, GapPolicy, Registration};
+    use kvindex_core::DpRank;
+    use kvindex_core::command::GapPolicy;
+    use kvindex_core::engine::EngineProfile;
+    use kvindex_core::ids::Registration;
 
     fn stream(shard: u16) -> StreamId {
         StreamId { worker: WorkerId::new(format!("w{shard}")).unwrap(), dp_rank: DpRank(0) }

@@ -112,7 +112,7 @@ impl Cluster {
                     replies.greetings.insert(greeting.run, (address.clone(), greeting));
                 }
                 Ok(NodeResponse::Hello(_)) => {}
-                Ok(NodeResponse::Dismissed) => replies.removed_by = Some(address.clone()),
+                Ok(NodeResponse::Removed) => replies.removed_by = Some(address.clone()),
                 Ok(other) => replies.errors.push(format!("{address}: {}", other.into_reason())),
                 Err(reason) => replies.errors.push(reason),
             }
@@ -317,9 +317,7 @@ impl Cluster {
                 self.handle_transfer(cluster, shard, to).await
             }
             Ok(NodeRequest::Warm { cluster, shard }) => self.handle_warm_probe(cluster, shard),
-            Ok(NodeRequest::MakeRoom { cluster, node, keep }) => {
-                self.handle_eviction(cluster, node, keep).await
-            }
+            Ok(NodeRequest::Evict { cluster, node, keep }) => self.handle_eviction(cluster, node, keep).await,
             Ok(NodeRequest::Report { cluster, report }) => self.if_member_of(cluster, || {
                 self.node.report_route(report);
                 NodeResponse::Done
@@ -337,7 +335,7 @@ impl Cluster {
             && cluster == member.replica.identity().cluster
             && member.machine.directory().was_removed(node)
         {
-            return NodeResponse::Dismissed;
+            return NodeResponse::Removed;
         }
         NodeResponse::Hello(self.greeting())
     }

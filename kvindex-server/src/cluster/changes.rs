@@ -5,10 +5,11 @@ use futures_util::future::join_all;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
+use kvindex_core::WorkerId;
+use kvindex_core::command::StreamEvents;
 use kvindex_core::replication::{
     ClusterId, NodeId, ProposeError, Replica, Role, ShardCommand, ShardId, encode,
 };
-use kvindex_core::{StreamEvents, WorkerId};
 
 use super::Cluster;
 use super::directory::{DirectoryAnswer, DirectoryChange};

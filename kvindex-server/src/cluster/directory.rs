@@ -58,7 +58,7 @@ pub enum DirectoryChange {
         address: NodeAddress,
     },
     /// Removes a node permanently.
-    Dismiss(NodeId),
+    Remove(NodeId),
 }
 
 /// Result of a [`DirectoryChange`].
@@ -117,7 +117,7 @@ impl Directory {
             }
             DirectoryChange::Vote { node, voter } => self.update(node, |known| known.voter = voter),
             DirectoryChange::Move { node, address } => self.update(node, |known| known.address = address),
-            DirectoryChange::Dismiss(node) => match self.nodes.remove(&node) {
+            DirectoryChange::Remove(node) => match self.nodes.remove(&node) {
                 None => DirectoryAnswer::Unknown,
                 Some(_) => DirectoryAnswer::Done,
             },
@@ -174,8 +174,8 @@ mod tests {
         let mut directory = founded();
         assert_eq!(admit(&mut directory, 3, 7), DirectoryAnswer::Admitted(NodeId(3)));
         assert_eq!(admit(&mut directory, 3, 7), DirectoryAnswer::Admitted(NodeId(3)));
-        assert_eq!(directory.apply(DirectoryChange::Dismiss(NodeId(3))), DirectoryAnswer::Done);
-        assert_eq!(directory.apply(DirectoryChange::Dismiss(NodeId(3))), DirectoryAnswer::Unknown);
+        assert_eq!(directory.apply(DirectoryChange::Remove(NodeId(3))), DirectoryAnswer::Done);
+        assert_eq!(directory.apply(DirectoryChange::Remove(NodeId(3))), DirectoryAnswer::Unknown);
         assert_eq!(admit(&mut directory, 3, 8), DirectoryAnswer::Admitted(NodeId(4)));
         assert!(directory.was_removed(NodeId(3)) && !directory.was_removed(NodeId(5)));
         // A second founding has no effect.

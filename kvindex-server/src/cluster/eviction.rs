@@ -55,7 +55,7 @@ impl Cluster {
         }
         let leader = status.leader.and_then(|leader| status.members.get(&leader));
         let address = &leader.ok_or("shard 0 has no leader")?.address.peer;
-        let request = NodeRequest::MakeRoom { cluster: me.cluster, node: me.node, keep };
+        let request = NodeRequest::Evict { cluster: me.cluster, node: me.node, keep };
         match self.call_peer(address, &request, TIMEOUT).await? {
             NodeResponse::Done => Ok(()),
             other => Err(format!("{address}: {other:?}")),
@@ -114,15 +114,15 @@ fn leads_shard_0(replica: &Replica) -> bool {
 }
 
 fn blocks_in(command: &Command) -> usize {
-    if let Command::Forget(blocks) = command { blocks.hashes.len() } else { 0 }
+    if let Command::Evict(blocks) = command { blocks.hashes.len() } else { 0 }
 }
 
 /// Groups commands by shard, into entries of about [`BLOCKS_PER_ENTRY`] blocks.
 fn entries(replica: &Replica, commands: Vec<Command>) -> BTreeMap<ShardId, Vec<Vec<ShardCommand>>> {
     let mut shards: BTreeMap<ShardId, (usize, Vec<Vec<ShardCommand>>)> = BTreeMap::new();
     for command in commands {
-        let Command::Forget(forget) = &command else { continue };
-        let (remaining, entries) = shards.entry(replica.shard_of(&forget.stream.worker)).or_default();
+        let Command::Evict(evict) = &command else { continue };
+        let (remaining, entries) = shards.entry(replica.shard_of(&evict.stream.worker)).or_default();
         let blocks = blocks_in(&command);
         if blocks > *remaining {
             *remaining = BLOCKS_PER_ENTRY;

@@ -67,7 +67,7 @@ pub(crate) enum NodeRequest {
     /// Asks whether the receiver can continue the shard's streams.
     Warm { cluster: ClusterId, shard: ShardId },
     /// Asks shard 0's leader to evict blocks until `keep` entries are left, the most that `node` can hold.
-    MakeRoom { cluster: ClusterId, node: NodeId, keep: u64 },
+    Evict { cluster: ClusterId, node: NodeId, keep: u64 },
     /// Passes on a router's report about a query that the receiver has sampled.
     Report { cluster: ClusterId, report: RouteReport },
     /// Asks for the receiver's hit statistics of some tenants' models.
@@ -94,7 +94,7 @@ pub(crate) enum NodeResponse {
     /// The request was refused; a retry does not help.
     Refused(String),
     /// Reply to a greeting from a node that was removed from this cluster.
-    Dismissed,
+    Removed,
     Hits(Vec<ModelTimeline>),
 }
 
@@ -181,10 +181,10 @@ mod tests {
             NodeRequest::Join { address: address(), nonce: 7 },
             change(HostCommand::Worker(WorkerChange::Unregister { worker })),
             change(HostCommand::Directory(DirectoryChange::Found { nodes, size: 3 })),
-            change(HostCommand::Directory(DirectoryChange::Dismiss(NodeId(2)))),
+            change(HostCommand::Directory(DirectoryChange::Remove(NodeId(2)))),
             NodeRequest::HandOver { cluster, shard: ShardId(1), to: NodeId(2) },
             NodeRequest::Warm { cluster, shard: ShardId(1) },
-            NodeRequest::MakeRoom { cluster, node: NodeId(2), keep: 1 << 40 },
+            NodeRequest::Evict { cluster, node: NodeId(2), keep: 1 << 40 },
         ]
     }
 

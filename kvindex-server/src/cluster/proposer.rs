@@ -67,7 +67,7 @@ impl Iterator for Entries {
 fn command_size(command: &Command) -> (usize, usize) {
     match command {
         Command::Events(events) => (events.blocks(), events.entry_bytes()),
-        Command::Forget(blocks) => (blocks.hashes.len(), SMALL_COMMAND_BYTES + 8 * blocks.hashes.len()),
+        Command::Evict(blocks) => (blocks.hashes.len(), SMALL_COMMAND_BYTES + 8 * blocks.hashes.len()),
         _ => (0, SMALL_COMMAND_BYTES),
     }
 }
@@ -181,11 +181,10 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use kvindex_core::command::{Batch, Change, StreamEvents};
+    use kvindex_core::ids::{Generation, Group, Registration};
     use kvindex_core::replication::decode;
-    use kvindex_core::{
-        Batch, BatchSeq, Change, DpRank, EngineBlockHash, Generation, Group, Registration, StreamEvents,
-        Tier, WorkerId,
-    };
+    use kvindex_core::{BatchSeq, DpRank, EngineBlockHash, Tier, WorkerId};
     use proptest::prelude::*;
 
     use super::*;

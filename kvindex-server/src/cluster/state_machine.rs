@@ -49,6 +49,7 @@ const VERSION: u32 = 1;
 
 impl NodeStateMachine {
     pub(crate) fn new(node: Arc<Node>, shards: u16) -> Self {
+        node.set_shard_count(shards);
         let (changed, _) = tokio::sync::watch::channel(0);
         Self { node, shards, directory: RwLock::default(), checkpoints: Mutex::default(), changed }
     }
@@ -79,7 +80,7 @@ impl NodeStateMachine {
                 self.node.apply_change(change, at.index).to_bytes()
             }
             HostCommand::Checkpoint(leader) => {
-                let digest = self.node.digest_of(|worker| shard_of(worker, self.shards) == shard);
+                let digest = self.node.shard_digest(shard.0);
                 let now = Checkpoint { index: at.index, digest };
                 self.checkpoints.lock().entry(shard).or_default().apply(shard, leader, now);
                 return Bytes::new();

@@ -2,9 +2,11 @@
 #![allow(clippy::unwrap_used)]
 
 use futures_util::FutureExt;
+use kvindex_core::command::GapPolicy;
+use kvindex_core::ids::Generation;
 use kvindex_core::{
-    BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, GapPolicy, Generation, KvEvent,
-    Query, StreamId, inject_panics,
+    BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId,
+    visits::inject_panics,
 };
 
 use super::*;
@@ -21,16 +23,12 @@ const PROMPT: [u32; 3] = [1, 2, 3];
 /// Returns a batch that stores one block per token.
 fn batch(worker: &str, seq: u64, tokens: &[u32]) -> PushedBatch {
     let block_hashes = tokens.iter().map(|token| EngineBlockHash((*token).into())).collect();
-    let stored =
-        BlockStored { block_hashes, token_ids: tokens.to_vec(), block_size: 1, ..BlockStored::default() };
+    let stored = BlockStored::new(block_hashes, tokens.to_vec(), 1);
     PushedBatch {
         stream: StreamId { worker: WorkerId::new(worker).unwrap(), dp_rank: DpRank(0) },
         generation: Generation(0),
         seq: BatchSeq(seq),
-        content: PushedContent::Events(EventBatch {
-            events: vec![KvEvent::BlockStored(stored)],
-            ..EventBatch::default()
-        }),
+        content: PushedContent::Events(EventBatch::new(vec![KvEvent::BlockStored(stored)])),
     }
 }
 
@@ -64,7 +62,7 @@ fn metrics(node: &Node) -> String {
 /// index. Returns `None` if there are fewer accesses.
 fn replica_after_panic(access: u64) -> Option<NodeStateMachine> {
     let replica = replica();
-    let command = |batch| ShardCommand::Index(Command::Events(replica.node.seal(batch).unwrap()));
+    let command = |batch| ShardCommand::Index(Command::Events(replica.node.hash_batch(batch).unwrap()));
     let (failing, next) = (command(batch("a", 1, &[1, 2, 3, 4, 5])), command(batch("a", 2, &[7, 8])));
     inject_panics(access, 0);
     replica.apply(SHARD, LogPosition { term: 1, index: 3 }, vec![failing]).unwrap();
@@ -86,7 +84,7 @@ fn replicas_are_equal_after_a_panic_at_any_point_of_an_entry() {
         assert_eq!(matches(&replica.node, &PROMPT), [(0, TrustState::Rebuilding), (3, TrustState::Live)]);
         assert_eq!(matches(&replica.node, &[7, 8])[0], (2, TrustState::Rebuilding), "later batches count");
         assert_eq!(replica.node.digest(), restored.node.digest());
-        replica.node.with_index(|index| index.check_invariants()).unwrap();
+        replica.node.index().check_invariants().unwrap();
     }
 }
 
@@ -108,9 +106,9 @@ fn second_panic_while_blocks_are_copied_costs_all_blocks_but_no_worker() {
     let all_lost = |period: u64| {
         let node = replica().node;
         inject_panics(1, period);
-        node.apply(&[Command::Events(node.seal(batch("a", 1, &[4])).unwrap())]);
+        node.apply(&[Command::Events(node.hash_batch(batch("a", 1, &[4])).unwrap())]);
         inject_panics(0, 0);
-        node.with_index(|index| index.check_invariants()).unwrap();
+        node.index().check_invariants().unwrap();
         (node.entry_count() == 0).then_some(node)
     };
     // The first two accesses of the recovery count the workers' entries. A panic there aborts the process.

@@ -2,8 +2,9 @@
 //! `tenant_id`. Sources and deliberate differences: docs/dialects.md.
 
 use axum::http::StatusCode;
+use kvindex_core::SequenceHash;
+use kvindex_core::hash::LocalBlockHash;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS, MAX_NAME_BYTES};
-use kvindex_core::{LocalBlockHash, SequenceHash};
 use kvindex_proto::v1;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

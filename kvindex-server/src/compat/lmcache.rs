@@ -149,7 +149,7 @@ fn read(body: &Bytes, limits: &ApiLimits) -> Result<Vec<u32>, LookupError> {
         .map_err(|error| malformed_body(body, &error))?;
     let loc = json!(["body", "tokens"]);
     match fields.take_list("tokens") {
-        None => Err(validation_error("missing", loc, "Field required", echo(body, &[]))),
+        None => Err(validation_error("missing", loc, "Field required", input_at(body, &[]))),
         Some(List::Tokens { values, total_len, invalid: None }) => {
             let limit = limits.prompt_tokens;
             if total_len > limit {
@@ -159,14 +159,17 @@ fn read(body: &Bytes, limits: &ApiLimits) -> Result<Vec<u32>, LookupError> {
             }
         }
         Some(List::Tokens { invalid: Some((index, why)), .. }) => Err(invalid_token(body, index, why)),
-        Some(_) => {
-            Err(validation_error("list_type", loc, "Input should be a valid list", echo(body, &["/tokens"])))
-        }
+        Some(_) => Err(validation_error(
+            "list_type",
+            loc,
+            "Input should be a valid list",
+            input_at(body, &["/tokens"]),
+        )),
     }
 }
 
 fn invalid_token(body: &[u8], index: usize, why: ElementError) -> LookupError {
-    let input = echo(body, &["/tokens", &format!("/{index}")]);
+    let input = input_at(body, &["/tokens", &format!("/{index}")]);
     let (kind, message) = match (&input, why) {
         // LMCache accepts any integer, but token ids have 32 bits.
         (_, ElementError::OutOfRange) => {
@@ -188,7 +191,7 @@ fn malformed_body(body: &[u8], error: &str) -> LookupError {
     let parsed = serde_json::from_slice::<IgnoredAny>(body);
     if parsed.is_ok() && body.trim_ascii_start().first() != Some(&b'{') {
         let message = "Input should be a valid dictionary or object to extract fields from";
-        return validation_error("model_attributes_type", json!(["body"]), message, echo(body, &[]));
+        return validation_error("model_attributes_type", json!(["body"]), message, input_at(body, &[]));
     }
     let (line, column) = parsed.err().map_or((1, 1), |error| (error.line(), error.column()));
     let before: usize =
@@ -213,7 +216,7 @@ fn validation_error(kind: &str, loc: Value, message: &str, input: Value) -> Look
 }
 
 /// Returns the invalid part of a body, or null if the body is too large to be parsed again.
-fn echo(body: &[u8], path: &[&str]) -> Value {
+fn input_at(body: &[u8], path: &[&str]) -> Value {
     let whole = if body.len() <= MAX_ECHOED { serde_json::from_slice(body).ok() } else { None };
     whole.and_then(|whole: Value| whole.pointer(&path.concat()).cloned()).unwrap_or_default()
 }

@@ -1,6 +1,6 @@
 //! Keys for receiving events from engines.
 
-use kvindex_core::GapPolicy;
+use kvindex_core::command::GapPolicy;
 use std::time::Duration;
 
 use super::ConfigError;

@@ -3,7 +3,7 @@
 
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::mirror::HashProfile;
-use kvindex_core::{DEFAULT_TENANT, parse_version};
+use kvindex_core::worker::{DEFAULT_TENANT, parse_version};
 use serde::Deserialize;
 use std::time::Duration;
 

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use kvindex_core::{EngineKind, GapPolicy, PodRef};
+use kvindex_core::EngineKind;
+use kvindex_core::command::GapPolicy;
+use kvindex_core::worker::PodRef;
 
 use super::engine_pod::{EnginePod, host};
 use super::facts::{EngineFacts, KnownFacts};

@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvindex_core::{GapPolicy, WorkerId};
+use kvindex_core::WorkerId;
+use kvindex_core::command::GapPolicy;
 
 use super::definition::{FoundEngine, PodContext, engine_of};
 use super::engine_pod::EnginePod;

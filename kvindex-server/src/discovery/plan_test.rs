@@ -4,7 +4,8 @@ use super::*;
 use crate::discovery::engines::evaluate;
 use crate::discovery::engines::tests::{pod, seen, settings};
 use crate::discovery::objects::Pod;
-use kvindex_core::{GapPolicy, Registration};
+use kvindex_core::command::GapPolicy;
+use kvindex_core::ids::Registration;
 
 const CURRENT: WatchHealth = WatchHealth { pods: true, selection: true };
 

@@ -275,7 +275,7 @@ mod tests {
     use crate::config::Config;
     use crate::node::Metrics;
     use crate::workers::RawWorker;
-    use kvindex_core::GapPolicy;
+    use kvindex_core::command::GapPolicy;
 
     /// A worker registered while ingest stops cannot be followed, and would be removed with its blocks.
     #[tokio::test]

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvindex_core::{GapPolicy, StreamId, WorkerId};
+use kvindex_core::command::GapPolicy;
+use kvindex_core::{StreamId, WorkerId};
 use tokio::sync::watch;
 
 use super::condition::{Condition, Conditions, DiscoveryFailure};

@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use kvindex_core::GapPolicy;
+use kvindex_core::command::GapPolicy;
 use serde::Serialize;
 
 use super::condition::DiscoveryFailure;

@@ -75,8 +75,9 @@ impl Engines {
         HeaderMap::clone(&self.credentials.load())
     }
 
-    /// Fills the fields that a definition leaves to its engine. If the engine does not respond and the definition does not
-    /// need it, they stay as in the `registered` worker, so that it keeps its blocks; the poller completes them later.
+    /// Fills the fields that a definition leaves to its engine. If the engine does not respond and the definition does
+    /// not need it, they stay as in the `registered` worker, so that it keeps its blocks; the poller completes them
+    /// later.
     ///
     /// # Errors
     /// Returns an error with the remedy if the engine does not tell what the definition needs.
@@ -146,7 +147,7 @@ mod tests {
                 by_tenant,
                 ..RawWorker::default()
             };
-            let worker = written.check(kvindex_core::GapPolicy::Purge).unwrap();
+            let worker = written.check(kvindex_core::command::GapPolicy::Purge).unwrap();
             (worker.spec.id.to_string(), engines.headers_for(&worker).len())
         };
         assert_eq!([false, true].map(id_and_headers), [("h:1".into(), 1), ("t/h:1".into(), 0)]);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::RETENTION_MS;
 use super::curve::{CurvePoint, CurveSums};
 use super::engines::EngineTokens;
-use super::requests::{QueryExtent, RequestGroups, UnmatchedRequest};
+use super::requests::{QueryScope, RequestGroups, UnmatchedRequest};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -215,7 +215,7 @@ impl HitCounts {
         self.bins[Bin::Reused as usize] += reused;
         self.bins[rest as usize] += tokens - reused;
         self.routed_tokens += tokens;
-        self.requests.add(QueryExtent::Unmatched(request.reason.clone()), 1.0, tokens);
+        self.requests.add(QueryScope::Unmatched(request.reason.clone()), 1.0, tokens);
     }
 
     /// Returns the tokens in a bin.

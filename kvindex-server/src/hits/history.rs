@@ -6,10 +6,10 @@
 //! Each stream has a *clock*: the number of blocks that it has stored. It gives the ages of blocks for `curve.rs`.
 
 use foldhash::HashMap;
-use kvindex_core::{
-    ChangeEvent, DpRank, Group, HashScheme, IndexReader, SequenceHash, StreamId, StreamRef, Tier, WorkerId,
-    WorkerSpec,
-};
+use kvindex_core::hash::HashScheme;
+use kvindex_core::ids::{Group, StreamRef};
+use kvindex_core::state::ChangeEvent;
+use kvindex_core::{DpRank, SequenceHash, Tier, WorkerId, WorkerSpec};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
@@ -144,10 +144,10 @@ impl BlockChanges {
     }
 
     /// Reads the size of the cache after an engine's events. An engine that removes blocks has a full cache.
-    pub fn read_capacity(&mut self, index: &IndexReader<'_>) {
-        if let Some(dp_rank) = self.dp_rank.filter(|_| self.removed > 0) {
-            let entries = index.entries_of_stream(&StreamId { worker: self.worker.id.clone(), dp_rank });
-            self.capacity = Some(entries + self.removed.saturating_sub(self.stored));
+    /// `entries` returns the number of the stream's entries in the index.
+    pub fn read_capacity(&mut self, entries: impl FnOnce() -> usize) {
+        if self.dp_rank.is_some() && self.removed > 0 {
+            self.capacity = Some(entries() + self.removed.saturating_sub(self.stored));
         }
     }
 }

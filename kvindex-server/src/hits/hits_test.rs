@@ -1,10 +1,11 @@
 //! Transfers, retention and limits, with a simulated clock. The planted faults are in kvindex-cli's tests.
 #![allow(clippy::unwrap_used)]
 
-use kvindex_core::{
-    BatchSeq, ChangeEvent, DpRank, Group, HashScheme, Namespace, Prompt, Query, SequenceHash, StreamId, Tier,
-    WorkerId, WorkerSpec,
-};
+use kvindex_core::hash::HashScheme;
+use kvindex_core::ids::Group;
+use kvindex_core::state::ChangeEvent;
+use kvindex_core::worker::Namespace;
+use kvindex_core::{BatchSeq, DpRank, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec};
 use kvindex_engines::{EngineAddress, PromptCounters};
 use std::ops::Range;
 
@@ -16,7 +17,7 @@ fn hashes(blocks: Range<u64>) -> Vec<SequenceHash> {
 
 /// Returns a worker whose role is its name.
 fn worker(name: &str) -> WorkerSpec {
-    WorkerSpec { role: Some(name.into()), ..WorkerSpec::new(WorkerId::new(name).unwrap(), "m") }
+    WorkerSpec::new(WorkerId::new(name).unwrap(), "m").with_role(Some(name.into()))
 }
 
 /// Applies steps such as `a stores host`, separated by commas. A block has one token.
@@ -65,8 +66,7 @@ fn miss(hits: &ModelHits, blocks: Range<u64>, now_ms: u64) -> u32 {
 /// Like [`miss`], for the beginning of a request with about `total_tokens`.
 fn miss_of_beginning(hits: &ModelHits, blocks: Range<u64>, total_tokens: u64, now_ms: u64) -> u32 {
     let (hashes, context) = (hashes(blocks), QueryContext { will_report: true, total_tokens });
-    let query =
-        Query { prompt: Prompt::SequenceHashes(&hashes), block_size: Some(1), ..Query::tokens("m", &[]) };
+    let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));
     hits.record(total_tokens.max(hashes.len() as u64), &query, &[], context, now_ms).unwrap()
 }
 
@@ -285,8 +285,7 @@ fn a_query_of_a_beginning_counts_the_whole_request_and_is_not_checked() {
         for counts in [hits.total(), all_counts(&hits)] {
             let bins = [Bin::Reused, Bin::NeverSeen, Bin::NotQueried, Bin::Unknown];
             assert_eq!((bins.map(|bin| counts.tokens(bin)), counts.checks), (expected, 0.0));
-            let groups =
-                counts.requests.iter().map(|(extent, sum)| (extent.names(), sum.requests, sum.tokens));
+            let groups = counts.requests.iter().map(|(scope, sum)| (scope.names(), sum.requests, sum.tokens));
             let tokens = prompt_tokens.unwrap_or(100) as f64;
             assert_eq!(Vec::from_iter(groups), [(("estimated", "known_beginning"), 1.0, tokens)]);
         }
@@ -297,8 +296,7 @@ fn a_query_of_a_beginning_counts_the_whole_request_and_is_not_checked() {
 fn sampled_and_unmatched_requests_add_up_to_the_true_hit_rate() {
     fastrand::seed(1);
     let (hits, hashes) = (ModelHits::new("t", "m", 0), hashes(0..100));
-    let query =
-        Query { prompt: Prompt::SequenceHashes(&hashes), block_size: Some(1), ..Query::tokens("m", &[]) };
+    let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));
     let (mut tokens, mut cached) = (0, 0);
     for now_ms in 0..30_000 {
         // The estimate in the query, the true length, and the cached tokens.

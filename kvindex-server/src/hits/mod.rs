@@ -6,7 +6,8 @@
 //! `counts.rs` adds up the results, `curve.rs` extends them to other cache sizes, and `advice.rs` puts them into words.
 //!
 //! Every node sees all events, but only its own queries. So the bins of a cluster are the sum of its nodes' bins. This
-//! module reads no clock: `now_ms` is always the caller's Unix time in milliseconds. Method and limits: docs/hit-rate.md.
+//! module reads no clock: `now_ms` is always the caller's Unix time in milliseconds. Method and limits:
+//! docs/hit-rate.md.
 
 mod advice;
 mod counts;
@@ -29,7 +30,7 @@ pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
 pub use curve::CurvePoint;
 pub use history::BlockChanges;
 pub use model::{ModelHits, QueryContext, RouteReport, StoredPrefix};
-pub(crate) use requests::{QueryExtent, UnmatchedRequest};
+pub(crate) use requests::{QueryScope, UnmatchedRequest};
 
 /// How long removed blocks and counts are kept.
 pub const RETENTION_MS: u64 = 24 * 3_600_000;

@@ -1,10 +1,10 @@
-//! Follows the sampled queries of one model: from the answer, through the router's reports, to the check that the chosen
-//! engine has stored the prompt.
+//! Follows the sampled queries of one model: from the answer, through the router's reports, to the check that the
+//! chosen engine has stored the prompt.
 
 use foldhash::HashMap;
-use kvindex_core::{
-    DpRank, Filter, HashScheme, Prompt, Query, SequenceHash, StreamRef, WorkerId, WorkerMatch, WorkerSpec,
-};
+use kvindex_core::hash::HashScheme;
+use kvindex_core::ids::StreamRef;
+use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerMatch, WorkerSpec};
 use kvindex_engines::{EngineAddress, PromptCounters};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ use super::history::{
     BlockChanges, BlockHistory, PromptHistory, StreamKey, is_decoder, name_hash, stream_key,
 };
 use super::repeats::{RepeatCause, RepeatDetector, SEARCHED_TOKENS};
-use super::requests::{QueryExtent, UnmatchedRequest};
+use super::requests::{QueryScope, UnmatchedRequest};
 use super::sampler::{QuerySampler, SamplingWindow};
 
 /// How long a sample waits for its reports.
@@ -49,11 +49,11 @@ impl QueryContext {
         self.total_tokens.max(query.prompt_tokens() as u64)
     }
 
-    fn extent(self, query: &Query<'_>) -> QueryExtent {
+    fn scope(self, query: &Query<'_>) -> QueryScope {
         match query.prompt {
-            _ if self.total_tokens == 0 => QueryExtent::Whole,
-            Prompt::Tokens { .. } => QueryExtent::PartialPrompt,
-            _ => QueryExtent::KnownBeginning,
+            _ if self.total_tokens == 0 => QueryScope::Whole,
+            Prompt::Tokens { .. } => QueryScope::PartialPrompt,
+            _ => QueryScope::KnownBeginning,
         }
     }
 }
@@ -137,7 +137,7 @@ struct QuerySample {
     at_ms: u64,
     /// Number of queries that it stands for.
     queries: f64,
-    extent: QueryExtent,
+    scope: QueryScope,
     /// Length of the request according to the query, and of the part that the query had.
     tokens: f64,
     queried: f64,
@@ -376,9 +376,9 @@ impl ModelHits {
         history: &BlockHistory,
         find: impl FnOnce(&Query<'_>, DpRank) -> Option<StoredPrefix>,
     ) -> Option<HitCounts> {
-        // An estimate may differ from the engine's prompt: a template can rewrite earlier turns, and it closes a message
-        // that was cut before an image.
-        if sample.extent != QueryExtent::Whole {
+        // An estimate may differ from the engine's prompt: a template can rewrite earlier turns, and it closes a
+        // message that was cut before an image.
+        if sample.scope != QueryScope::Whole {
             return None;
         }
         let (route, (block_size, scheme)) = sample.route.as_ref().zip(sample.hashing)?;
@@ -397,14 +397,12 @@ impl ModelHits {
                 return None;
             }
         }
-        let query = Query {
-            tenant: &self.tenant,
-            lora: sample.lora.as_deref(),
-            prompt: Prompt::SequenceHashes(hashes),
-            block_size: Some(block_size),
-            filter: Filter { candidates: &[route.report.worker.as_str()], ..Filter::default() },
-            ..Query::tokens(&self.model, &[])
-        };
+        let worker = [route.report.worker.as_str()];
+        let query = Query::new(&self.model, Prompt::SequenceHashes(hashes))
+            .with_tenant(&self.tenant)
+            .with_lora(sample.lora.as_deref())
+            .with_block_size(Some(block_size))
+            .with_filter(Filter { candidates: &worker, ..Filter::default() });
         let stored = find(&query, route.report.dp_rank)?;
         let mut result = HitCounts { checks: 1.0, ..HitCounts::default() };
         if stored.tokens < query.prompt_tokens() {
@@ -452,8 +450,8 @@ impl ModelState {
         let block_size = hashing.map_or_else(announced_size, |(size, _)| size);
         let size = block_size.max(1) as usize;
         let in_tokens = |blocks: usize| (blocks * size) as f64;
-        let (extent, tokens) = (context.extent(query), context.request_tokens(query));
-        let is_whole = extent == QueryExtent::Whole;
+        let (scope, tokens) = (context.scope(query), context.request_tokens(query));
+        let is_whole = scope == QueryScope::Whole;
         // An engine always computes the last token, and so its whole block.
         let has_last_token = is_whole && matches!(query.prompt, Prompt::Tokens { .. });
         let blocks = (query.prompt_tokens() - usize::from(has_last_token)) / size;
@@ -482,7 +480,7 @@ impl ModelState {
         let sample = QuerySample {
             at_ms: now_ms,
             queries,
-            extent,
+            scope,
             tokens: tokens as f64,
             queried: if is_whole { tokens as f64 } else { in_tokens(blocks) },
             reusable: in_tokens(blocks),
@@ -572,7 +570,7 @@ impl QuerySample {
         let tokens =
             report.and_then(|report| report.prompt_tokens).map_or(self.tokens, |tokens| tokens as f64);
         let reused = report.and_then(|report| report.cached_tokens).map(|cached| tokens.min(cached as f64));
-        counts.requests.add(self.extent.clone(), weight, weight * tokens);
+        counts.requests.add(self.scope.clone(), weight, weight * tokens);
         // The bins are consecutive parts of the prompt: each starts where the previous one ended.
         let mut start = 0.0;
         let mut extend_to = |bin: Bin, end: f64| {

@@ -10,7 +10,7 @@ const OTHER: &str = "other";
 
 /// How much of a request's prompt was queried.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum QueryExtent {
+pub(crate) enum QueryScope {
     /// The whole prompt.
     Whole,
     /// Its beginning, by the hashes of an earlier prompt.
@@ -21,7 +21,7 @@ pub(crate) enum QueryExtent {
     Unmatched(String),
 }
 
-impl QueryExtent {
+impl QueryScope {
     /// Returns the kind and the reason, as the API names them.
     pub(crate) fn names(&self) -> (&'static str, &str) {
         match self {
@@ -50,15 +50,15 @@ pub(crate) struct RequestSum {
 
 /// The requests of a period, in a bounded number of groups.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct RequestGroups(BTreeMap<QueryExtent, RequestSum>);
+pub(crate) struct RequestGroups(BTreeMap<QueryScope, RequestSum>);
 
 impl RequestGroups {
-    pub(super) fn add(&mut self, mut extent: QueryExtent, requests: f64, tokens: f64) {
-        let is_full = self.0.len() >= MAX_GROUPS && !self.0.contains_key(&extent);
-        if let (QueryExtent::Unmatched(reason), true) = (&mut extent, is_full) {
+    pub(super) fn add(&mut self, mut scope: QueryScope, requests: f64, tokens: f64) {
+        let is_full = self.0.len() >= MAX_GROUPS && !self.0.contains_key(&scope);
+        if let (QueryScope::Unmatched(reason), true) = (&mut scope, is_full) {
             *reason = OTHER.into();
         }
-        let sum = self.0.entry(extent).or_default();
+        let sum = self.0.entry(scope).or_default();
         sum.requests += requests;
         sum.tokens += tokens;
     }
@@ -67,20 +67,20 @@ impl RequestGroups {
         // Largest first, so that only small groups lose their reason.
         let mut groups = Vec::from_iter(other.iter());
         groups.sort_by(|a, b| b.1.tokens.total_cmp(&a.1.tokens));
-        for (extent, sum) in groups {
-            self.add(extent.clone(), sum.requests, sum.tokens);
+        for (scope, sum) in groups {
+            self.add(scope.clone(), sum.requests, sum.tokens);
         }
     }
 
     /// Returns the groups: matched, estimated, and then unmatched ones.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&QueryExtent, RequestSum)> {
-        self.0.iter().map(|(extent, sum)| (extent, *sum))
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&QueryScope, RequestSum)> {
+        self.0.iter().map(|(scope, sum)| (scope, *sum))
     }
 
     /// Returns the groups of unmatched requests with their reasons.
     pub(super) fn unmatched(&self) -> impl Iterator<Item = (&str, RequestSum)> {
-        self.iter().filter_map(|(extent, sum)| match extent {
-            QueryExtent::Unmatched(reason) => Some((reason.as_str(), sum)),
+        self.iter().filter_map(|(scope, sum)| match scope {
+            QueryScope::Unmatched(reason) => Some((reason.as_str(), sum)),
             _ => None,
         })
     }

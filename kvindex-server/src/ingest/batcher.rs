@@ -1,7 +1,9 @@
 //! Builds index commands from sequencer actions. Consecutive batches of one stream share a command, because each
 //! command takes the index lock once.
 
-use kvindex_core::{Batch, BatchSeq, Command, GapPolicy, Generation, Registration, StreamEvents, StreamId};
+use kvindex_core::command::{Batch, GapPolicy, StreamEvents};
+use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::{BatchSeq, Command, StreamId};
 
 use super::limits::{MAX_BLOCKS_PER_COMMAND, MAX_BYTES_PER_COMMAND, MAX_ROUND_SIZE};
 
@@ -34,7 +36,7 @@ impl CommandSize {
 }
 
 impl Batcher {
-    /// Adds one sealed batch with the digest of its payload. A batch over the command limits gets a command of its own.
+    /// Adds one hashed batch with the digest of its payload. A batch over the command limits gets a command of its own.
     pub fn batch(
         &mut self,
         (stream, registration): RegisteredStream<'_>,
@@ -113,7 +115,9 @@ impl Batcher {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use kvindex_core::{Change, DpRank, EngineBlockHash, Group, Tier, WorkerId};
+    use kvindex_core::command::Change;
+    use kvindex_core::ids::Group;
+    use kvindex_core::{DpRank, EngineBlockHash, Tier, WorkerId};
 
     fn stream(name: &str) -> StreamId {
         StreamId { worker: WorkerId::new(name).unwrap(), dp_rank: DpRank(0) }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kvindex_core::Durations;
+use kvindex_core::durations::Durations;
 
 use super::decode::{DecodeError, DecodedBatch};
 

@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use kvindex_core::{EngineBlockHash, ExtraKey};
+use kvindex_core::EngineBlockHash;
+use kvindex_core::hash::ExtraKey;
 use kvindex_recording::{EngineKind, Header, Recording};
 
 use super::*;
@@ -182,7 +183,7 @@ fn events_without_salts_need_several_differences() {
         .filter(|record| record.engine == 0)
         .flat_map(|record| decode(&record.payload).unwrap().batch.events)
         .filter(is_root)
-        .map(|root| EventBatch { events: vec![root], ..EventBatch::default() })
+        .map(|root| EventBatch::new(vec![root]))
         .collect();
     let states: Vec<_> =
         roots.iter().map(|root| check.check_batch(root).map(|verdict| verdict.state)).collect();
@@ -198,14 +199,9 @@ fn repeated_image_is_no_proof_with_pickle_hashes() {
     let event = |identifiers: [&str; 2]| {
         let item =
             |(identifier, offset): (&str, i64)| ExtraKey::Item { identifier: identifier.into(), offset };
-        BlockStored {
-            block_hashes: vec![EngineBlockHash(1)],
-            token_ids: vec![7; 16],
-            block_size: 16,
-            carries_extra_keys: true,
-            extra_keys: vec![identifiers.into_iter().zip([0, 8]).map(item).collect()],
-            ..BlockStored::default()
-        }
+        BlockStored::new(vec![EngineBlockHash(1)], vec![7; 16], 16)
+            .with_carries_extra_keys(true)
+            .with_extra_keys(vec![identifiers.into_iter().zip([0, 8]).map(item).collect()])
     };
     let proof = |algorithm, identifiers| {
         let profile = HashProfile::parse(algorithm, Some("0"), None, Some((0, 33, 0))).unwrap();

@@ -9,8 +9,11 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use kvindex_core::command::GapPolicy;
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::ids::{Registration, StreamRef};
 use kvindex_core::mirror::HashProfile;
-use kvindex_core::{Command, EngineProfile, GapPolicy, Registration, StreamId, StreamRef};
+use kvindex_core::{Command, StreamId};
 use parking_lot::Mutex;
 
 use super::batcher::RegisteredStream;

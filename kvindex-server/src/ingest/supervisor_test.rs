@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use kvindex_core::{
-    BatchSeq, Command, DpRank, EngineProfile, GapPolicy, Generation, Registration, StreamId, WorkerId,
-};
+use kvindex_core::command::GapPolicy;
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::{BatchSeq, Command, DpRank, StreamId, WorkerId};
 use kvindex_recording::{Publisher, PublisherOptions, Recording};
 use parking_lot::Mutex;
 

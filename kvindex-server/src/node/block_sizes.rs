@@ -64,7 +64,7 @@ mod tests {
             labels: labels.into_iter().filter(|_| !size.is_empty()).collect(),
             ..RawWorker::default()
         };
-        raw.check(kvindex_core::GapPolicy::default()).unwrap()
+        raw.check(kvindex_core::command::GapPolicy::default()).unwrap()
     }
 
     #[test]

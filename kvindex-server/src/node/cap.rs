@@ -1,12 +1,12 @@
 //! Keeps the index below its memory cap: computes how many entries fit, and selects the blocks to evict. A single node
 //! evicts them directly, after each change. In a cluster the eviction is replicated (`cluster/eviction.rs`).
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
 use kvindex_core::{Command, WorkerId};
 
-use super::{Node, unix_ms};
+use super::{Node, in_place, unix_ms};
 use crate::config::Config;
 
 /// Maximum time between two measurements of the index. Its size also changes while the number of entries does not.
@@ -59,7 +59,7 @@ impl Node {
         }
         // Another thread is already evicting.
         let Some(mut next) = self.cap.next_check.try_lock() else { return };
-        if self.index.read().reader().entry_count() < next.entries && Instant::now() < next.at {
+        if self.entry_count() < next.entries && Instant::now() < next.at {
             return;
         }
         for _ in 0..MAX_EVICTION_ROUNDS {
@@ -73,13 +73,9 @@ impl Node {
                 );
             }
             let commands = self.plan_eviction(keep, usize::MAX, unix_ms(), |_| true);
-            let mut changes = self.lock_changes();
-            for command in &commands {
-                self.apply_one(command);
-                MutexGuard::bump(&mut changes);
-            }
+            self.apply_without_cap(&commands);
         }
-        let entries = self.index.read().reader().entry_count();
+        let entries = self.entry_count();
         *next = NextCapCheck { entries: entries + entries / 64 + 256, at: Instant::now() + CHECK_INTERVAL };
     }
 
@@ -89,14 +85,14 @@ impl Node {
         if self.cap.bytes == 0 {
             return None;
         }
-        self.with_index(|index| {
-            let reader = index.reader();
-            if reader.bytes() <= self.cap.bytes {
+        in_place(|| {
+            let index = self.index.load();
+            if index.bytes() <= self.cap.bytes {
                 return None;
             }
             let evicted =
-                reader.eviction_to_bytes(self.cap.eviction_target(), |_| true).values().sum::<usize>();
-            let left = reader.entry_count().saturating_sub(evicted);
+                index.eviction_to_bytes(self.cap.eviction_target(), |_| true).values().sum::<usize>();
+            let left = index.entry_count().saturating_sub(evicted);
             (evicted > 0).then(|| u64::try_from(left).unwrap_or(u64::MAX))
         })
     }
@@ -110,15 +106,15 @@ impl Node {
         now_ms: u64,
         filter: impl Fn(&WorkerId) -> bool,
     ) -> Vec<Command> {
-        self.with_index(|index| {
-            let reader = index.reader();
-            let entries = reader.entry_count();
+        in_place(|| {
+            let index = self.index.load();
+            let entries = index.entry_count();
             let keep = usize::try_from(keep).unwrap_or(usize::MAX).max(entries.saturating_sub(max_evicted));
-            let eviction_budget = reader.eviction_to_entries(keep, &filter);
+            let eviction_budget = index.eviction_to_entries(keep, &filter);
             if eviction_budget.is_empty() {
                 Vec::new()
             } else {
-                reader.plan_eviction(&eviction_budget, now_ms, filter)
+                index.plan_eviction(&eviction_budget, now_ms, filter)
             }
         })
     }

@@ -5,8 +5,11 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use kvindex_core::{Batch, BatchSeq, Command, Generation, Registration, StreamEvents, StreamId, WorkerId};
+use kvindex_core::command::{Batch, StreamEvents};
+use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::{BatchSeq, Command, StreamId, WorkerId};
 
+use super::apply::NodeWriter;
 use super::publish::{PublishError, Published};
 use super::registry::{Registered, RegisteredWorker, WorkerOrigin};
 use super::{Node, RegisterError};
@@ -163,7 +166,7 @@ impl Node {
     }
 
     fn apply_clear(&self, worker: &WorkerId, at_ms: u64) -> ChangeAnswer {
-        let known = self.index.read().reader().workers().find(|known| known.worker.id == *worker);
+        let known = self.index.load().worker_streams(worker);
         let Some(known) = known else { return ChangeAnswer::UnknownWorker };
         let streams =
             known.streams.iter().map(|(dp_rank, ..)| StreamId { worker: worker.clone(), dp_rank: *dp_rank });
@@ -202,12 +205,10 @@ impl Node {
 
     /// Applies a pushed batch if it is the next one of its stream.
     pub(super) fn apply_published(&self, events: StreamEvents) -> ChangeAnswer {
-        let _changes = self.lock_changes();
-        let (registration, stamp) = {
-            let index = self.index.read();
-            let reader = index.reader();
-            (reader.registration(&events.stream.worker), reader.stream(&events.stream).unwrap_or_default())
-        };
+        let index = self.index.load();
+        let mut writer = NodeWriter::new(self, &index, index.shard_of(&events.stream.worker));
+        let registration = writer.shard.worker(&events.stream.worker).map(|(_, registration)| registration);
+        let stamp = writer.shard.stream(&events.stream).unwrap_or_default();
         match registration {
             None => return ChangeAnswer::UnknownWorker,
             Some(present) if ![present, Registration(0)].contains(&events.registration) => {
@@ -228,7 +229,8 @@ impl Node {
             _ if seq != expected => return ChangeAnswer::PublishGap { expected },
             _ => {}
         }
-        self.apply_one(&Command::Events(events));
+        writer.apply(&Command::Events(events));
+        writer.finish();
         ChangeAnswer::Published { applied: seq, duplicate: false }
     }
 }
@@ -241,9 +243,8 @@ mod tests {
     use crate::node::Metrics;
     use crate::node::{PushedBatch, PushedContent};
     use crate::workers::RawWorker;
-    use kvindex_core::{
-        BlockStored, DpRank, EngineBlockHash, EventBatch, GapPolicy, KvEvent, Query, StreamId,
-    };
+    use kvindex_core::command::GapPolicy;
+    use kvindex_core::{BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId};
 
     fn worker() -> WorkerId {
         WorkerId::new("a").unwrap()
@@ -264,17 +265,16 @@ mod tests {
         let change = WorkerChange::Register { definition, origin: WorkerOrigin::Registered, replace: true };
         assert!(matches!(node.apply_change(change, at), ChangeAnswer::Registered(_)));
         let known = node.registered_worker(&worker()).unwrap().registration;
-        assert_eq!(node.index.read().reader().registration(&worker()), Some(known));
+        assert_eq!(node.index().registration(&worker()), Some(known));
         known
     }
 
     fn pushed(node: &Node, seq: u64) -> WorkerChange {
         let (worker, dp_rank, generation) = (worker(), DpRank(0), Generation(0));
-        let (stream, content) = (
-            StreamId { worker, dp_rank },
-            PushedContent::Events(EventBatch { events: Vec::new(), ..EventBatch::default() }),
-        );
-        let events = node.seal(PushedBatch { stream, generation, seq: BatchSeq(seq), content }).unwrap();
+        let (stream, content) =
+            (StreamId { worker, dp_rank }, PushedContent::Events(EventBatch::new(Vec::new())));
+        let events =
+            node.hash_batch(PushedBatch { stream, generation, seq: BatchSeq(seq), content }).unwrap();
         WorkerChange::Publish { events: Box::new(events) }
     }
 
@@ -328,16 +328,8 @@ mod tests {
         let node = Node::new(&Config::defaults(), Metrics::new());
         let hot_models = |model: &str, at: u64| {
             register(&node, definition(model, "prefill"), at);
-            let stored = BlockStored {
-                block_hashes: vec![EngineBlockHash(1)],
-                token_ids: vec![1],
-                block_size: 1,
-                ..BlockStored::default()
-            };
-            let content = PushedContent::Events(EventBatch {
-                events: vec![KvEvent::BlockStored(stored)],
-                ..EventBatch::default()
-            });
+            let stored = BlockStored::new(vec![EngineBlockHash(1)], vec![1], 1);
+            let content = PushedContent::Events(EventBatch::new(vec![KvEvent::BlockStored(stored)]));
             let stream = StreamId { worker: worker(), dp_rank: DpRank(0) };
             node.publish(PushedBatch { stream, generation: Generation(0), seq: BatchSeq(0), content })
                 .unwrap();

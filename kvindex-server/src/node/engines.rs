@@ -3,7 +3,9 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use kvindex_core::{Generation, StreamId, StreamRef, StreamStamp, WorkerId};
+use kvindex_core::ids::{Generation, StreamRef};
+use kvindex_core::state::StreamStamp;
+use kvindex_core::{StreamId, WorkerId};
 
 use super::Node;
 use super::registry::RegisteredWorker;

@@ -1,16 +1,15 @@
 //! Exports and imports the node's state in parts, for the snapshots of shards.
 
 use bytes::Bytes;
-use kvindex_core::{Import, SnapshotError, WorkerId};
-use parking_lot::RwLockWriteGuard;
+use kvindex_core::WorkerId;
 
-use super::Node;
 use super::registry::RegisteredWorker;
+use super::{Node, in_place};
 
 impl Node {
     /// Returns exports of the index, each with the workers that it holds: up to `part_entries` entries, but at least
     /// one worker. Each one is created when the iterator reaches it.
-    /// Meanwhile changes of the index wait, queries do not.
+    /// Meanwhile changes of their shards wait, queries do not.
     pub(crate) fn export_parts(
         &self,
         workers: Vec<WorkerId>,
@@ -19,16 +18,16 @@ impl Node {
         let mut left = workers.into_iter().peekable();
         std::iter::from_fn(move || {
             left.peek()?;
-            Some(self.with_index(|index| {
-                let reader = index.reader();
+            Some(in_place(|| {
+                let index = self.index.load();
                 let (mut part_workers, mut entries) = (Vec::new(), 0);
                 while let Some(worker) = left.next_if(|worker| {
-                    entries += 1 + reader.entries_of(worker);
+                    entries += 1 + index.worker_streams(worker).map_or(0, |known| known.entries());
                     part_workers.is_empty() || entries <= part_entries
                 }) {
                     part_workers.push(worker);
                 }
-                let bytes = reader.export(&part_workers);
+                let bytes = index.export(&part_workers);
                 (part_workers, bytes)
             }))
         })
@@ -47,7 +46,7 @@ impl Node {
             self.remove_worker(worker);
         }
         for part in parts {
-            self.import_part(part).map_err(|error| error.to_string())?;
+            self.index.load().import(part).map_err(|error| error.to_string())?;
         }
         for worker in &workers {
             self.count_hits_of(worker);
@@ -62,16 +61,6 @@ impl Node {
         };
         self.registry_changed.notify_one();
         replaced.iter().for_each(|known| self.drop_unused_stats(known));
-        Ok(())
-    }
-
-    fn import_part(&self, part: &[u8]) -> Result<(), SnapshotError> {
-        let mut import = Import::read(part)?;
-        let _changes = self.lock_changes();
-        let mut index = self.index.write();
-        while !index.import_step(&mut import)? {
-            RwLockWriteGuard::bump(&mut index);
-        }
         Ok(())
     }
 

@@ -4,9 +4,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use kvindex_core::{
-    BatchSeq, ChangeEvent, Command, DpRank, Generation, Group, Index, SequenceHash, StreamId, Tier, WorkerId,
-};
+use kvindex_core::ids::{Generation, Group};
+use kvindex_core::sharded::ShardWriter;
+use kvindex_core::state::ChangeEvent;
+use kvindex_core::{BatchSeq, Command, DpRank, SequenceHash, StreamId, Tier, WorkerId};
 use parking_lot::RwLock;
 use tokio::sync::broadcast;
 use tokio_stream::wrappers::BroadcastStream;
@@ -139,20 +140,19 @@ impl Feed {
     }
 
     /// Prepares the collection of the events of `command`. Call it before the command is applied.
-    pub(super) fn collector(&self, index: &Index, command: &Command) -> FeedCollector {
+    pub(super) fn collector(&self, shard: &ShardWriter<'_>, command: &Command) -> FeedCollector {
         let (worker, generation, at_ms) = match command {
             Command::Register(spec, _) => (&spec.id, Generation::default(), unix_ms()),
             Command::Unregister { worker } => (worker, Generation::default(), unix_ms()),
             Command::Clear { stream, at_ms } => {
-                (&stream.worker, index.reader().stream(stream).unwrap_or_default().generation, *at_ms)
+                (&stream.worker, shard.stream(stream).unwrap_or_default().generation, *at_ms)
             }
-            Command::Forget(blocks) => (&blocks.stream.worker, blocks.generation, blocks.at_ms),
+            Command::Evict(blocks) => (&blocks.stream.worker, blocks.generation, blocks.at_ms),
             Command::Events(events) => (&events.stream.worker, events.generation, events.at_ms),
             Command::NewGeneration { stream, generation, at_ms, .. }
             | Command::Gap { stream, generation, at_ms, .. } => (&stream.worker, *generation, *at_ms),
         };
-        let reader = index.reader();
-        let known = reader.worker(worker);
+        let known = shard.worker(worker).map(|(spec, _)| spec);
         let spec = match command {
             Command::Register(spec, _) => Some(&**spec),
             _ => known.as_deref(),

@@ -1,6 +1,6 @@
 //! Connects the hit statistics to the node's index, workers and metrics.
 
-use kvindex_core::{Filter, PreparedQuery, Query, Scratch, WorkerId, WorkerMatch, WorkerSpec, find_matches};
+use kvindex_core::{Filter, Query, WorkerId, WorkerMatch, WorkerSpec};
 use kvindex_engines::{EngineAddress, PromptCounters};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -36,7 +36,7 @@ impl Node {
 
     /// Returns a worker with the statistics of its model.
     fn hits_of(&self, worker: &WorkerId) -> Option<(Arc<WorkerSpec>, Arc<ModelHits>)> {
-        let worker = self.index.read().reader().worker(worker)?;
+        let worker = self.index.load().worker(worker)?;
         let hits = self.hits.get(&worker.tenant, &worker.model)?;
         Some((worker, hits))
     }
@@ -73,8 +73,13 @@ impl Node {
             return hits.record(weight, query, matches, context, unix_ms());
         }
         // The bins compare the chosen worker with all others, also with those that the router left out.
-        let query = Query { filter: Filter::default(), top_k: None, min_blocks: 0, ..query.clone() };
-        let (all, _) = self.run_query(&query, PreparedQuery::new, PreparedQuery::find).ok()?;
+        let query = query
+            .clone()
+            .with_filter(Filter::default())
+            .with_top_k(None)
+            .with_min_blocks(0)
+            .with_stamp_lengths(false);
+        let all = self.index.load().find(&query).ok()?;
         hits.record(weight, &query, &all.workers, context, unix_ms())
     }
 
@@ -139,7 +144,7 @@ impl Node {
 
     fn run_checks(&self, hits: &ModelHits) {
         hits.run_checks(unix_ms(), |query, dp_rank| {
-            let found = find_matches(&self.index.read().reader(), query, &mut Scratch::default()).ok()?;
+            let found = self.index.load().find(query).ok()?;
             let found = found.workers.into_iter().find(|found| found.dp_rank == dp_rank)?;
             let state = Trust::evaluate(&found.stream, self.health_lookup()(found.stream_id())).state;
             (state != TrustState::Rebuilding)

@@ -1,6 +1,6 @@
-//! A node: the index behind its lock, the registered workers and the change feed. All changes of the index are made
-//! here, one command at a time.
+//! A node: the sharded index, the registered workers and the change feed. All changes of the index are made here.
 
+mod apply;
 mod block_sizes;
 mod cap;
 mod change;
@@ -10,42 +10,43 @@ mod feed;
 mod groups;
 mod hits;
 mod hot;
+mod lengths;
 pub(crate) mod metrics;
 mod publish;
 mod query;
-mod recovery;
 mod registry;
 mod served;
 mod snapshot;
 pub(crate) mod snapshot_file;
 mod trust;
 
-use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
-use std::sync::OnceLock;
+use arc_swap::ArcSwap;
+use parking_lot::{Mutex, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Notify;
 
-use kvindex_core::{
-    ChangeEvent, Command, Index, IndexStats, Outcome, Progress, StreamId, StreamRef, StreamStamp, Usage,
-    WorkerId,
-};
+use kvindex_core::ids::StreamRef;
+use kvindex_core::state::{IndexStats, StreamStamp, Usage};
+use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId, WorkerId};
 
-use crate::config::Config;
+use crate::config::{Config, DEFAULT_SHARDS};
 use crate::hits::HitTracker;
-use crate::tasks::catch_panic;
 pub use change::{ChangeAnswer, WorkerChange};
 pub use feed::{FeedEvent, FeedKind, Watcher};
 pub use groups::GroupBest;
 pub use hot::{HotPrefix, HotTenant};
 pub use metrics::Metrics;
 pub use publish::{PublishError, Published, PushedBatch, PushedContent};
+pub(crate) use query::effective_query;
 pub use query::{ExplainResult, FindOptions, FindResult, ListedStream, ListedWorker, TrustedMatch};
 pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
 pub use served::{EngineProblem, EngineReport};
 pub use snapshot::{LoadError, StoreError};
 pub use trust::{Trust, TrustState};
 
+use apply::NodeWriter;
 use cap::MemoryCap;
 use engines::IngestBridge;
 use feed::Feed;
@@ -57,10 +58,9 @@ use trust::StreamHealth;
 /// A node. Shared by reference between the API, ingest and timers.
 #[derive(Debug)]
 pub struct Node {
-    index: RwLock<Index>,
-    /// Held while a command is applied, and while the index is saved or compared. Writers wait here and not at `index`,
-    /// where a waiting writer would block later readers.
-    changes: Mutex<()>,
+    /// Replaced only before the node serves: by a snapshot, or to get the number of shards of its cluster.
+    index: ArcSwap<KvIndex>,
+    index_limits: IndexLimits,
     registry: RwLock<Registry>,
     /// Held while a worker is registered or removed. Separate from `registry`, so that queries never wait for
     /// subscriptions.
@@ -95,8 +95,8 @@ impl Node {
     #[must_use]
     pub fn new(config: &Config, metrics: Metrics) -> Self {
         Self {
-            index: RwLock::new(Index::new(config.index)),
-            changes: Mutex::default(),
+            index: ArcSwap::from_pointee(KvIndex::with_shards(DEFAULT_SHARDS, config.index)),
+            index_limits: config.index,
             registry: RwLock::default(),
             registration_lock: Mutex::default(),
             registry_changed: Notify::new(),
@@ -113,127 +113,83 @@ impl Node {
         }
     }
 
-    /// Applies commands in order. Queries run between any two steps of a command, see [`Index::step`].
+    /// Applies commands, those of each shard in order. Queries of a shard run after every thousand blocks or so.
     pub fn apply(&self, commands: &[Command]) -> Outcome {
-        let mut total = Outcome::default();
-        let mut changes = self.lock_changes();
-        for command in commands {
-            total += self.apply_one(command);
-            MutexGuard::bump(&mut changes);
-        }
-        drop(changes);
+        let outcome = self.apply_without_cap(commands);
         self.enforce_cap();
-        total
-    }
-
-    /// Applies one command. Call it with `changes` locked. A panic costs the blocks of the command's worker.
-    fn apply_one(&self, command: &Command) -> Outcome {
-        let mut index = self.index.write();
-        let mut watched = self.feed.is_watched().then(|| self.feed.collector(&index, command));
-        let mut counted = index.reader().worker(command.worker()).and_then(|worker| {
-            let hits = self.hits.get(&worker.tenant, &worker.model)?;
-            Some((hits.collector(worker), hits))
-        });
-        let mut on_change = |event: ChangeEvent<'_>| {
-            if let Some(changes) = &mut watched {
-                changes.record(event);
-            }
-            if let Some((changes, _)) = &mut counted {
-                changes.record(event);
-            }
-        };
-        let mut progress = Progress::new(command);
-        let applied = catch_panic(|| {
-            while !index.step(&mut progress, Some(&mut on_change)) {
-                RwLockWriteGuard::bump(&mut index);
-            }
-        });
-        if let Err(panic) = applied {
-            if let Some(changes) = watched {
-                self.feed.send(changes);
-            }
-            return in_place(|| self.recover(index, command, &panic));
-        }
-        if let (Some((changes, _)), Command::Events(events)) = (&mut counted, command) {
-            changes.events_ms = Some(events.at_ms);
-            changes.read_capacity(&index.reader());
-        }
-        let outcome = progress.outcome();
-        self.metrics.record_outcome(&outcome);
-        if let Command::Forget(blocks) = command
-            && outcome.evicted > 0
-            && let Some(worker) = index.reader().worker(&blocks.stream.worker)
-        {
-            self.metrics.record_eviction(&worker.tenant, outcome.evicted);
-        }
-        RwLockWriteGuard::unlock_fair(index);
-        if let Some(changes) = watched {
-            // Sent while `changes` is locked, so that watchers get the changes in order.
-            self.feed.send(changes);
-        }
-        if let Some((changes, hits)) = counted
-            && let Err(panic) = catch_panic(|| hits.apply(&changes, unix_ms()))
-        {
-            self.metrics.record_panic();
-            tracing::error!(worker = %command.worker(), panic, "hit statistics panicked; they may be wrong");
-        }
         outcome
     }
 
-    /// Calls `f` with the index between two commands. Meanwhile queries continue and changes wait.
-    pub fn with_index<T>(&self, f: impl FnOnce(&Index) -> T) -> T {
-        in_place(|| {
-            let _changes = self.changes.lock();
-            f(&self.index.read())
-        })
+    fn apply_without_cap(&self, commands: &[Command]) -> Outcome {
+        let (index, mut total) = (self.index.load(), Outcome::default());
+        let mut by_shard: Vec<_> =
+            commands.iter().map(|command| (index.shard_of(command.worker()), command)).collect();
+        by_shard.sort_by_key(|(shard, _)| *shard);
+        for commands in by_shard.chunk_by(|one, next| one.0 == next.0) {
+            let mut writer = NodeWriter::new(self, &index, commands[0].0);
+            commands.iter().for_each(|(_, command)| total += writer.apply(command));
+            writer.finish();
+        }
+        total
     }
 
-    /// Locks the index against changes.
-    fn lock_changes(&self) -> MutexGuard<'_, ()> {
-        self.changes.try_lock().unwrap_or_else(|| in_place(|| self.changes.lock()))
+    /// Returns the index, for reading. Changes must go through the node.
+    #[must_use]
+    pub fn index(&self) -> Arc<KvIndex> {
+        self.index.load_full()
+    }
+
+    /// Gives the index one shard for each log of the cluster. Call it while no command is applied.
+    pub(crate) fn set_shard_count(&self, shards: u16) {
+        let before = self.index.load();
+        if before.shard_count() != shards {
+            let index = KvIndex::with_shards(shards, self.index_limits);
+            index.import(&before.snapshot()).expect("an index cannot import its own snapshot");
+            self.index.store(Arc::new(index));
+        }
     }
 
     /// Adds a bug for mutation tests: repeated batches are applied again.
     #[cfg(feature = "mutations")]
     pub fn apply_again(&self) {
-        self.index.write().applies_again = true;
+        let index = self.index.load();
+        (0..index.shard_count()).for_each(|shard| index.writer(shard).apply_again());
     }
 
     /// Returns the stream's position in the index; `None` if nothing was ever applied for it.
     #[must_use]
     pub fn stream_stamp(&self, stream: &StreamId) -> Option<StreamStamp> {
-        self.index.read().reader().stream(stream)
+        self.index.load().stream(stream)
     }
 
     /// Returns the number of (block, owner) entries in the index.
     #[must_use]
     pub fn entry_count(&self) -> usize {
-        self.index.read().reader().entry_count()
+        self.index.load().entry_count()
     }
 
     /// Returns the sizes of the index.
     #[must_use]
     pub fn stats(&self) -> IndexStats {
-        self.index.read().stats()
+        self.index.load().stats()
     }
 
     /// Returns the memory use of the index, by tenant.
     #[must_use]
     pub fn usage(&self) -> Usage {
-        self.with_index(|index| index.reader().usage())
+        in_place(|| self.index.load().usage())
     }
 
     /// Returns a digest of the index's content.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        self.with_index(Index::digest)
+        in_place(|| self.index.load().digest())
     }
 
-    /// Returns a digest of the content that belongs to some workers. Equal on nodes that applied the same commands for
-    /// them.
+    /// Returns a digest of one shard. Equal on nodes that applied the same commands there. O(its streams).
     #[must_use]
-    pub fn digest_of(&self, keep: impl Fn(&WorkerId) -> bool) -> u64 {
-        self.with_index(|index| index.reader().digest_of(keep))
+    pub fn shard_digest(&self, shard: u16) -> u64 {
+        in_place(|| self.index.load().shard_digest(shard))
     }
 
     /// Subscribes to all changes from now on. The watcher ends when the node is dropped.

@@ -2,7 +2,10 @@
 //! exactly once, as with subscribed streams. A gap is returned as an error instead of being replayed.
 
 use bytes::Bytes;
-use kvindex_core::{Batch, BatchSeq, BlockHasher, EventBatch, Generation, StreamEvents, StreamId, WorkerId};
+use kvindex_core::command::{Batch, StreamEvents};
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::ids::Generation;
+use kvindex_core::{BatchSeq, EventBatch, StreamId, WorkerId};
 
 use super::{Node, unix_ms};
 use crate::ingest::decode::decode;
@@ -84,7 +87,7 @@ impl Node {
     /// # Errors
     /// Returns an error if the worker is not registered, kvindex subscribes to the stream, or the payload cannot be
     /// decoded.
-    pub fn seal(&self, publication: PushedBatch) -> Result<StreamEvents, PublishError> {
+    pub fn hash_batch(&self, publication: PushedBatch) -> Result<StreamEvents, PublishError> {
         let PushedBatch { stream, generation, seq, content } = publication;
         let (profile, registration) = {
             let registry = self.registry.read();
@@ -99,11 +102,11 @@ impl Node {
         };
         let mut hasher = BlockHasher::new();
         let changes = match content {
-            PushedContent::Events(batch) => batch.seal(&profile, &mut hasher),
+            PushedContent::Events(batch) => batch.hash_tokens(&profile, &mut hasher),
             PushedContent::Payload(payload) => {
                 let decoded = decode(&payload);
                 let decoded = decoded.map_err(|error| PublishError::Undecodable(error.to_string()))?;
-                decoded.seal(&profile, &mut hasher)
+                decoded.hash_tokens(&profile, &mut hasher)
             }
         };
         let batches = vec![Batch { seq, changes }].into();
@@ -115,7 +118,7 @@ impl Node {
     /// # Errors
     /// Returns a [`PublishError`] if the batch was not applied. The index is unchanged then.
     pub fn publish(&self, publication: PushedBatch) -> Result<Published, PublishError> {
-        let events = self.seal(publication)?;
+        let events = self.hash_batch(publication)?;
         let answer = self.apply_published(events.clone());
         self.enforce_cap();
         answer.published(&events)

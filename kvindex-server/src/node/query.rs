@@ -1,20 +1,24 @@
 //! Queries to the index. Results have trust stamps.
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
 use prometheus_client::registry::Registry;
 
-use kvindex_core::{
-    DpRank, IndexReader, Namespace, NoMatch, PreparedQuery, Query, QueryCost, QueryError, Scratch, StreamId,
-    StreamRef, StreamStamp, WorkerExplanation, WorkerMatch,
-};
+use kvindex_core::ids::StreamRef;
+use kvindex_core::query::{NoMatch, QueryCost, WorkerExplanation};
+use kvindex_core::sharded::PreparedQuery;
+use kvindex_core::state::StreamStamp;
+use kvindex_core::worker::Namespace;
+use kvindex_core::{DpRank, KvIndex, Query, QueryError, StreamId, WorkerMatch};
+
+use kvindex_proto::v1;
 
 use super::Node;
 use super::groups::{GroupBest, best_of_groups};
 use super::hot::HotTenant;
+use super::lengths::group_lengths;
 use super::metrics::{StreamGauges, escape_label};
 use super::registry::RegisteredWorker;
 use super::served::EngineReport;
@@ -49,6 +53,8 @@ pub struct FindResult {
     pub prompt_tokens: usize,
     /// Matches, best first.
     pub workers: Vec<TrustedMatch>,
+    /// The matches of all streams in short form, if the query has [`Query::stamp_lengths`].
+    pub lengths: Vec<v1::MatchLength>,
     /// The best workers of each prefill-decode group, if requested.
     pub groups: Vec<GroupBest>,
     /// Set if the hit statistics wait for a report about this query.
@@ -58,7 +64,7 @@ pub struct FindResult {
     /// Microseconds spent hashing the prompt.
     pub hash_us: u64,
     /// Microseconds for everything else: waiting for the lock, searching, sorting, stamping.
-    pub walk_us: u64,
+    pub search_us: u64,
 }
 
 impl FindResult {
@@ -81,7 +87,7 @@ pub struct ExplainResult {
     /// Microseconds spent hashing the prompt.
     pub hash_us: u64,
     /// Microseconds for everything else.
-    pub walk_us: u64,
+    pub search_us: u64,
 }
 
 /// A registered worker with its streams.
@@ -110,7 +116,7 @@ pub struct ListedStream {
     pub blocks: usize,
     /// Whether the engine's block hashes match the worker's hash profile.
     pub hash_check: HashCheck,
-    /// See [`IndexReader::accepts_reports`].
+    /// See [`KvIndex::accepts_reports`].
     pub accepts_reports: bool,
 }
 
@@ -122,23 +128,16 @@ impl Node {
     pub fn find(&self, query: &Query<'_>, options: FindOptions) -> Result<FindResult, QueryError> {
         let started = Instant::now();
         let FindOptions { group_rollup, counted } = options;
-        let unfiltered;
-        let effective = if group_rollup {
-            unfiltered = Query { top_k: None, min_blocks: 0, ..query.clone() };
-            &unfiltered
-        } else {
-            query
-        };
-        let hot_sample = self.hot.sample(query.tenant);
-        let ((matches, no_match), hash_us) =
-            self.run_query(effective, PreparedQuery::new, |prepared, reader, scratch| {
-                let found = prepared.find(reader, scratch);
-                if let Some(sample) = hot_sample {
-                    self.hot.record(sample, query, prepared.held_prefix(reader, scratch));
-                }
-                let is_miss = found.workers.first().is_none_or(|best| best.matched_tokens == 0);
-                (found, if is_miss { NoMatch::of(reader, query) } else { None })
-            })?;
+        let effective = &effective_query(query, group_rollup);
+        let index = self.index.load();
+        let mut prepared = PreparedQuery::new(&index, effective)?;
+        let hash_us = hash(&mut prepared);
+        let matches = prepared.find(&index);
+        let is_miss = matches.workers.first().is_none_or(|best| best.matched_tokens == 0);
+        let no_match = if is_miss { prepared.no_match(&index) } else { None };
+        if let Some(sample) = self.hot.sample(query.tenant) {
+            self.hot.record(sample, query, prepared.held_prefix(&index));
+        }
         let sample = counted.and_then(|context| self.count_query(effective, &matches.workers, context));
         let health = self.health_lookup();
         let trusted = |matched: WorkerMatch| {
@@ -146,14 +145,22 @@ impl Node {
             TrustedMatch { matched, trust }
         };
         let mut workers: Vec<TrustedMatch> = matches.workers.into_iter().map(trusted).collect();
+        let stamped = matches.lengths.stamped();
+        let (mut lengths, states) =
+            stamped.map(|streams| group_lengths(streams, &health)).unwrap_or_default();
         drop(health);
         let groups = if group_rollup { best_of_groups(&workers) } else { Vec::new() };
         if group_rollup {
             workers.retain(|worker| worker.matched.matched_blocks >= query.min_blocks);
+            let min_tokens =
+                |length: &v1::MatchLength| query.min_blocks as u64 * u64::from(length.block_size.max(1));
+            lengths.retain(|length| length.matched_tokens >= min_tokens(length));
             workers.truncate(query.top_k.unwrap_or(usize::MAX));
         }
         let best = workers.iter().map(|worker| worker.matched.matched_tokens).max().unwrap_or(0);
-        let states = workers.iter().map(|worker| worker.trust.state);
+        // The lengths include the streams that have rows.
+        let of_rows = workers.iter().filter(|_| !query.stamp_lengths).map(|worker| worker.trust.state);
+        let states = states.into_iter().chain(of_rows);
         self.metrics.record_answer(matches.prompt_tokens as u64, best as u64, states);
         if let Some(reason) = &no_match {
             self.metrics.record_no_match(reason);
@@ -162,10 +169,11 @@ impl Node {
             no_match,
             prompt_tokens: matches.prompt_tokens,
             workers,
+            lengths,
             groups,
             sample,
             hash_us,
-            walk_us: micros_since(started).saturating_sub(hash_us),
+            search_us: micros_since(started).saturating_sub(hash_us),
         })
     }
 
@@ -175,10 +183,10 @@ impl Node {
     /// Returns an error if the query contradicts itself.
     pub fn explain(&self, query: &Query<'_>) -> Result<ExplainResult, QueryError> {
         let started = Instant::now();
-        let ((explanation, no_match), hash_us) =
-            self.run_query(query, PreparedQuery::for_explain, |prepared, reader, scratch| {
-                (prepared.explain(reader, scratch), NoMatch::of(reader, query))
-            })?;
+        let index = self.index.load();
+        let mut prepared = PreparedQuery::for_explain(&index, query)?;
+        let hash_us = hash(&mut prepared);
+        let (explanation, no_match) = (prepared.explain(&index), prepared.no_match(&index));
         let health = self.health_lookup();
         let trusted = |worker: WorkerExplanation| {
             let trust = Trust::evaluate(&worker.matched.stream, health(worker.matched.stream_id()));
@@ -189,7 +197,7 @@ impl Node {
             prompt_tokens: explanation.prompt_tokens,
             workers: explanation.workers.into_iter().map(trusted).collect(),
             hash_us,
-            walk_us: micros_since(started).saturating_sub(hash_us),
+            search_us: micros_since(started).saturating_sub(hash_us),
         })
     }
 
@@ -199,8 +207,8 @@ impl Node {
         query: &'q Query<'q>,
         prepare: Prepare<'q>,
     ) -> Result<QueryCost, QueryError> {
-        let index = self.index.read();
-        Ok(prepare(&index.reader(), query)?.cost(&index.reader()))
+        let index = self.index.load();
+        Ok(prepare(&index, query)?.cost(&index))
     }
 
     /// Returns the prefixes that this node's queries contain most often, for each tenant that `is_visible` accepts.
@@ -212,7 +220,7 @@ impl Node {
     /// Returns every registered worker with its streams, sorted by worker id.
     #[must_use]
     pub fn list_workers(&self) -> Vec<ListedWorker> {
-        let indexed: Vec<_> = self.index.read().reader().workers().collect();
+        let indexed = self.index.load().workers();
         let known = self.registered_workers().into_iter();
         known
             .map(|known| {
@@ -225,7 +233,7 @@ impl Node {
                     listed.streams.iter_mut().filter(|stream| stream.trust.state == TrustState::Rebuilding)
                 {
                     let id = StreamId { worker: listed.definition.spec.id.clone(), dp_rank: stream.dp_rank };
-                    stream.accepts_reports = self.index.read().reader().accepts_reports(&id);
+                    stream.accepts_reports = self.index.load().accepts_reports(&id);
                 }
                 listed
             })
@@ -234,9 +242,8 @@ impl Node {
 
     /// Returns the index's namespaces without their adapters, each once.
     pub(crate) fn base_namespaces(&self) -> BTreeSet<Namespace> {
-        let index = self.index.read();
-        let without_adapter = |namespace: &Namespace| Namespace { lora: None, ..namespace.clone() };
-        index.reader().all_namespaces().map(without_adapter).collect()
+        let without_adapter = |namespace| Namespace { lora: None, ..namespace };
+        self.index.load().namespaces().into_iter().map(without_adapter).collect()
     }
 
     /// Returns all metrics in the Prometheus text format. Sizes and stream states are current.
@@ -255,24 +262,18 @@ impl Node {
         self.metrics.set_index_cap(self.index_cap());
         self.metrics.render(&self.stats(), &usage.tenants, &streams, self.ingest.counters(), others)
     }
+}
 
-    /// Prepares a query, hashes its prompt and calls `answer`. The index is not locked while a long prompt is hashed.
-    /// Also returns the microseconds spent hashing.
-    pub(super) fn run_query<'q, A>(
-        &self,
-        query: &'q Query<'q>,
-        prepare: Prepare<'q>,
-        answer: impl FnOnce(&mut PreparedQuery<'q>, &IndexReader<'_>, &mut Scratch) -> A,
-    ) -> Result<(A, u64), QueryError> {
-        let index = self.index.read();
-        let mut prepared = prepare(&index.reader(), query)?;
-        let locked = (!prepared.is_long()).then_some(index);
-        let started = Instant::now();
-        prepared.hash();
-        let hash_us = micros_since(started);
-        let index = locked.unwrap_or_else(|| self.index.read());
-        Ok((SCRATCH.with_borrow_mut(|scratch| answer(&mut prepared, &index.reader(), scratch)), hash_us))
-    }
+/// Returns the query that the index gets. The best workers of each group are selected from all streams.
+pub(crate) fn effective_query<'a>(query: &Query<'a>, group_rollup: bool) -> Query<'a> {
+    if group_rollup { query.clone().with_top_k(None).with_min_blocks(0) } else { query.clone() }
+}
+
+/// Hashes the prompt of a query. Returns the microseconds that it took.
+fn hash(prepared: &mut PreparedQuery<'_>) -> u64 {
+    let started = Instant::now();
+    prepared.hash();
+    micros_since(started)
 }
 
 fn listed_worker(
@@ -299,13 +300,8 @@ fn listed_worker(
 }
 
 /// Prepares a query for matching or explaining.
-type Prepare<'q> = fn(&IndexReader<'_>, &'q Query<'q>) -> Result<PreparedQuery<'q>, QueryError>;
+type Prepare<'q> = fn(&KvIndex, &'q Query<'q>) -> Result<PreparedQuery<'q>, QueryError>;
 
 fn micros_since(started: Instant) -> u64 {
     u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX)
-}
-
-thread_local! {
-    /// Buffers that the queries of a thread reuse.
-    static SCRATCH: RefCell<Scratch> = RefCell::default();
 }

@@ -4,7 +4,8 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-use kvindex_core::{Command, Registration, StreamId, StreamRef, WorkerId};
+use kvindex_core::ids::{Registration, StreamRef};
+use kvindex_core::{Command, StreamId, WorkerId};
 
 use super::Node;
 use super::block_sizes::BlockSizes;
@@ -191,8 +192,8 @@ fn sourced_streams(worker: &RegisteredWorker) -> impl Iterator<Item = StreamId> 
 }
 
 impl Node {
-    /// Registers a worker on a single node and subscribes to its streams. Does nothing if it is registered with the same
-    /// definition.
+    /// Registers a worker on a single node and subscribes to its streams. Does nothing if it is registered with the
+    /// same definition.
     ///
     /// # Errors
     /// Returns an error if the worker is registered with another definition and `replace` is not set, the limit of
@@ -308,9 +309,8 @@ impl Node {
         definition: &WorkerDefinition,
         number: Registration,
     ) -> Registration {
-        let _changes = self.lock_changes();
-        self.apply_one(&Command::Register(Box::new(definition.spec.clone()), number));
-        self.index.read().reader().registration(&definition.spec.id).unwrap_or(number)
+        self.apply_without_cap(&[Command::Register(Box::new(definition.spec.clone()), number)]);
+        self.index.load().registration(&definition.spec.id).unwrap_or(number)
     }
 
     /// Checks the limit of workers for a registration while `pending` other workers are being registered.

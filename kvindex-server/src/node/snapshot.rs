@@ -2,20 +2,22 @@
 //!
 //! Layout: 8 bytes of magic, which include the version; sections, each preceded by its length as little-endian `u64`;
 //! XXH3-64 of all preceding bytes as little-endian `u64`. The last section is the list of registered workers as JSON.
-//! The others are written by [`IndexReader::export`](kvindex_core::IndexReader::export).
+//! The others are written by [`KvIndex::export`](kvindex_core::KvIndex::export).
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use kvindex_core::limits::IndexLimits;
 use kvindex_core::replication::replace_file;
-use kvindex_core::{Command, Index};
+use kvindex_core::{Command, KvIndex};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::Node;
 use super::registry::{RegisteredWorker, Registry};
+use crate::config::DEFAULT_SHARDS;
 
 const MAGIC: [u8; 8] = *b"KVXNODE\x01";
 
@@ -102,7 +104,7 @@ impl Node {
         };
         let damaged = |reason| LoadError::Damaged { path: path.into(), reason };
         let (workers, index) = decode(&bytes, limits).map_err(damaged)?;
-        *self.index.write() = index;
+        self.index.store(Arc::new(index));
         *self.registry.write() = Registry::new(workers);
         self.registered_workers().iter().for_each(|worker| self.count_hits_of(worker));
         Ok(true)
@@ -129,7 +131,7 @@ impl ChecksumWriter<'_> {
     }
 }
 
-fn decode(bytes: &[u8], limits: IndexLimits) -> Result<(Vec<RegisteredWorker>, Index), String> {
+fn decode(bytes: &[u8], limits: IndexLimits) -> Result<(Vec<RegisteredWorker>, KvIndex), String> {
     let (body, sum) = bytes.split_last_chunk::<8>().ok_or("the file is too short")?;
     let mut rest = body.strip_prefix(&MAGIC).ok_or("not a kvindex snapshot of version 1")?;
     if xxh3_64(body) != u64::from_le_bytes(*sum) {
@@ -145,21 +147,20 @@ fn decode(bytes: &[u8], limits: IndexLimits) -> Result<(Vec<RegisteredWorker>, I
     let workers = sections.pop().ok_or("the list of workers is missing")?;
     let workers: Vec<RegisteredWorker> =
         serde_json::from_slice(workers).map_err(|error| format!("invalid list of workers: {error}"))?;
-    let mut index = Index::new(limits);
+    let index = KvIndex::with_shards(DEFAULT_SHARDS, limits);
     for section in sections {
         index.import(section).map_err(|error| error.to_string())?;
     }
-    reconcile_workers(&mut index, &workers);
+    reconcile_workers(&index, &workers);
     Ok((workers, index))
 }
 
 /// Makes the workers of the index equal to the list. They may differ if workers changed while the file was written.
-fn reconcile_workers(index: &mut Index, workers: &[RegisteredWorker]) {
+fn reconcile_workers(index: &KvIndex, workers: &[RegisteredWorker]) {
     let listed: BTreeMap<_, _> =
         workers.iter().map(|known| (&known.definition.spec.id, known.registration)).collect();
-    let reader = index.reader();
-    let others = reader.workers().map(|it| it.worker.id.clone());
-    let others: Vec<_> = others.filter(|id| listed.get(id).copied() != reader.registration(id)).collect();
+    let others = index.workers().into_iter().map(|it| it.worker.id.clone());
+    let others: Vec<_> = others.filter(|id| listed.get(id).copied() != index.registration(id)).collect();
     for worker in others {
         index.apply(&Command::Unregister { worker });
     }

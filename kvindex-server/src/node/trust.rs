@@ -1,7 +1,9 @@
 //! Trust stamps: how reliable an answer about one stream is. They combine what the index has applied with the state of
 //! ingest: whether the engine is connected, and whether batches are outstanding.
 
-use kvindex_core::{BatchSeq, Coverage, Generation, StreamStamp};
+use kvindex_core::ids::Generation;
+use kvindex_core::state::StreamStamp;
+use kvindex_core::{BatchSeq, Coverage};
 use kvindex_proto::v1;
 
 use crate::ingest::{HashCheck, Warning, Warnings};

@@ -61,7 +61,7 @@ async function run(fillForm) {
     await fillForm?.();
     const { prompt, estimate } = await readPrompt();
     const response = await callApi("v1/explain", `{"prompt":${prompt},"top_k":${MAX_WORKERS}}`);
-    setText("explain-status", `${count(response.workers.length, "stream")}, answered in ${number(response.timing.hash_us + response.timing.walk_us)} µs`);
+    setText("explain-status", `${count(response.workers.length, "stream")}, answered in ${number(response.timing.hash_us + response.timing.search_us)} µs`);
     draw(response);
     if (estimate) byId("explain-result").prepend(el("p.notice.warn", {}, `This is an estimate: ${estimate}.`));
   } catch (error) {

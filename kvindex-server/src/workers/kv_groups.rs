@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use kvindex_core::engine::{GroupKind, GroupSpec};
+use kvindex_core::ids::Group;
 use kvindex_core::limits::MAX_BLOCK_SIZE;
-use kvindex_core::{Group, GroupKind, GroupSpec};
 
 use super::{FieldError, parse_choice};
 

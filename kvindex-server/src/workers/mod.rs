@@ -10,11 +10,11 @@ mod sources;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvindex_core::command::GapPolicy;
+use kvindex_core::engine::{ClearPolicy, HiddenIdentity};
 use kvindex_core::limits::MAX_BLOCK_SIZE;
-use kvindex_core::{
-    BlockStored, ClearPolicy, CopyPolicy, DEFAULT_TENANT, DpRank, EngineKind, GapPolicy, HiddenIdentity,
-    PodRef, WorkerId, WorkerSpec,
-};
+use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT, PodRef};
+use kvindex_core::{DpRank, EngineKind, WorkerId, WorkerSpec};
 
 use crate::net::{Host, HostPort};
 pub use from_engine::EngineField;
@@ -153,32 +153,29 @@ impl RawWorker {
         let streams = self.sources()?;
         let address = self.host_and_port().map(str::to_owned);
         let https = self.address.is_some_and(|address| address.starts_with(HTTPS));
-        let spec = WorkerSpec {
-            id,
-            model: self.model,
-            tenant: if self.tenant.is_empty() { DEFAULT_TENANT.into() } else { self.tenant },
-            engine: if self.engine.is_empty() {
+        let spec = WorkerSpec::new(id, self.model)
+            .with_tenant(if self.tenant.is_empty() { DEFAULT_TENANT.into() } else { self.tenant })
+            .with_engine(if self.engine.is_empty() {
                 EngineKind::default()
             } else {
                 parse_choice("engine", &self.engine, &EngineKind::ALL.map(|kind| (kind.name(), kind)))?
-            },
-            engine_version: non_empty(self.engine_version),
-            address,
-            pod: self.pod,
-            service: non_empty(self.service),
-            role: non_empty(self.role),
-            pd_group: non_empty(self.pd_group),
-            labels: self.labels,
-            copies: parse_choice(
+            })
+            .with_engine_version(non_empty(self.engine_version))
+            .with_address(address)
+            .with_pod(self.pod)
+            .with_service(non_empty(self.service))
+            .with_role(non_empty(self.role))
+            .with_pd_group(non_empty(self.pd_group))
+            .with_labels(self.labels)
+            .with_copies(parse_choice(
                 "copies",
                 &self.copies,
                 &[("", CopyPolicy::Count), ("count", CopyPolicy::Count), ("set", CopyPolicy::Set)],
-            )?,
-            groups: kv_groups::check(&self.groups)?,
-            cleared: parse_choice("cleared", &self.cleared, &CLEAR_POLICIES)?,
-            hidden_identity: parse_choice("hidden_identity", &self.hidden_identity, &HIDDEN_IDENTITIES)?,
-            offload_chunk: offload_chunk(self.offload_chunk)?,
-        };
+            )?)
+            .with_groups(kv_groups::check(&self.groups)?)
+            .with_cleared(parse_choice("cleared", &self.cleared, &CLEAR_POLICIES)?)
+            .with_hidden_identity(parse_choice("hidden_identity", &self.hidden_identity, &HIDDEN_IDENTITIES)?)
+            .with_offload_chunk(offload_chunk(self.offload_chunk)?);
         check_names(&spec, &from_engine)?;
         let policies =
             [("", gap_policy), ("purge", GapPolicy::Purge), ("keep_as_suspect", GapPolicy::KeepAsSuspect)];
@@ -319,8 +316,7 @@ impl WorkerDefinition {
                 spec.engine,
                 // A version that becomes known matters only if it changes what the engine's hashes cover.
                 spec.engine_version.clone().filter(|_| are_versions_known),
-                spec.profile()
-                    .hash_scheme(&BlockStored { carries_extra_keys: true, ..BlockStored::default() }),
+                spec.profile().hash_scheme(true, 0),
                 (spec.copies, spec.cleared, spec.groups.clone()),
                 definition.streams.clone(),
             )
@@ -363,8 +359,8 @@ pub(crate) fn parse_choice<T: Copy>(field: &str, text: &str, choices: &[(&str, T
     })
 }
 
-fn name_field(error: &kvindex_core::NameError) -> &'static str {
-    use kvindex_core::NameError::{ControlCharacter, Empty, TooLong};
+fn name_field(error: &kvindex_core::ids::NameError) -> &'static str {
+    use kvindex_core::ids::NameError::{ControlCharacter, Empty, TooLong};
     match error {
         Empty { field } | TooLong { field, .. } | ControlCharacter { field } => match *field {
             "label key" | "label value" => "labels",

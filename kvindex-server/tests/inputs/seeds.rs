@@ -201,26 +201,28 @@ pub(crate) fn configurations() -> Vec<Vec<u8>> {
 
 /// Returns snapshots of small indexes, including one of a hybrid model.
 pub(crate) fn snapshots() -> Vec<Vec<u8>> {
-    use kvindex_core::{
-        Batch, BatchSeq, BlockHasher, Command, DpRank, EngineProfile, Generation, Index, StreamEvents,
-        StreamId, WorkerId, WorkerSpec,
-    };
+    use kvindex_core::command::{Batch, StreamEvents};
+    use kvindex_core::engine::EngineProfile;
+    use kvindex_core::hash::BlockHasher;
+    use kvindex_core::ids::Generation;
+    use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, StreamId, WorkerId, WorkerSpec};
     use kvindex_server::ingest::decode::decode;
     let of_case = |case: &str| {
         let recording = Recording::open(&Path::new(CASES).join(case)).unwrap();
-        let mut index = Index::default();
+        let index = KvIndex::default();
         let worker = WorkerId::new("w").unwrap();
         index.apply(&Command::register(WorkerSpec::new(worker.clone(), "m")));
         for record in recording.records.iter().filter(|record| record.engine == 0).take(8) {
-            let changes =
-                decode(&record.payload).unwrap().seal(&EngineProfile::default(), &mut BlockHasher::new());
+            let changes = decode(&record.payload)
+                .unwrap()
+                .hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
             let events = StreamEvents {
                 stream: StreamId { worker: worker.clone(), dp_rank: DpRank(0) },
                 generation: Generation(1),
                 at_ms: 1,
                 batches: vec![Batch { seq: BatchSeq(record.seq), changes }].into(),
                 payload_digest: None,
-                registration: index.reader().registration(&worker).unwrap_or_default(),
+                registration: index.registration(&worker).unwrap_or_default(),
             };
             index.apply(&Command::Events(events));
         }

@@ -128,9 +128,9 @@ async fn resubscribing_keeps_a_generation_without_batches() {
         worker: kvindex_core::WorkerId::new("a").unwrap(),
         dp_rank: kvindex_core::DpRank(0),
     };
-    let generation = kvindex_core::Generation(3);
+    let generation = kvindex_core::ids::Generation(3);
     let restarted = {
-        let registration = kvindex_core::Registration::default();
+        let registration = kvindex_core::ids::Registration::default();
         kvindex_core::Command::NewGeneration { stream, generation, at_ms: 1, registration }
     };
     server.running.node().apply(&[restarted]);

@@ -1,6 +1,7 @@
 //! Queries in every form, over both transports: prompts, batches, streams, filters and `explain`.
 
-use kvindex_core::{BlockHasher, SequenceHash};
+use kvindex_core::SequenceHash;
+use kvindex_core::hash::BlockHasher;
 use kvindex_proto::v1;
 use serde_json::json;
 use tokio_stream::StreamExt;
@@ -125,6 +126,36 @@ async fn filters_narrow_the_answer() {
     let groups: Vec<_> =
         answer.groups.iter().map(|g| (g.pd_group.as_str(), id(&g.prefill), id(&g.decode))).collect();
     assert_eq!(groups, [("g1", text("p1"), text("d1")), ("g2", text("p2"), None)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn workers_with_one_system_prompt_share_one_length() {
+    let mut server = two_workers().await;
+    let crowd = Vec::from_iter((0..100).map(|number| format!("c{number:02}")));
+    for id in &crowd {
+        server.register(id).await;
+        server.push(id, 0, vec![stored(1), v1::PublishEvent { medium: "CPU".into(), ..stored(2) }]).await;
+    }
+    server.register("silent").await;
+    let all = v1::MatchRequest { prompt: Some(prompt(tokens(48))), ..v1::MatchRequest::default() };
+    let short = v1::MatchRequest { top_k: Some(1), lengths: true, ..all.clone() };
+    let all = server.query.r#match(all).await.unwrap().into_inner();
+    let mut short = server.query.r#match(short).await.unwrap().into_inner();
+    assert_eq!((blocks(&short), all.lengths.len()), (vec![("a", 3)], 0));
+    short.lengths.iter_mut().for_each(|length| length.worker_ids.sort());
+    let found = short
+        .lengths
+        .iter()
+        .map(|it| (it.matched_tokens, it.device_tokens, &*it.state, it.worker_ids.join(" ")));
+    let expected = [
+        (48, 48, "live", "a".to_owned()),
+        (32, 16, "live", crowd.join(" ")),
+        (16, 16, "live", "b".to_owned()),
+        (0, 0, "pending", "silent".to_owned()),
+    ];
+    assert_eq!(Vec::from_iter(found), expected);
+    assert!(short.lengths[1].streams().map(|it| (it.dp_rank, it.generation)).eq([(0, 1); 100]));
+    assert!(prost::Message::encoded_len(&short) * 5 < prost::Message::encoded_len(&all));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -110,7 +110,7 @@ async fn workers_are_listed_with_their_streams() {
         data_parallel_size: 2,
         ..kvindex_server::RawWorker::default()
     };
-    let definition = definition.check(kvindex_core::GapPolicy::Purge).unwrap();
+    let definition = definition.check(kvindex_core::command::GapPolicy::Purge).unwrap();
     let mut server = Server::with(config(|c| c.workers = vec![definition])).await;
     server.register("a").await;
     server.push("a", 0, vec![stored(2)]).await;

@@ -69,7 +69,7 @@ async fn workers_removed_from_the_configuration_are_not_restored() {
         model: "llama".into(),
         ..kvindex_server::RawWorker::default()
     };
-    let definition = definition.check(kvindex_core::GapPolicy::Purge).unwrap();
+    let definition = definition.check(kvindex_core::command::GapPolicy::Purge).unwrap();
     let mut first = with_file(&file(&folder), None);
     first.workers = vec![definition];
     let mut server = Server::with(first).await;

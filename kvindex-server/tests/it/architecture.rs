@@ -1,4 +1,5 @@
-//! ARCHITECTURE.md names files that exist, and the modules of this crate depend on each other in one direction.
+//! ARCHITECTURE.md names files that exist, and the modules of this crate and of the core depend on each other in one
+//! direction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -71,22 +72,25 @@ fn no_crate_has_two_types_with_one_name() {
 /// Top-level modules, each with those that it imports.
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
-/// Adds the imports of every source file in `folder`, which is `depth` levels below `src`. Ignores tests.
-fn read_imports(folder: &Path, depth: usize, module: Option<&str>, imports: &mut Imports) {
+/// Adds the imports of every source file in `folder`, which is `depth` levels below the module with the path `parent`.
+/// Ignores tests, and the parent's own file.
+fn read_imports(folder: &Path, parent: &str, depth: usize, module: Option<&str>, imports: &mut Imports) {
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_str().unwrap();
         let module = module.unwrap_or(name);
         if path.is_dir() {
-            read_imports(&path, depth + 1, Some(module), imports);
-        } else if path.extension().is_some_and(|end| end == "rs") && !name.ends_with("_test") && name != "lib"
+            read_imports(&path, parent, depth + 1, Some(module), imports);
+        } else if path.extension().is_some_and(|end| end == "rs")
+            && !name.ends_with("_test")
+            && !["lib", "mod"].contains(&module)
         {
             let text = std::fs::read_to_string(&path).unwrap();
             let code = text.split("\nmod tests {").next().unwrap().lines();
             let code: Vec<_> = code.filter(|line| !line.trim_start().starts_with("//")).collect();
             let levels = if name == "mod" { depth } else { depth + 1 };
-            let code = code.join("\n").replace(&"super::".repeat(levels), "crate::");
-            let names = code.split("crate::").skip(1);
+            let code = code.join("\n").replace(&"super::".repeat(levels), parent);
+            let names = code.split(parent).skip(1);
             let names =
                 names.map(|rest| rest.split(|c: char| c != '_' && !c.is_alphanumeric()).next().unwrap());
             let others = names.filter(|name| *name != module).map(str::to_owned);
@@ -117,13 +121,33 @@ fn cycle(mut imports: Imports) -> Option<Vec<String>> {
 #[test]
 fn modules_do_not_import_each_other() {
     let mut imports = Imports::new();
-    read_imports(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), 0, None, &mut imports);
+    read_imports(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), "crate::", 0, None, &mut imports);
     // An item that lib.rs exports hides the module that it comes from.
     let unknown: Vec<_> = imports.values().flatten().filter(|name| !imports.contains_key(*name)).collect();
     assert!(unknown.is_empty(), "import these from their modules, not from the crate's root: {unknown:?}");
     assert_eq!(cycle(imports.clone()), None, "each module imports the next, and the last imports the first");
     imports.get_mut("node").unwrap().insert("api".into());
     assert!(cycle(imports).is_some(), "api imports node");
+}
+
+#[test]
+fn modules_of_the_core_import_in_one_direction() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-core/src");
+    for folder in ["", "tree/", "index/", "query/", "sharded/"] {
+        let (parent, mut imports) = (format!("crate::{}", folder.replace('/', "::")), Imports::new());
+        read_imports(&source.join(folder), &parent, 0, None, &mut imports);
+        let modules = BTreeSet::from_iter(imports.keys().cloned());
+        imports.values_mut().for_each(|others| others.retain(|name| modules.contains(name)));
+        assert!(imports.values().flatten().count() > 0, "{parent} has no imports");
+        if let Some(of_tree) = imports.get("tree") {
+            let known = ["containers", "hash", "heap", "limits", "visits"];
+            assert!(
+                of_tree.iter().all(|name| known.contains(&name.as_str())),
+                "the tree imports {of_tree:?}"
+            );
+        }
+        assert_eq!(cycle(imports), None, "in {parent}, each module imports the next, and the last the first");
+    }
 }
 
 /// Adds the source files in `folder` that start a task whose end is not observed. Ignores tests.

@@ -1,8 +1,9 @@
-//! Workers that are defined by an address: what the node learns from the engine, and how it follows restarts. The engine
-//! is a server with fixed responses; the end-to-end tests use real ones.
+//! Workers that are defined by an address: what the node learns from the engine, and how it follows restarts. The
+//! engine is a server with fixed responses; the end-to-end tests use real ones.
 
 use axum::http::{HeaderMap, StatusCode, Uri, header};
-use kvindex_core::{GapPolicy, WorkerId};
+use kvindex_core::WorkerId;
+use kvindex_core::command::GapPolicy;
 use kvindex_proto::v1;
 use kvindex_server::node::EngineReport;
 use kvindex_server::{RawWorker, RunningApp};

@@ -1,7 +1,7 @@
 //! API of Dynamo's standalone indexer over HTTP, based on its server's source (crate dynamo-kv-router 1.6.1), with
 //! blocks from ZeroMQ events. Also the routes that Dynamo and Mooncake share, and their authorization.
 
-use kvindex_core::BlockHasher;
+use kvindex_core::hash::BlockHasher;
 use kvindex_server::config::MooncakeJson;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kvindex_core::Generation;
+use kvindex_core::ids::Generation;
 use kvindex_recording::{
     Faults, Publisher, PublisherOptions, Recording, ReplayFault, ReplayFrames, SeqRange,
 };

@@ -1,9 +1,10 @@
 //! Malformed messages and endpoints are counted or rejected. Valid messages around them are processed.
 
-use kvindex_core::{Change, EngineBlockHash, GapPolicy};
+use kvindex_core::EngineBlockHash;
+use kvindex_core::command::{Change, GapPolicy};
 use kvindex_server::ingest::IngestError;
 
-use crate::ingest_rig::{LED, Rig, quick, sealed, subscription};
+use crate::ingest_rig::{LED, Rig, hashed, quick, subscription};
 
 /// Returns a batch with one removed block, `[0, [["BlockRemoved", [hash]]]]`.
 pub(crate) fn removed(hash: u8) -> Vec<u8> {
@@ -64,7 +65,7 @@ fn bad_frames_between_good_ones_are_counted() {
     bad.iter().for_each(|frames| engine.send(frames));
     engine.batch(1, &good);
     rig.wait_live(0, 2);
-    assert_eq!(rig.view(0).batches[&1], Some(sealed(&good)));
+    assert_eq!(rig.view(0).batches[&1], Some(hashed(&good)));
     assert_eq!(rig.ingest.counters().bad_frames.get(), bad.len() as u64);
 }
 

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use kvindex_core::{BatchSeq, Generation};
+use kvindex_core::BatchSeq;
+use kvindex_core::ids::Generation;
 use kvindex_recording::{Faults, Publisher, PublisherOptions, ReplayFault, SeqRange};
 use kvindex_server::ingest::sequencer::Phase;
 use kvindex_server::ingest::{Resume, StartMode};

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use kvindex_core::{DpRank, EngineBlockHash, Filter, GapPolicy, Prompt, Query, StreamId, Tokens, WorkerId};
+use kvindex_core::command::GapPolicy;
+use kvindex_core::query::Tokens;
+use kvindex_core::{DpRank, EngineBlockHash, Filter, Prompt, Query, StreamId, WorkerId};
 use kvindex_recording::{Checkpoint, EngineEndpoints, Header, Truth};
 use kvindex_server::config::Config;
 use kvindex_server::node::{Metrics, Node, RegisterError, Trust, TrustState, WorkerOrigin};
@@ -141,7 +143,7 @@ impl Follower {
                 let salt = query.salt.as_deref();
                 let prompt = Prompt::Tokens { tokens: Tokens::Ids(&query.tokens), salt, items: &[] };
                 let lora = query.lora.as_ref().map(|lora| lora.name.as_str());
-                let ours = self.matched(engine, &Query { lora, prompt, ..Query::tokens(MODEL, &[]) });
+                let ours = self.matched(engine, &Query::new(MODEL, prompt).with_lora(lora));
                 answers.push(Answered { engine, by: By::Tokens, ours, theirs });
                 let size = self.block_sizes[engine];
                 let Some(hashes) = query.block_hashes_for(size) else {
@@ -149,7 +151,7 @@ impl Follower {
                 };
                 let hashes: Vec<EngineBlockHash> = hashes.iter().map(|h| EngineBlockHash(*h)).collect();
                 let prompt = Prompt::EngineHashes(&hashes);
-                let query = Query { prompt, block_size: Some(size), ..Query::tokens(MODEL, &[]) };
+                let query = Query::new(MODEL, prompt).with_block_size(Some(size));
                 answers.push(Answered { engine, by: By::Hashes, ours: self.matched(engine, &query), theirs });
             }
         }
@@ -159,7 +161,7 @@ impl Follower {
     fn matched(&self, engine: usize, query: &Query<'_>) -> usize {
         let stream = &self.streams[engine];
         let id = [stream.worker.as_str()];
-        let query = Query { filter: Filter { candidates: &id, ..Filter::default() }, ..query.clone() };
+        let query = query.clone().with_filter(Filter { candidates: &id, ..Filter::default() });
         let found = self.node.find(&query, Default::default()).unwrap();
         let matches = found.workers.iter().map(|worker| &worker.matched);
         matches.filter(|m| m.dp_rank == stream.dp_rank).map(|m| m.matched_tokens).max().unwrap_or(0)

@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvindex_core::{
-    BlockHasher, Changes, Command, DpRank, EngineProfile, GapPolicy, Registration, StreamId, WorkerId,
-};
+use kvindex_core::command::{Changes, GapPolicy};
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::ids::Registration;
+use kvindex_core::{Command, DpRank, StreamId, WorkerId};
 use kvindex_recording::{Publisher, PublisherOptions, Recording};
 use kvindex_server::ingest::{
     Handle, IngestConfig, IngestHooks, StartMode, StreamStatus, Subscription, decode, sequencer, start,
@@ -230,15 +232,15 @@ pub(crate) fn truth(recording: &Recording, engine: u32, pos: usize) -> BTreeMap<
         if record.seq == 0 {
             batches.clear();
         }
-        batches.insert(record.seq, Some(sealed(&record.payload)));
+        batches.insert(record.seq, Some(hashed(&record.payload)));
     }
     batches
 }
 
-pub(crate) fn sealed(payload: &[u8]) -> Changes {
+pub(crate) fn hashed(payload: &[u8]) -> Changes {
     let decoded = decode::decode(payload).unwrap();
     assert_eq!((decoded.unknown_events, decoded.skipped.total(), decoded.events_without_tokens), (0, 0, 0));
-    decoded.batch.seal(&EngineProfile::default(), &mut BlockHasher::new())
+    decoded.batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new())
 }
 
 /// Waits until all batches of every engine's last run are applied, without losses.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use kvindex_core::{Command, Index, StreamId, WorkerSpec};
+use kvindex_core::{Command, KvIndex, StreamId, WorkerSpec};
 use kvindex_recording::{Pace, Publisher, PublisherOptions};
 use kvindex_server::ingest::sequencer::Phase;
 use kvindex_server::ingest::{
@@ -26,7 +26,7 @@ type Call = (Vec<Command>, SinkCompletion);
 /// The shared index, in place of replicated ones.
 #[derive(Default)]
 struct SharedIndex {
-    index: Mutex<(Index, BTreeMap<StreamId, View>)>,
+    index: Mutex<(KvIndex, BTreeMap<StreamId, View>)>,
     /// Number of sink calls to reject before the next one is taken.
     refusals: AtomicUsize,
     fell_back: Mutex<BTreeSet<StreamId>>,
@@ -54,7 +54,7 @@ impl SharedIndex {
     }
 
     fn resume(&self, stream: &StreamId) -> Option<Resume> {
-        let stamp = self.index.lock().0.reader().stream(stream)?;
+        let stamp = self.index.lock().0.stream(stream)?;
         let (generation, applied, payload_digest) = (stamp.generation, stamp.applied, stamp.payload_digest);
         Some(Resume { generation, applied, payload_digest })
     }

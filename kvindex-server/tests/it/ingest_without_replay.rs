@@ -5,7 +5,8 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 
-use kvindex_core::{BatchSeq, Generation, Query};
+use kvindex_core::ids::Generation;
+use kvindex_core::{BatchSeq, Query};
 use kvindex_server::node::TrustState;
 use parking_lot::Mutex;
 

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use kvindex_core::{GapPolicy, WorkerId};
+use kvindex_core::WorkerId;
+use kvindex_core::command::GapPolicy;
 use kvindex_server::config::Config;
 use kvindex_server::{RawWorker, RunningApp, WorkerDefinition};
 

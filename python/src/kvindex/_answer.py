@@ -6,7 +6,8 @@ import logging
 import math
 import time
 from dataclasses import dataclass
-from typing import Any, Optional, Sequence, Union
+from functools import cached_property
+from typing import Any, Mapping, Optional, Sequence, Union
 
 import grpc
 
@@ -27,8 +28,24 @@ class Known:
 
     @property
     def workers(self) -> Sequence[query_pb2.WorkerMatch]:
-        """The workers, best first."""
+        """The best workers, best first."""
         return self.response.workers
+
+    @cached_property
+    def lengths(self) -> Mapping[tuple[str, int], query_pb2.MatchLength]:
+        """The match of every worker in short form, by worker id and rank. Empty unless the query asked for lengths."""
+        entries = self.response.lengths
+        return {stream: entry for entry in entries for stream in zip(entry.worker_ids, entry.dp_ranks)}
+
+    def match_of(self, worker_id: str, dp_rank: int = 0) -> query_pb2.WorkerMatch:
+        """Returns a worker's row for `routed` and `served`. Outside `workers`, it has only the length of the match."""
+        for row in self.workers:
+            if (row.worker_id, row.dp_rank) == (worker_id, dp_rank):
+                return row
+        length = self.lengths.get((worker_id, dp_rank), query_pb2.MatchLength())
+        return query_pb2.WorkerMatch(
+            worker_id=worker_id, dp_rank=dp_rank, matched_tokens=length.matched_tokens, sample_id=length.sample_id
+        )
 
     @property
     def no_match(self) -> Optional[query_pb2.NoMatch]:
@@ -62,6 +79,15 @@ class Unknown:
     def workers(self) -> Sequence[query_pb2.WorkerMatch]:
         """Always empty."""
         return ()
+
+    @property
+    def lengths(self) -> Mapping[tuple[str, int], query_pb2.MatchLength]:
+        """Always empty."""
+        return {}
+
+    def match_of(self, worker_id: str, dp_rank: int = 0) -> query_pb2.WorkerMatch:
+        """Returns a row without a match."""
+        return query_pb2.WorkerMatch(worker_id=worker_id, dp_rank=dp_rank)
 
     @property
     def no_match(self) -> None:

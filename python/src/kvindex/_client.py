@@ -10,7 +10,7 @@ import grpc
 
 from . import _calls
 from ._answer import Answer, CallError, Known, Unknown, call_error, closed, of_result, unknown
-from ._question import Tokens, prompt_of_hashes, prompt_of_tokens, question
+from ._question import Tokens, best_and_lengths, prompt_of_hashes, prompt_of_tokens
 from ._reports import RouteReports
 from ._retries import Retries
 from ._settings import Settings, Token
@@ -34,9 +34,10 @@ class Client(RouteReports):
             self._channel = grpc.secure_channel(target, credentials, options)
 
     def match_tokens(self, model: str, tokens: Tokens, **more: Any) -> Answer:
-        """Returns the length of the cached prefix of these tokens for each worker. `more`: see `prompt_of_tokens`."""
+        """Returns the length of the cached prefix of these tokens: in `workers` for the best 16, and in `lengths` for
+        all workers. `more`: see `prompt_of_tokens`."""
         try:
-            request = question(prompt_of_tokens(model, tokens, **more))
+            request = best_and_lengths(prompt_of_tokens(model, tokens, **more))
         except Exception as error:  # noqa: BLE001: an invalid prompt must not raise either
             return unknown(error)
         return self.match(request)
@@ -44,7 +45,7 @@ class Client(RouteReports):
     def match_hashes(self, model: str, block_size: int, **more: Any) -> Answer:
         """Like `match_tokens`, with block hashes: `sequence=` or `engine=`, see `prompt_of_hashes`."""
         try:
-            request = question(prompt_of_hashes(model, block_size, **more))
+            request = best_and_lengths(prompt_of_hashes(model, block_size, **more))
         except Exception as error:  # noqa: BLE001
             return unknown(error)
         return self.match(request)

@@ -81,6 +81,7 @@ def question(
     group_rollup: bool = False,
     consistency: str = "",
     pool: bool = False,
+    lengths: bool = False,
 ) -> query_pb2.MatchRequest:
     """Returns a query with options. The parameters are the fields of `MatchRequest`."""
     fields: dict[str, Any] = {"role": role, "pd_group": pd_group, "tier": tier, "top_k": top_k}
@@ -92,5 +93,11 @@ def question(
         group_rollup=group_rollup,
         consistency=consistency,
         pool=pool,
+        lengths=lengths,
         **fields,
     )
+
+
+def best_and_lengths(prompt: query_pb2.Prompt) -> query_pb2.MatchRequest:
+    """Returns a query for the rows of the best 16 workers, and the lengths of all."""
+    return question(prompt, top_k=16, lengths=True)

@@ -1,7 +1,8 @@
 //! Reads a process's state for clients and for the checks at the end of a run.
 
 use kvindex_core::replication::ShardId;
-use kvindex_core::{Coverage, StreamId, StreamStamp};
+use kvindex_core::state::StreamStamp;
+use kvindex_core::{Coverage, StreamId};
 use std::collections::BTreeMap;
 
 use crate::cache::Truth;
@@ -40,14 +41,12 @@ impl Running {
     }
 
     fn stamps(&self) -> BTreeMap<StreamId, StreamStamp> {
-        self.server.with_index(|index| {
-            let streams = index.reader().workers().flat_map(|worker| {
-                let id = worker.worker.id.clone();
-                let stream = move |(dp_rank, stamp, _)| (StreamId { worker: id.clone(), dp_rank }, stamp);
-                worker.streams.into_iter().map(stream)
-            });
-            streams.collect()
-        })
+        let streams = self.server.index().workers().into_iter().flat_map(|worker| {
+            let id = worker.worker.id.clone();
+            let stream = move |(dp_rank, stamp, _)| (StreamId { worker: id.clone(), dp_rank }, stamp);
+            worker.streams.into_iter().map(stream)
+        });
+        streams.collect()
     }
 
     /// Returns true if the index holds exactly what the engine holds.
@@ -68,7 +67,7 @@ impl Running {
         if stamp.applied.map_or(0, |seq| seq.0 + 1) != *next {
             return engine.buffer == 0;
         }
-        let held = self.server.with_index(|index| held_of(index, stream));
+        let held = held_of(&self.server.index(), stream);
         if !checker.is_complete(stream) && stamp.coverage != Coverage::Complete {
             return held.iter().all(|(block, copies)| truth.get(block).is_some_and(|most| copies <= most));
         }
@@ -77,7 +76,7 @@ impl Running {
 
     /// Returns the blocks whose number of copies differs from the engine's, with the indexed number.
     pub(crate) fn difference(&self, stream: &StreamId, truth: &Truth) -> Truth {
-        let held = self.server.with_index(|index| held_of(index, stream));
+        let held = held_of(&self.server.index(), stream);
         let all = held.iter().chain(truth);
         let differs = all.filter(|(block, _)| held.get(*block) != truth.get(*block));
         differs.map(|(block, _)| (block.clone(), held.get(block).copied().unwrap_or(0))).collect()

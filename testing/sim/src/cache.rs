@@ -145,17 +145,18 @@ impl Cache {
     }
 
     fn stored(&self, path: &[u8], from: usize, tier: Tier) -> KvEvent {
-        KvEvent::BlockStored(BlockStored {
-            block_hashes: (from..path.len()).map(|last| self.engine_hash(&path[..=last])).collect(),
-            parent: (from > 0).then(|| self.engine_hash(&path[..from])),
-            token_ids: tokens(&path[from..]),
-            block_size: BLOCK,
-            tier,
-            ..BlockStored::default()
-        })
+        KvEvent::BlockStored(
+            BlockStored::new(
+                (from..path.len()).map(|last| self.engine_hash(&path[..=last])).collect(),
+                tokens(&path[from..]),
+                BLOCK,
+            )
+            .with_parent((from > 0).then(|| self.engine_hash(&path[..from])))
+            .with_tier(tier),
+        )
     }
 }
 
 fn removed(block_hashes: Vec<EngineBlockHash>, tier: Tier) -> KvEvent {
-    KvEvent::BlockRemoved(BlockRemoved { block_hashes, tier, ..BlockRemoved::default() })
+    KvEvent::BlockRemoved(BlockRemoved::new(block_hashes).with_tier(tier))
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kvindex_core::replication::log_store::{LogBackend, LogChange, LogError, Mark, StoredShard};
+use kvindex_core::replication::log_store::{LogBackend, LogChange, LogError, StateField, StoredShard};
 use kvindex_core::replication::{ShardId, SnapshotFile, SnapshotStore};
 use kvindex_server::cluster::NodeRecord;
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ use crate::rng::Rng;
 #[derive(Debug, Clone, Default)]
 struct Content {
     entries: BTreeMap<(ShardId, u64), Bytes>,
-    marks: BTreeMap<(ShardId, Mark), Bytes>,
+    fields: BTreeMap<(ShardId, StateField), Bytes>,
     snapshots: BTreeMap<ShardId, Bytes>,
     /// Identity record of the node. Written atomically and flushed at once.
     record: Option<NodeRecord>,
@@ -59,8 +59,8 @@ impl Content {
                 let gone: Vec<_> = self.entries.range(range).map(|(key, _)| *key).collect();
                 gone.iter().for_each(|key| drop(self.entries.remove(key)));
             }
-            LogChange::Mark { shard, mark, record } => {
-                self.marks.insert((shard, mark), record);
+            LogChange::SetField { shard, field, record } => {
+                self.fields.insert((shard, field), record);
             }
         }
     }
@@ -281,7 +281,8 @@ impl LogBackend for OpenDisk {
     fn commit(&self, mut changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
         async move {
             if self.disk.mutation == Mutation::SkipVote {
-                changes.retain(|change| !matches!(change, LogChange::Mark { mark: Mark::Vote, .. }));
+                changes
+                    .retain(|change| !matches!(change, LogChange::SetField { field: StateField::Vote, .. }));
             }
             if changes.is_empty() {
                 self.alive()?;
@@ -327,8 +328,9 @@ impl LogBackend for OpenDisk {
             let mut indexes = content.entries.range((shard, 0)..=(shard, u64::MAX)).map(|((_, at), _)| *at);
             let first = indexes.next();
             let last = indexes.next_back().or(first);
-            let mark = |mark| content.marks.get(&(shard, mark)).cloned();
-            let (vote, committed, purged) = (mark(Mark::Vote), mark(Mark::Committed), mark(Mark::Purged));
+            let field = |field| content.fields.get(&(shard, field)).cloned();
+            let (vote, committed, purged) =
+                (field(StateField::Vote), field(StateField::Committed), field(StateField::Purged));
             Ok(StoredShard { vote, committed, purged, first, last })
         }
         .boxed()

@@ -141,7 +141,7 @@ impl Engine {
         if events.is_empty() {
             return;
         }
-        let batch = Arc::new(EventBatch { engine_time_ms: 0, dp_rank: None, events });
+        let batch = Arc::new(EventBatch::new(events).with_engine_time_ms(0).with_dp_rank(None));
         let text = format!("{} {} {} {batch:?}", self.plan.stream, state.run, state.next);
         let publication =
             Publication { run: state.run, seq: state.next, digest: xxh3_64(text.as_bytes()), batch };

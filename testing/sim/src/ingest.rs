@@ -4,7 +4,11 @@
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kvindex_core::{Batch, BlockHasher, Command, EngineProfile, GapPolicy, Registration, StreamId};
+use kvindex_core::command::{Batch, GapPolicy};
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::ids::Registration;
+use kvindex_core::{Command, StreamId};
 use kvindex_server::cluster::{self, Cluster};
 use kvindex_server::ingest::sequencer::{Action, Arrival, Input, Resume, SequencerConfig};
 use kvindex_server::ingest::standby::Follower;
@@ -361,7 +365,7 @@ impl FollowedStream {
             self.has_commands |= !matches!(action, Action::Duplicate | Action::RequestReplay { .. });
             match action {
                 Action::Apply { generation, seq, digest, batch } => {
-                    let batch = Batch { seq, changes: batch.batch.seal(&self.profile, round.hasher) };
+                    let batch = Batch { seq, changes: batch.batch.hash_tokens(&self.profile, round.hasher) };
                     round.batcher.batch(followed, generation, (batch, digest), round.wall_ms);
                 }
                 Action::NewGeneration(generation) => {

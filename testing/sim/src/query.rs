@@ -1,9 +1,8 @@
 //! Queries that clients send to an index.
 
-use kvindex_core::{
-    ClearPolicy, DpRank, LocalBlockHash, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec,
-    local_hash_of_le_bytes,
-};
+use kvindex_core::engine::ClearPolicy;
+use kvindex_core::hash::{LocalBlockHash, local_hash_of_le_bytes};
+use kvindex_core::{DpRank, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec};
 use kvindex_server::node::Node;
 
 /// Model that all simulated engines serve.
@@ -20,7 +19,7 @@ pub(crate) type Matched = (StreamId, usize, Vec<(Tier, usize, usize)>);
 #[must_use]
 pub(crate) fn spec(worker: WorkerId) -> WorkerSpec {
     let cleared = if clears_all(&worker) { ClearPolicy::AllTiers } else { ClearPolicy::Device };
-    WorkerSpec { offload_chunk: Some(1), cleared, ..WorkerSpec::new(worker, MODEL) }
+    WorkerSpec::new(worker, MODEL).with_offload_chunk(Some(1)).with_cleared(cleared)
 }
 
 /// Returns true if a clear of this engine covers all tiers, false if only the device. Both kinds occur.
@@ -57,7 +56,7 @@ pub(crate) fn sequence_hashes(path: &[u8]) -> Vec<SequenceHash> {
 pub(crate) fn find_matches(node: &Node, path: &[u8]) -> Vec<Matched> {
     let hashes = sequence_hashes(path);
     let prompt = Prompt::SequenceHashes(&hashes);
-    let query = Query { prompt, block_size: Some(BLOCK), ..Query::tokens(MODEL, &[]) };
+    let query = Query::new(MODEL, prompt).with_block_size(Some(BLOCK));
     let Ok(found) = node.find(&query, Default::default()) else { return Vec::new() };
     let all = found.workers.into_iter().map(|found| found.matched);
     let serving = all.filter(|found| found.matched_blocks > 0);

@@ -51,10 +51,6 @@ impl Recorder {
         mutation: Mutation,
         node: Arc<Node>,
     ) -> Self {
-        #[cfg(feature = "mutations")]
-        if mutation == Mutation::SkipDedup {
-            node.apply_again();
-        }
         Self { process, checker, mutation, node, state: Mutex::default() }
     }
 
@@ -92,9 +88,7 @@ impl Recorder {
         // Changes in a killed process's memory do not matter.
         if !self.process.is_killed() {
             let workers = &self.node.registered_workers();
-            self.node.with_index(|index| {
-                visit(&ShardReplica { node, run, shard, progress, machine, workers, index })
-            });
+            visit(&ShardReplica { node, run, shard, progress, machine, workers, index: &self.node.index() });
         }
     }
 }
@@ -112,6 +106,10 @@ pub(crate) struct RecorderAdapter(pub Arc<Recorder>);
 
 impl cluster::ApplyObserver for RecorderAdapter {
     fn wrap(&self, machine: Arc<NodeStateMachine>) -> Arc<dyn StateMachine> {
+        #[cfg(feature = "mutations")]
+        if self.0.mutation == Mutation::SkipDedup {
+            self.0.node.apply_again();
+        }
         let recorder = Arc::clone(&self.0);
         *recorder.state.lock() =
             RecorderState { machine: Some(Arc::clone(&machine)), ..RecorderState::default() };

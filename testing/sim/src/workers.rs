@@ -1,8 +1,9 @@
 //! Definitions of simulated workers: engines with their streams, and registers, which are workers without streams. A
 //! register's value is a label of its definition, so writing it takes the same path as any worker change.
 
+use kvindex_core::command::GapPolicy;
 use kvindex_core::replication::{ShardId, shard_of};
-use kvindex_core::{GapPolicy, StreamId, WorkerId, WorkerSpec};
+use kvindex_core::{StreamId, WorkerId, WorkerSpec};
 use kvindex_server::node::Node;
 use kvindex_server::{RankRouting, StreamSource, WorkerDefinition};
 use std::collections::BTreeMap;

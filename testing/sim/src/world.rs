@@ -324,7 +324,7 @@ impl World {
     fn finish(&self) {
         if self.checker.violation().is_none() {
             for running in self.members() {
-                if let Err(reason) = running.server.with_index(|index| index.check_invariants()) {
+                if let Err(reason) = running.server.index().check_invariants() {
                     self.checker.fail("consistent index", reason);
                 }
                 running.recorder.for_each_replica(|replica| self.checker.settled(replica));

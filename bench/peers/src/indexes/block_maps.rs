@@ -26,15 +26,15 @@ fn remove(holders: &mut Holders, worker: u32) -> bool {
     holders.is_empty()
 }
 
-/// State of a walk along a query's blocks: workers that hold all blocks so far, and the match lengths of the others.
+/// State of a scan along a query's blocks: workers that hold all blocks so far, and the match lengths of the others.
 #[derive(Default)]
-struct Walk {
+struct PrefixScan {
     depth: u32,
     alive: Vec<u32>,
     credits: Vec<Credit>,
 }
 
-impl Walk {
+impl PrefixScan {
     /// Advances by one block. Returns true if any worker is left.
     fn step(&mut self, holders: &[u32]) -> bool {
         if self.depth == 0 {
@@ -92,7 +92,7 @@ macro_rules! block_map {
                 }
             }
             fn find(&self, query: &Vec<u64>) -> Vec<Credit> {
-                self.walk(query)
+                self.scan(query)
             }
             fn credits(answer: &Vec<Credit>) -> Vec<Credit> {
                 let mut credits = answer.clone();
@@ -120,15 +120,15 @@ impl Sharded {
         }
     }
 
-    fn walk(&self, query: &[u64]) -> Vec<Credit> {
-        let mut walk = Walk::default();
+    fn scan(&self, query: &[u64]) -> Vec<Credit> {
+        let mut scan = PrefixScan::default();
         for hash in query {
-            let goes_on = self.0.get(hash).is_some_and(|holders| walk.step(&holders));
+            let goes_on = self.0.get(hash).is_some_and(|holders| scan.step(&holders));
             if !goes_on {
                 break;
             }
         }
-        walk.finish()
+        scan.finish()
     }
 }
 
@@ -156,16 +156,16 @@ impl Trie {
         }
     }
 
-    fn walk(&self, query: &[u64]) -> Vec<Credit> {
+    fn scan(&self, query: &[u64]) -> Vec<Credit> {
         let trie = self.0.read();
-        let mut walk = Walk::default();
+        let mut scan = PrefixScan::default();
         for hash in query {
-            let goes_on = trie.get(hash).is_some_and(|holders| walk.step(holders));
+            let goes_on = trie.get(hash).is_some_and(|holders| scan.step(holders));
             if !goes_on {
                 break;
             }
         }
-        walk.finish()
+        scan.finish()
     }
 }
 

@@ -52,8 +52,10 @@ pub(crate) enum Implementation {
     Kvindex,
     /// kvindex-core, with different hashes per engine.
     KvindexPrivate,
-    /// kvindex-core as a node uses it: `find_matches` behind a read-write lock.
-    Node,
+    /// kvindex-core with the eight shards of a node.
+    Sharded,
+    /// The same, and the best 16 workers are described.
+    Described,
     /// Dynamo's `ConcurrentRadixTreeCompressed` behind one writer thread.
     Crtc,
     /// Dynamo's single-threaded `RadixTree`.
@@ -69,10 +71,11 @@ pub(crate) enum Implementation {
 }
 
 impl Implementation {
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Kvindex,
         Self::KvindexPrivate,
-        Self::Node,
+        Self::Sharded,
+        Self::Described,
         Self::Crtc,
         Self::Radix,
         Self::Pos,
@@ -85,7 +88,8 @@ impl Implementation {
         match self {
             Self::Kvindex => "kvindex",
             Self::KvindexPrivate => "kvindex-private",
-            Self::Node => "node",
+            Self::Sharded => "sharded",
+            Self::Described => "described",
             Self::Crtc => "crtc",
             Self::Radix => "radix",
             Self::Pos => "pos",
@@ -96,7 +100,7 @@ impl Implementation {
     }
 
     pub(crate) fn is_ours(self) -> bool {
-        matches!(self, Self::Kvindex | Self::KvindexPrivate | Self::Node)
+        matches!(self, Self::Kvindex | Self::KvindexPrivate | Self::Sharded | Self::Described)
     }
 
     /// Returns true if targets refer to this implementation. The baselines are excluded: they assume that all engines
@@ -143,9 +147,14 @@ impl<I: KvIndex + Sync> Shared<I> {
 pub(crate) fn visit(which: Implementation, visitor: &mut impl Visitor) -> anyhow::Result<()> {
     use Implementation as Is;
     match which {
-        Is::Kvindex => visitor.visit(which, &|| kvindex::Kvindex::new(false), Shared::new()),
-        Is::KvindexPrivate => visitor.visit(which, &|| kvindex::Kvindex::new(true), Shared::new()),
-        Is::Node => visitor.visit(which, &kvindex::Node::new, Shared::new()),
+        Is::Kvindex => visitor.visit(which, &|| kvindex::Kvindex::new(1, false, 0), Shared::new()),
+        Is::KvindexPrivate => visitor.visit(which, &|| kvindex::Kvindex::new(1, true, 0), Shared::new()),
+        Is::Sharded => {
+            visitor.visit(which, &|| kvindex::Kvindex::new(kvindex::NODE_SHARDS, false, 0), Shared::new())
+        }
+        Is::Described => {
+            visitor.visit(which, &|| kvindex::Kvindex::new(kvindex::NODE_SHARDS, false, 16), Shared::new())
+        }
         Is::Crtc => visitor.visit(which, &dynamo::compressed, Shared::new()),
         Is::Radix => visitor.visit(which, &dynamo::Radix::default, None),
         Is::Pos => visitor.visit(which, &dynamo::positional, Shared::new()),

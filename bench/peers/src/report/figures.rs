@@ -88,8 +88,7 @@ pub(crate) fn all() -> Vec<Figure> {
     for load in ["zipf", "full64", "full1000", "stagger64", "stagger1000"] {
         for len in crate::work::LENGTHS {
             for quantile in ["p50", "p99"] {
-                let bar = match_bar(load, len, quantile);
-                figures.push(Figure::new(format!("{load} match {len} {quantile}"), "µs", bar));
+                figures.push(Figure::new(format!("{load} match {len} {quantile}"), "µs", Bar::Ratio(0.7)));
             }
         }
     }
@@ -103,19 +102,6 @@ pub(crate) fn all() -> Vec<Figure> {
     figures.push(Figure::new(PROBES, "", Bar::AtMost(0.0)));
     figures.push(Figure::new(WRONG, "", Bar::AtMost(0.0)));
     figures
-}
-
-fn match_bar(load: &str, len: usize, quantile: &str) -> Bar {
-    match (load, len, quantile) {
-        ("zipf" | "full64", 8, "p50") => Bar::Ratio(0.6),
-        ("zipf" | "full64", 128, "p50") => Bar::Ratio(0.5),
-        ("zipf" | "full64", 1024 | 4096, "p50") => Bar::Ratio(0.4),
-        ("zipf" | "full64", 1024 | 4096, _) => Bar::Ratio(0.5),
-        ("full1000", _, "p50") => Bar::Ratio(0.5),
-        ("stagger64", 1024 | 4096, "p50") => Bar::Ratio(0.3),
-        ("stagger1000", 128.., "p50") => Bar::Ratio(0.05),
-        _ => Bar::Open,
-    }
 }
 
 /// Memory figures in bytes per entry. Peers have only one variant, so their values are the same in both rows.

@@ -12,11 +12,12 @@ use crate::samples::Samples;
 
 /// Description of the columns.
 const COLUMNS: &str = "\
-- **kvindex**: `kvindex-core` of this repository, queried with `Scorer`, which returns the same as the peers: a \
-length for each worker. Each event is a separate command. Ratios and targets refer to this column.
-- **node**: the same index as a kvindex server runs it: `find_matches` behind a read-write lock. It also returns each \
-worker's description, tiers, stream state and doubts, sorted, so its cost grows with the workers in the answer. \
-[CPU time per query](cpu.md) measures the whole server.
+- **kvindex**: `KvIndex::find` of this repository with one shard, behind its own lock, as an embedder and a server call \
+it. It returns the same as the peers: a length for each worker. Each event is a separate command. Ratios and targets \
+refer to this column.
+- **sharded**: the same with the eight shards of a node. **described**: eight shards, and the best 16 workers get their \
+tiers, stream state and doubts. [Large fleets](fleets.md) has two tiers and 10,000 engines; [CPU time per \
+query](cpu.md) measures the whole server.
 - **crtc**, **radix**, **pos**: indexes of Dynamo, crate `dynamo-kv-router` 1.6.1. *crtc* is the concurrent \
 compressed radix tree with one writer thread behind a queue, as in production. *radix* is the single-threaded radix \
 tree, called directly; production adds a channel, which costs more. *pos* is the positional indexer with one writer \

@@ -21,7 +21,9 @@ pub(crate) fn number(value: f64) -> String {
 }
 
 fn columns() -> impl Iterator<Item = Implementation> {
-    Implementation::ALL.into_iter().filter(|which| !which.is_ours() || *which == Implementation::Node)
+    Implementation::ALL
+        .into_iter()
+        .filter(|which| !matches!(which, Implementation::Kvindex | Implementation::KvindexPrivate))
 }
 
 fn heading(first: &[&'static str], last: &[&'static str]) -> String {
@@ -84,9 +86,9 @@ fn spread(kept: &SampleSummary) -> String {
     format!("{} – {}", number(kept.least), number(kept.greatest))
 }
 
-/// Returns the samples for a cell. The column `node` is measured with shared hashes only.
+/// Returns the samples for a cell. The columns `sharded` and `described` are measured with shared hashes only.
 fn cell(samples: &Samples, figure: &Figure, which: Implementation) -> Option<SampleSummary> {
-    let applies = which != Implementation::Node || figure.ours != Implementation::KvindexPrivate;
+    let applies = !which.is_ours() || figure.ours != Implementation::KvindexPrivate;
     samples.kept(&figure.samples, which).filter(|_| applies)
 }
 

@@ -1,99 +1,63 @@
-//! Blocks of an engine that hashes a block's content without its prefix (SGLang before 0.5.6). One engine hash may have
-//! many positions.
+//! Stores blocks of an engine that hashes a block's content without its prefix (SGLang before 0.5.6). The owner then
+//! holds a block at every position at which it was ever announced.
 
-use crate::command::StoredRun;
+use super::applier::Applier;
+use crate::command::StoredChain;
 use crate::hash::{LocalBlockHash, SequenceHash};
-use crate::index::Index;
-use crate::index::apply::BatchApplier;
-use crate::index::tree::NamespaceId;
-use crate::index::tree::owner_set::OwnerSlot;
-use crate::index::workers::Stream;
+use crate::index::blocks::Blocks;
+use crate::tree::owner_set::OwnerSlot;
+use crate::tree::run::NamespaceId;
 
-/// Maximum number of positions kept for one block.
-const MAX_POSITIONS: usize = 64;
-
-impl BatchApplier<'_> {
-    /// Stores blocks of an engine that hashes content only. The owner then holds a block at every position at which it
-    /// was ever announced. A position is the content of the previous block and that of the block itself.
-    pub(crate) fn store_content(
-        &mut self,
-        namespace_id: Option<NamespaceId>,
-        owner: OwnerSlot,
-        run: &StoredRun,
-        new: &[bool],
-    ) {
-        let max = self.index.limits.max_orphans_per_owner;
-        let namespace_ref = namespace_id.and_then(|namespace_id| self.index.namespace_ref(namespace_id));
-        let Some(holder) = self.index.registry.owner_mut(owner) else { return };
-        let content_of = |parent| holder.blocks.content_of(parent).and_then(|c| c.local);
-        let mut before = run.parent.map(content_of);
-        let mut changed = Vec::new();
-        if namespace_id.is_none() {
-            // Without usable tokens, the positions from earlier events apply again.
-            for (block, _) in run.engine_hashes.iter().zip(new).filter(|(_, new)| **new) {
-                let known = holder.blocks.content_of(*block);
-                changed.extend(known.into_iter().flat_map(|content| content.positions.iter().copied()));
+/// Places held blocks. `namespace` is `None` without usable tokens; the positions from earlier events then apply again.
+/// `is_new` tells for each block whether the event added its first copy.
+pub(super) fn store(
+    applier: &mut Applier<'_>,
+    namespace: Option<NamespaceId>,
+    owner: OwnerSlot,
+    stored: &StoredChain,
+    is_new: &[bool],
+) {
+    let (max, blocks) = (applier.index.limits.max_orphans_per_owner, &mut applier.index.blocks);
+    // `None` at the start of a prompt, `Some(None)` after unknown content.
+    let mut before = stored.parent.map(|parent| blocks.owner(owner).contents.get(parent).map(|it| it.local));
+    let mut held = Vec::new();
+    for (i, block) in stored.engine_hashes.iter().copied().enumerate() {
+        if let Some(namespace) = namespace {
+            let (local, contents) = (stored.local_hashes[i], &blocks.owner(owner).contents);
+            let position =
+                (before != Some(None)).then(|| (namespace, content_position(before.flatten(), local)));
+            before = Some(Some(local));
+            if contents.get(block).is_none() && contents.len() >= max {
+                applier.backlog.outcome.unjoinable += 1;
+            } else if blocks.learn_content(owner, block, local, position) {
+                held.extend(position);
             }
         }
-        let placeable = namespace_ref
-            .iter()
-            .flat_map(|namespace_id| run.local_hashes.iter().map(move |local| (namespace_id, local)));
-        let blocks = run.engine_hashes.iter().zip(new).zip(placeable);
-        for ((block, new), (namespace_id, local)) in blocks {
-            if holder.blocks.content_of(*block).is_some() || holder.blocks.content_count() < max {
-                let content = holder.blocks.content(*block);
-                content.local = Some(*local);
-                let position = match before {
-                    None => Some(content_position(None, *local)),
-                    Some(known) => known.map(|known| content_position(Some(known), *local)),
-                };
-                let position = position.map(|hash| (namespace_id.id(), hash));
-                let fresh = position.filter(|p| !content.positions.contains(p));
-                let fresh = fresh.filter(|_| content.positions.len() < MAX_POSITIONS);
-                if let Some(position) = fresh.filter(|(_, hash)| holder.blocks.claim(namespace_id, *hash)) {
-                    holder.blocks.content(*block).positions.push(position);
-                    changed.push(position);
-                }
-                if *new {
-                    changed.extend(&holder.blocks.content(*block).positions);
-                }
-            } else {
-                self.outcome.unjoinable += 1;
-            }
-            before = Some(Some(*local));
-        }
-        if holder.blocks.content_count() >= max {
-            self.mark_incomplete();
-        }
-        let stream = self.index.registry.stream(self.stream);
-        let with_holes = stream.is_some_and(Stream::has_holes);
-        for (namespace_id, hash) in changed {
-            let at = self.index.ensure_stretch(namespace_id, None, &[hash]).position;
-            self.index.hold(at, 1, owner);
-            self.index.ages.touch(at.run);
-            if with_holes {
-                self.index.allow_holes_in(namespace_id);
-            }
-        }
-        if let Some(namespace_id) = namespace_id {
-            self.link_contents(namespace_id, owner, run);
+        if is_new[i] {
+            held.extend(blocks.owner(owner).contents.positions(block));
         }
     }
+    held.into_iter().for_each(|position| blocks.store_content(owner, position));
+    if let Some(namespace) = namespace {
+        record_parents(blocks, namespace, owner, stored);
+    }
+    if blocks.owner(owner).contents.len() >= max {
+        applier.mark_incomplete();
+    }
+}
 
-    /// Records the predecessor of each stored block, for the order of eviction. The event does not show which position
-    /// of its parent it continues; the newest one is used.
-    fn link_contents(&mut self, namespace_id: NamespaceId, owner: OwnerSlot, run: &StoredRun) {
-        let Index { registry, view, ancestors, .. } = &mut *self.index;
-        let parent = run.parent.and_then(|parent| registry.owner(owner)?.blocks.content_of(parent));
-        let mut before = parent.and_then(|parent| parent.local);
-        let mut previous = parent.and_then(|parent| parent.positions.last()).map(|(_, hash)| *hash);
-        for local in &run.local_hashes {
-            let hash = content_position(before, *local);
-            if let Some((number, previous)) = view.tree.head(namespace_id, hash).zip(previous) {
-                ancestors.set_parent(number, previous);
-            }
-            (before, previous) = (Some(*local), Some(hash));
+/// Records the predecessor of each stored block, for the order of eviction. The event does not show which position of
+/// its parent it continues; the newest one is used.
+fn record_parents(blocks: &mut Blocks, namespace: NamespaceId, owner: OwnerSlot, stored: &StoredChain) {
+    let parent = stored.parent.and_then(|parent| blocks.owner(owner).contents.get(parent));
+    let mut before = parent.map(|parent| parent.local);
+    let mut previous = parent.and_then(|parent| parent.positions.last()).map(|(_, hash)| *hash);
+    for local in &stored.local_hashes {
+        let hash = content_position(before, *local);
+        if let Some((at, previous)) = blocks.tree().head(namespace, hash).zip(previous) {
+            blocks.change_ancestors(at.run, |ancestors| ancestors.with_parent(previous));
         }
+        (before, previous) = (Some(*local), Some(hash));
     }
 }
 

@@ -1,138 +1,117 @@
 //! Blocks of a hybrid model's KV-cache groups. A group may hold only some blocks of a chain, and events may list blocks
 //! without their positions.
 
-use crate::command::StoredRun;
+use super::applier::Applier;
+use crate::command::StoredChain;
+use crate::containers::Map;
 use crate::engine::GroupKind;
 use crate::hash::SequenceHash;
-use crate::index::apply::BatchApplier;
-use crate::index::tree::owner_set::OwnerSlot;
-use crate::index::tree::{NamespaceId, Position};
-use crate::index::workers::owner_state::Map;
+use crate::tree::owner_set::OwnerSlot;
+use crate::tree::run::{NamespaceId, Position};
 
-impl BatchApplier<'_> {
-    /// Places the blocks of a hybrid model's group on the chain of hash units. A block's position is that of its last
-    /// unit.
-    pub(crate) fn place_hybrid(
-        &mut self,
-        namespace_id: NamespaceId,
-        owner: OwnerSlot,
-        after: Option<Position>,
-        run: &StoredRun,
-    ) {
-        let parent_hash = after.and_then(|at| self.index.view.tree.hash_at(at));
-        let mut before = parent_hash;
-        let chain = run.local_hashes.iter().map(|local| {
-            let hash = SequenceHash::chain(before, *local);
-            before = Some(hash);
-            hash
-        });
-        let chain: Vec<SequenceHash> = chain.collect();
-        let positions = self.positions(namespace_id, owner, run, &chain);
-        let (mut blocks, mut last_units) = (Vec::new(), Vec::new());
-        for (block, position) in run.engine_hashes.iter().zip(positions) {
-            let Some(position) = position.filter(|_| self.position(owner, *block).is_none()) else {
-                continue;
-            };
-            if last_units.last().is_none_or(|last| *last < position) {
-                blocks.push(*block);
-                last_units.push(position);
-            }
-        }
-        let (mut at, mut next, mut parent) = (0, 0, after);
-        let (mut placed, mut touched) = (Vec::with_capacity(blocks.len()), Vec::new());
-        let end = last_units.last().map_or(0, |last| last + 1).min(chain.len());
-        while at < end {
-            let stretch = self.index.ensure_stretch(namespace_id, parent, &chain[at..end]);
-            if stretch.position.offset == 0
-                && let Some(block) = large_block_before(run, parent_hash, &chain[..at])
-            {
-                self.index.ancestors.set_large_block(stretch.position.run, block);
-            }
-            let (run, offset) = (stretch.position.run, stretch.position.offset);
-            while let Some(last_unit) = last_units.get(next).filter(|last_unit| **last_unit < at + stretch.n)
-            {
-                let here = Position { run, offset: offset + (last_unit - at) as u32 };
-                // If an event lists an engine hash twice, the first position counts.
-                if self.position(owner, blocks[next]).is_none() {
-                    if self.index.place_block(owner, blocks[next], here) {
-                        self.notify_stored(owner, namespace_id, None, &chain[*last_unit..=*last_unit]);
-                    }
-                    placed.push((blocks[next], here));
-                }
-                next += 1;
-            }
-            touched.push(run);
-            parent = Some(Position { run, offset: offset + stretch.n as u32 - 1 });
-            at += stretch.n;
-        }
-        // Blocks without owner at the end of a run are not kept.
-        touched.into_iter().for_each(|run| self.index.trim(run));
-        self.wake(owner, placed);
-        self.place_off_chain(namespace_id, owner, run);
+/// Places the held blocks of a hybrid model's group on the chain of sequence hashes. A block's position is that of its
+/// last hash.
+pub(super) fn place(
+    applier: &mut Applier<'_>,
+    namespace: NamespaceId,
+    owner: OwnerSlot,
+    mut parent: Option<Position>,
+    stored: &StoredChain,
+) {
+    let parent_hash = parent.map(|at| applier.index.blocks.tree().hash_at(at));
+    let chain: Vec<SequenceHash> = applier.chain_below(parent, &stored.local_hashes);
+    let mut unplaced = Vec::new();
+    for (block, last_hash) in
+        stored.engine_hashes.iter().zip(last_hashes(applier, namespace, owner, stored, &chain))
+    {
+        let is_next = |index: &usize| unplaced.last().is_none_or(|(_, last)| last < index);
+        let last_hash = last_hash.filter(|index| is_next(index) && applier.position(owner, *block).is_none());
+        unplaced.extend(last_hash.map(|index| (*block, index)));
     }
-
-    /// Places the remaining blocks where the stream holds the same engine hashes. An event does not show the extra keys
-    /// of the blocks that it leaves out, so from such a block on, its chain is not that of the prompt.
-    fn place_off_chain(&mut self, namespace_id: NamespaceId, owner: OwnerSlot, run: &StoredRun) {
-        for block in &run.engine_hashes {
-            if self.position(owner, *block).is_none()
-                && let Some(at) = self.position_within(namespace_id, owner, *block)
-            {
-                self.place_at(owner, *block, at);
+    let end = unplaced.last().map_or(0, |(_, last)| last + 1).min(chain.len());
+    let (mut unplaced, mut at) = (unplaced.into_iter().peekable(), 0);
+    let (mut placed, mut touched) = (Vec::new(), Vec::new());
+    while at < end {
+        let range = applier.index.blocks.extend_chain(namespace, parent, &chain[at..end]).range;
+        if range.start.offset == 0
+            && let Some(block) = large_block_before(stored, parent_hash, &chain[..at])
+        {
+            applier
+                .index
+                .blocks
+                .change_ancestors(range.start.run, |ancestors| ancestors.with_large_block(block));
+        }
+        while let Some((block, index)) = unplaced.next_if(|(_, index)| *index < at + range.len) {
+            // If an event lists an engine hash twice, the first position counts.
+            if applier.position(owner, block).is_none() {
+                applier.place(owner, block, range.start.plus(index - at));
+                placed.push((block, range.start.plus(index - at)));
             }
         }
+        touched.push(range.start.run);
+        (parent, at) = (Some(range.last()), at + range.len);
     }
-
-    /// Returns the index of each block's last unit on the chain, if known. An event of a hybrid model may list fewer
-    /// blocks than its tokens fill, without saying which. Blocks that another group has placed are found by their
-    /// engine hash. Blocks between two found ones are numbered if there is only one way to do so.
-    fn positions(
-        &self,
-        namespace_id: NamespaceId,
-        owner: OwnerSlot,
-        run: &StoredRun,
-        chain: &[SequenceHash],
-    ) -> Vec<Option<usize>> {
-        let stride = run.stride.max(1) as usize;
-        let (blocks, total) = (run.engine_hashes.len(), chain.len() / stride);
-        if total == blocks {
-            return (0..blocks).map(|i| Some((i + 1) * stride - 1)).collect();
+    touched.into_iter().for_each(|run| applier.index.blocks.trim(run));
+    applier.queue_waiting(owner, placed);
+    // An event does not show the extra keys of the blocks that it leaves out, so from such a block on, its chain is not
+    // that of the prompt. The remaining blocks are placed where the stream holds the same engine hashes.
+    for block in &stored.engine_hashes {
+        if applier.position(owner, *block).is_none()
+            && let Some(at) = applier.position_within(namespace, owner, *block)
+        {
+            applier.place_like_sibling(owner, *block, at);
         }
-        let ends = chain.iter().skip(stride - 1).step_by(stride);
-        let numbers: Map<SequenceHash, usize> =
-            ends.enumerate().map(|(number, hash)| (*hash, number)).collect();
-        let mut from = 0;
-        let mut found: Vec<Option<usize>> = Vec::with_capacity(blocks);
-        for block in &run.engine_hashes {
-            let at = self.position_within(namespace_id, owner, *block);
-            let hash = at.and_then(|at| self.index.view.tree.hash_at(at));
-            let number = hash.and_then(|hash| numbers.get(&hash).copied()).filter(|number| *number >= from);
-            from = number.map_or(from, |number| number + 1);
-            found.push(number);
-        }
-        let window = run.sliding_window.filter(|_| run.kind == Some(GroupKind::SlidingWindow));
-        let block_size = run.block_size.saturating_mul(run.stride).max(1);
-        fill_gaps(
-            &mut found,
-            total,
-            window.map_or(0, |tokens| tokens.saturating_sub(1).div_ceil(block_size) as usize),
-        );
-        found.into_iter().map(|number| number.map(|n| (n + 1) * stride - 1)).collect()
     }
 }
 
-/// Returns the last complete block of an event's first `units`, or its `parent` if there is none. Returns `None` if
-/// the units end with a block, or the group does not need every block.
+/// Returns the index of each block's last hash on the chain, if known. An event of a hybrid model may list fewer blocks
+/// than its tokens fill, without saying which. Blocks that another group has placed are found by their engine hash.
+/// Blocks between two found ones are numbered if there is only one way to do so.
+fn last_hashes(
+    applier: &Applier<'_>,
+    namespace: NamespaceId,
+    owner: OwnerSlot,
+    stored: &StoredChain,
+    chain: &[SequenceHash],
+) -> Vec<Option<usize>> {
+    let hashes_per_block = stored.hashes_per_block.max(1) as usize;
+    let (blocks, total) = (stored.engine_hashes.len(), chain.len() / hashes_per_block);
+    if total == blocks {
+        return (0..blocks).map(|i| Some((i + 1) * hashes_per_block - 1)).collect();
+    }
+    let ends = chain.iter().skip(hashes_per_block - 1).step_by(hashes_per_block);
+    let numbers: Map<SequenceHash, usize> = ends.enumerate().map(|(number, hash)| (*hash, number)).collect();
+    let mut from = 0;
+    let mut found: Vec<Option<usize>> = Vec::with_capacity(blocks);
+    for block in &stored.engine_hashes {
+        let at = applier.position_within(namespace, owner, *block);
+        let hash = at.map(|at| applier.index.blocks.tree().hash_at(at));
+        let number = hash.and_then(|hash| numbers.get(&hash).copied()).filter(|number| *number >= from);
+        from = number.map_or(from, |number| number + 1);
+        found.push(number);
+    }
+    let window = stored.sliding_window.filter(|_| stored.kind == Some(GroupKind::SlidingWindow));
+    let block_size = stored.block_size.saturating_mul(stored.hashes_per_block).max(1);
+    fill_gaps(
+        &mut found,
+        total,
+        window.map_or(0, |tokens| tokens.saturating_sub(1).div_ceil(block_size) as usize),
+    );
+    found.into_iter().map(|number| number.map(|n| (n + 1) * hashes_per_block - 1)).collect()
+}
+
+/// Returns the last complete block of an event's first `hashes`, or its `parent` if there is none. Returns `None` if
+/// the hashes end with a block, or the group does not need every block.
 fn large_block_before(
-    run: &StoredRun,
+    stored: &StoredChain,
     parent: Option<SequenceHash>,
-    units: &[SequenceHash],
+    hashes: &[SequenceHash],
 ) -> Option<SequenceHash> {
-    let incomplete = units.len() % run.stride.max(1) as usize;
-    if incomplete == 0 || matches!(run.kind, Some(GroupKind::SlidingWindow | GroupKind::Mamba)) {
+    let incomplete = hashes.len() % stored.hashes_per_block.max(1) as usize;
+    if incomplete == 0 || matches!(stored.kind, Some(GroupKind::SlidingWindow | GroupKind::Mamba)) {
         return None;
     }
-    units[..units.len() - incomplete].last().copied().or(parent)
+    hashes[..hashes.len() - incomplete].last().copied().or(parent)
 }
 
 /// Numbers the blocks between found ones (and after the last one) if exactly as many numbers are free as there are

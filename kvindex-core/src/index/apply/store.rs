@@ -1,208 +1,246 @@
-//! Fast path for the ordinary store: a chain with a known parent is added to the tree stretch by stretch, by shared
-//! hashes if the owner uses the same ones. All other cases are handled block by block in
-//! [`apply::place`](crate::index::apply::place).
+//! Stores a chain of blocks. The ordinary case, a chain on the device below a known parent, is added to the tree range
+//! by range. All others are handled block by block in [`place`](super::place).
 
-use crate::command::StoredRun;
+use smallvec::SmallVec;
+
+use super::applier::{Applier, Task};
+use super::{content_hashes, hybrid};
+use crate::command::StoredChain;
+use crate::containers::Set;
+use crate::engine::gcd;
 use crate::hash::{EngineBlockHash, SequenceHash};
-use crate::index::apply::BatchApplier;
-use crate::index::outcome::ChangeEvent;
-use crate::index::tree::owner_set::OwnerSlot;
-use crate::index::tree::{NamespaceId, Position};
+use crate::ids::Tier;
+use crate::index::Index;
+use crate::index::engine_hashes::HeldBefore;
+use crate::index::namespaces::NamespaceKey;
+use crate::limits::MAX_BLOCK_SIZE;
+use crate::tree::owner_set::OwnerSlot;
+use crate::tree::run::{NamespaceId, Position};
+use crate::worker::CopyPolicy;
 
-/// Blocks to be stored, each one below the previous one.
-struct Chain<'a> {
-    namespace_id: NamespaceId,
-    owner: OwnerSlot,
-    engine: &'a [EngineBlockHash],
-    hashes: &'a [SequenceHash],
-    /// Whether further copies are counted.
-    counted: bool,
-}
+impl Applier<'_> {
+    /// Updates the properties of a chain's KV-cache group. Returns true if the chain has blocks to store.
+    pub(super) fn begin_store(&mut self, stored: &StoredChain) -> bool {
+        self.index.blocks.tick();
+        if stored.block_size.saturating_mul(stored.hashes_per_block) > MAX_BLOCK_SIZE {
+            self.refuse(stored);
+            return false;
+        }
+        self.stream_mut().groups.learn(stored);
+        !stored.engine_hashes.is_empty()
+    }
 
-/// Consecutive blocks of a [`Chain`]: `n` blocks from index `from` on, the first one at `position`.
-#[derive(Clone, Copy)]
-struct ChainPart {
-    from: usize,
-    position: Position,
-    n: usize,
-    parent: Option<Position>,
-}
+    fn refuse(&mut self, stored: &StoredChain) {
+        self.outcome().refused += stored.engine_hashes.len() as u64;
+        self.mark_incomplete();
+    }
 
-impl BatchApplier<'_> {
-    /// Stores a run of blocks below `after`. No copy of them has been counted yet.
-    pub(crate) fn store_chain(
+    /// Returns true if a router may have requested the chain as a report of a cache hit. Its blocks then do not count
+    /// as further copies: a match may become too short, as after any gap, but not too long.
+    fn may_be_requested_report(&self, stored: &StoredChain) -> bool {
+        stored.parent.is_none() && stored.tier == Tier::Device && self.stream().accepts_reports()
+    }
+
+    /// Returns true if the chain repeats held blocks without being a new copy, see
+    /// [`report_mode`](crate::index::workers::report_mode).
+    pub(super) fn is_repeated_hit(&mut self, stored: &StoredChain) -> bool {
+        let (stream, held) = (self.stream(), &self.index.blocks);
+        let counted = stream.spec.copies == CopyPolicy::Count && stream.profile.may_announce_hits();
+        if stored.tier != Tier::Device || !counted || self.may_be_requested_report(stored) {
+            return false;
+        }
+        let (batch, group, blocks) = (self.origin.batch, stored.group, stored.engine_hashes.as_slice());
+        let owner = stream.find_owner(&Tier::Device, group).map(|owner| owner.slot);
+        let on_device = |block: &EngineBlockHash| owner.is_some_and(|owner| held.holds(owner, *block));
+        let repeats = stored.parent.is_none() && blocks.iter().all(on_device);
+        let continues = stored.parent.is_some() && stream.report_mode.expects_continuation(batch, group);
+        let new = continues && !on_device(&blocks[0]);
+        let copies =
+            |owner| blocks.iter().map(|block| (*block, held.owner(owner).hashes.copies(*block))).collect();
+        let copies: Vec<(EngineBlockHash, u32)> = owner.filter(|_| repeats).map(copies).unwrap_or_default();
+        let report_mode = &mut self.stream_mut().report_mode;
+        if stored.parent.is_none()
+            && let Some(uncounted) = report_mode.record_confirmation(batch, group, blocks, repeats)
+        {
+            return uncounted;
+        }
+        if repeats {
+            return report_mode.record_repeat(batch, group, &copies);
+        }
+        let copies = report_mode.record_store(batch, group, stored.parent, new);
+        if !copies.is_empty() {
+            self.defer(Task::UndoCopies { copies });
+        }
+        false
+    }
+
+    /// Stores `stored`, which has all or some blocks of the `announced` chain.
+    pub(super) fn store(&mut self, stored: &StoredChain, announced: &StoredChain) {
+        *self.work_done += stored.engine_hashes.len().max(stored.local_hashes.len());
+        let Some((namespace, owner)) = self.open_target(stored, announced.engine_hashes.len()) else {
+            return self.refuse(stored);
+        };
+        let counted =
+            self.stream().spec.copies == CopyPolicy::Count && !self.may_be_requested_report(announced);
+        // An owner has either content hashes or prefix hashes. Chains of the other kind are placed by engine hash only.
+        let held = self.index.blocks.owner(owner);
+        let by_content = !held.contents.is_empty() || held.len() == 0 && stored.scheme.content_only;
+        let is_numbered = stored.local_hashes.len() == stored.engine_hashes.len();
+        let namespace =
+            namespace.filter(|_| stored.scheme.content_only == by_content && (is_numbered || !by_content));
+        if by_content {
+            let is_new: Vec<bool> =
+                stored.engine_hashes.iter().map(|it| self.add_copy(owner, *it, counted)).collect();
+            content_hashes::store(self, namespace, owner, stored, &is_new);
+        } else if let Some(namespace) = namespace {
+            self.store_with_tokens(namespace, owner, stored, counted);
+        } else {
+            self.add_copies(owner, &stored.engine_hashes, counted);
+            self.place_by_hash(owner, &stored.engine_hashes);
+        }
+    }
+
+    /// Returns the namespace of a chain (`None` if it has no tokens) and its owner. Returns `None` if a limit is
+    /// exceeded.
+    fn open_target(
         &mut self,
-        namespace_id: NamespaceId,
+        stored: &StoredChain,
+        announced: usize,
+    ) -> Option<(Option<NamespaceId>, OwnerSlot)> {
+        let Index { workers, blocks, .. } = &mut *self.index;
+        let stream = &workers[self.origin.cache];
+        let key = NamespaceKey {
+            tenant: &stream.spec.tenant,
+            model: &stream.spec.model,
+            lora: stored.lora.as_deref(),
+        };
+        let namespace = match stored.local_hashes.len() {
+            0 => None,
+            _ => Some(blocks.namespaces_mut().admit(
+                stream.worker_serial,
+                key,
+                stored.block_size,
+                stored.scheme,
+            )?),
+        };
+        let in_chunks = stream.profile.offloads_in_chunks() && stored.tier != Tier::Device;
+        let slot = self.index.open_owner(self.origin.cache, &stored.tier, stored.group)?;
+        let owner = self.stream_mut().owner_mut(slot);
+        owner.block_size = owner.block_size.max(stored.block_size.saturating_mul(stored.hashes_per_block));
+        if in_chunks {
+            owner.chunk = gcd(owner.chunk, u32::try_from(announced).unwrap_or(u32::MAX));
+        }
+        Some((namespace, slot))
+    }
+
+    /// On tiers other than the device, a position that the stream has for the same engine hash takes precedence over
+    /// the tokens, because connectors leave out extra keys there.
+    fn store_with_tokens(
+        &mut self,
+        namespace: NamespaceId,
         owner: OwnerSlot,
-        after: Option<Position>,
-        run: &StoredRun,
+        stored: &StoredChain,
         counted: bool,
     ) {
-        let mut hashes = std::mem::take(&mut self.index.chain_buffer);
-        let mut before = after.and_then(|at| self.index.view.tree.hash_at(at));
-        hashes.extend(run.local_hashes.iter().map(|local| {
-            let hash = SequenceHash::chain(before, *local);
-            before = Some(hash);
-            hash
-        }));
-        let chain = Chain { namespace_id, owner, engine: &run.engine_hashes, hashes: &hashes, counted };
-        let has_waiters = self.has_waiters(owner);
-        let (mut stored, mut last, mut placed) = (0, after, Vec::new());
-        // Blocks from this index on were not held before the event.
-        let mut fresh = 0;
-        while stored < hashes.len() {
-            let Some((n, new)) = self.store_stretch(&chain, stored, &mut last) else { break };
-            if !new {
-                fresh = stored + n;
-            }
-            if has_waiters && new {
-                let position = |block: &EngineBlockHash| Some((*block, self.position(owner, *block)?));
-                placed.extend(chain.engine[stored..stored + n].iter().filter_map(position));
-            }
-            stored += n;
+        let on_device = stored.tier == Tier::Device;
+        let is_numbered =
+            stored.hashes_per_block == 1 && stored.local_hashes.len() == stored.engine_hashes.len();
+        let find_parent =
+            |it: &Self| stored.parent.map(|parent| it.position_within(namespace, owner, parent));
+        let parent = find_parent(self);
+        if on_device && is_numbered && parent != Some(None) {
+            return self.store_chain(namespace, owner, parent.flatten(), stored, counted);
         }
-        hashes.clear();
-        self.index.chain_buffer = hashes;
-        let rest = &run.engine_hashes[stored..];
-        if !rest.is_empty() {
-            self.add_copies(owner, rest, counted);
-            let fresh = run.engine_hashes[fresh..stored].iter().copied().collect();
-            let local = &run.local_hashes[stored..];
-            placed.extend(self.place_held_chain(namespace_id, owner, last, rest, local, fresh));
+        self.add_copies(owner, &stored.engine_hashes, counted);
+        if !on_device {
+            self.place_by_hash(owner, &stored.engine_hashes);
+            if stored
+                .engine_hashes
+                .iter()
+                .any(|block| self.index.blocks.owner(owner).hashes.is_unplaced(*block))
+            {
+                self.stream_mut().owner_mut(owner).by_tokens = true;
+            }
         }
-        self.wake(owner, placed);
+        // Looked up again, because a chain may contain its own parent.
+        match find_parent(self) {
+            Some(None) => self.store_orphans(namespace, owner, stored),
+            parent if is_numbered => {
+                let (blocks, locals) = (&stored.engine_hashes, &stored.local_hashes);
+                let placed =
+                    self.place_chain(namespace, owner, parent.flatten(), blocks, locals, Set::default());
+                self.queue_waiting(owner, placed);
+            }
+            parent => hybrid::place(self, namespace, owner, parent.flatten(), stored),
+        }
     }
 
-    /// Stores the next stretch, below `last`. Returns its length, and true if its blocks were not held before. Returns
-    /// `None` and changes nothing if the blocks need the general path.
-    fn store_stretch(
+    /// Stores a chain below `last`. No copy of its blocks has been counted yet.
+    fn store_chain(
         &mut self,
-        chain: &Chain<'_>,
-        from: usize,
-        last: &mut Option<Position>,
-    ) -> Option<(usize, bool)> {
-        let stretch = self.index.view.tree.stretch(chain.namespace_id, *last, &chain.hashes[from..]);
-        let part = ChainPart { from, position: stretch.position, n: stretch.n, parent: *last };
-        let stored = if stretch.new { self.store_new(chain, part) } else { self.store_known(chain, part) };
-        let (n, new) = stored?;
-        self.index.ages.touch(part.position.run);
-        *last = Some(Position { run: part.position.run, offset: part.position.offset + n as u32 - 1 });
-        Some((n, new))
-    }
-
-    /// Stores blocks that are already in the tree.
-    fn store_known(&mut self, chain: &Chain<'_>, part: ChainPart) -> Option<(usize, bool)> {
-        let (owner, position) = (chain.owner, part.position);
-        let index = &mut *self.index;
-        let holder = index.registry.owner_mut(owner)?;
-        let blocks = &chain.engine[part.from..part.from + part.n];
-        let is_private = index.shared_hashes.is_private(position.run, owner);
-        let n = if is_private { 0 } else { index.shared_hashes.match_len(holder.domain, position, blocks) };
-        if n == 0 {
-            return self.store_private(chain, part, false);
-        }
-        let (end, held) = index.view.tree.uniform_until(position, n, owner);
-        let part = ChainPart { n: (end - position.offset) as usize, ..part };
-        let blocks = &blocks[..part.n];
-        if held {
-            for block in blocks.iter().filter(|_| chain.counted) {
-                holder.blocks.add_copy(*block);
-            }
-            self.outcome.copies += part.n as u64;
-            return Some((part.n, false));
-        }
-        if holder.blocks.holds_any_private(blocks) {
-            return None;
-        }
-        holder.blocks.add_shared(part.n);
-        self.hold(chain, part, false);
-        Some((part.n, true))
-    }
-
-    /// Stores blocks that are new to the tree.
-    fn store_new(&mut self, chain: &Chain<'_>, part: ChainPart) -> Option<(usize, bool)> {
-        let (owner, position) = (chain.owner, part.position);
-        let index = &mut *self.index;
-        let holder = index.registry.owner_mut(owner)?;
-        let blocks = &chain.engine[part.from..part.from + part.n];
-        if holder.blocks.holds_any_private(blocks) {
-            return None;
-        }
-        let is_private = index.shared_hashes.is_private(position.run, owner);
-        if is_private || !index.shared_hashes.try_insert(holder.domain, position, blocks) {
-            return self.store_private(chain, part, true);
-        }
-        holder.blocks.add_shared(part.n);
-        self.hold(chain, part, true);
-        Some((part.n, true))
-    }
-
-    /// Stores blocks by the owner's private hashes.
-    fn store_private(&mut self, chain: &Chain<'_>, part: ChainPart, create: bool) -> Option<(usize, bool)> {
-        let (owner, position) = (chain.owner, part.position);
-        let (end, held) = self.index.view.tree.uniform_until(position, part.n, owner);
-        let part = ChainPart { n: (end - position.offset) as usize, ..part };
-        let blocks = &chain.engine[part.from..part.from + part.n];
-        let shares = self.index.registry.owner(owner)?.blocks.shared_count() > 0;
-        if shares && blocks.iter().any(|block| self.position(owner, *block).is_some()) {
-            return None;
-        }
-        self.index.make_hashes_private(position.run, owner);
-        let holder = self.index.registry.owner_mut(owner)?;
-        if holder.blocks.add_at(blocks, position, held).is_none() {
-            if self.index.held_blocks().parts_of(position.run, owner).next().is_none() {
-                self.index.shared_hashes.unmark_private(position.run, owner);
-            }
-            return None;
-        }
-        if held {
-            self.index.entries += part.n;
-            self.outcome.stored += part.n as u64;
-        } else {
-            self.hold(chain, part, create);
-        }
-        Some((part.n, true))
-    }
-
-    /// Adds the owner to the holders of blocks that it did not hold. `create` is true if they are new to the tree.
-    fn hold(&mut self, chain: &Chain<'_>, part: ChainPart, create: bool) {
-        let position = part.position;
-        self.index.entries += part.n;
-        self.outcome.stored += part.n as u64;
-        self.index.enter_run(position, chain.owner);
-        let blocks = &chain.hashes[part.from..part.from + part.n];
-        if create {
-            self.index.record_ancestors(position, part.parent);
-        }
-        let prepared = create.then(|| self.index.view.tree.prepare(chain.namespace_id, position, blocks));
-        let freed = self.index.view.edit(|view| {
-            let freed = prepared.map(|prepared| view.tree.create(position, blocks, prepared));
-            view.tree.hold(position.run, position.offset..position.offset + part.n as u32, chain.owner);
-            freed
-        });
-        drop(freed);
-        self.notify_stored(chain.owner, chain.namespace_id, part.parent, blocks);
-    }
-
-    /// Reports to subscribers that an owner now holds these blocks.
-    pub(crate) fn notify_stored(
-        &mut self,
+        namespace: NamespaceId,
         owner: OwnerSlot,
-        namespace_id: NamespaceId,
-        parent: Option<Position>,
-        blocks: &[SequenceHash],
+        mut last: Option<Position>,
+        stored: &StoredChain,
+        counted: bool,
     ) {
-        let Self { index, on_change, batch, .. } = self;
-        if !index.has_listeners {
-            return;
+        let chain: SmallVec<[SequenceHash; 64]> = self.chain_below(last, &stored.local_hashes);
+        let (blocks, has_waiting) = (&stored.engine_hashes, self.has_waiting(owner));
+        // Blocks from index `fresh` on were not held before the event.
+        let (mut done, mut fresh, mut placed) = (0, 0, Vec::new());
+        while done < chain.len() {
+            let location = self.index.blocks.tree().locate(namespace, last, &chain[done..]);
+            let result = self.index.blocks.store(owner, location, &chain[done..], &blocks[done..]);
+            let Some((range, held)) = result else { break };
+            let blocks = &blocks[done..done + range.len];
+            done += range.len;
+            if held == HeldBefore::ByTheseHashes {
+                blocks.iter().for_each(|block| self.count_copy(owner, *block, counted));
+                fresh = done;
+            } else {
+                self.outcome().stored += range.len as u64;
+                if has_waiting {
+                    placed.extend(blocks.iter().enumerate().map(|(i, block)| (*block, range.start.plus(i))));
+                }
+            }
+            if held == HeldBefore::No {
+                self.notify_stored(owner, range, last);
+            }
+            self.index.blocks.set_age(range.start.run, 0);
+            last = Some(range.last());
         }
-        let stream = index.registry.stream(self.stream);
-        let parts = stream.zip(index.registry.owner(owner)).zip(index.view.namespaces.get(namespace_id));
-        if let Some(((stream, owner), namespace)) = parts {
-            let (stream, tier, group, batch) = (&stream.id, &owner.tier, owner.group, *batch);
-            let before = parent.and_then(|at| index.view.tree.run(at.run)?.blocks.get(..=at.offset as usize));
-            let before = before.unwrap_or_default();
-            on_change(ChangeEvent::Stored { stream, batch, tier, group, namespace, blocks, before });
+        if done < blocks.len() {
+            self.add_copies(owner, &blocks[done..], counted);
+            let (fresh, locals) =
+                (blocks[fresh..done].iter().copied().collect(), &stored.local_hashes[done..]);
+            placed.extend(self.place_chain(namespace, owner, last, &blocks[done..], locals, fresh));
+        }
+        self.queue_waiting(owner, placed);
+    }
+
+    /// Adds a copy of each block. Blocks that were not held get no position yet.
+    fn add_copies(&mut self, owner: OwnerSlot, blocks: &[EngineBlockHash], counted: bool) {
+        for block in blocks {
+            self.add_copy(owner, *block, counted);
+        }
+    }
+
+    /// Adds a copy of a block; if `counted` is false, only the first one. Returns true if it is the first.
+    fn add_copy(&mut self, owner: OwnerSlot, block: EngineBlockHash, counted: bool) -> bool {
+        let is_new = !self.index.blocks.holds(owner, block);
+        if is_new {
+            self.index.blocks.add(owner, block);
+            self.outcome().stored += 1;
+        } else {
+            self.count_copy(owner, block, counted);
+        }
+        is_new
+    }
+
+    fn count_copy(&mut self, owner: OwnerSlot, block: EngineBlockHash, counted: bool) {
+        self.outcome().copies += 1;
+        if counted {
+            self.index.blocks.add_copies(owner, block, 1);
         }
     }
 }

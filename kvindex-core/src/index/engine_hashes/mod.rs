@@ -1,296 +1,521 @@
-//! The blocks that each owner holds, by engine hash: lookup, placement and removal. Engine hashes on which owners agree
-//! are kept in [`shared`], all others in [`private`].
+//! The blocks that each owner holds, by the engine's own hash: their positions and their copies.
+//!
+//! Hashes on which owners agree are stored once ([`shared`]), all others by their owner ([`private`]). That affects
+//! only memory, and nothing outside this folder can tell which is which. This module reads the tree and never changes
+//! it: each method states what the caller must do there.
+//!
+//! Engines store and remove each physical copy separately, so copies are counted. Two engine hashes may stand for one
+//! block, for example if an adapter name now refers to another path. The second one is an *alias*; the owner holds the
+//! block until both are removed.
 
-pub(crate) mod private;
-pub(crate) mod shared;
+mod private;
+mod shared;
 
-use crate::hash::{EngineBlockHash, SequenceHash};
-use crate::index::Index;
-use crate::index::engine_hashes::shared::SharedHashes;
-use crate::index::tree::owner_set::OwnerSlot;
-use crate::index::tree::{NamespaceId, Position, Released, RunTree, Stretch};
-use crate::index::workers::owner_state::CopyRemoval;
-use crate::index::workers::{Owner, Registry};
-use smallvec::SmallVec;
-use std::ops::Range;
+pub(crate) use shared::HashDomain;
 
-/// All data that is needed to look up an owner's blocks.
-#[derive(Clone, Copy)]
-pub(crate) struct HeldBlocks<'a> {
-    pub(crate) registry: &'a Registry,
-    pub(crate) tree: &'a RunTree,
-    pub(crate) shared_hashes: &'a SharedHashes,
+use crate::containers::Map;
+use crate::containers::chunked_map::ChunkedMap;
+use crate::hash::EngineBlockHash;
+use crate::tree::lengths::Path;
+use crate::tree::owner_set::{OwnerSet, OwnerSlot};
+use crate::tree::run::{Position, RunRange};
+use crate::tree::{PrefixTree, RunChange};
+use private::PrivateHashes;
+use shared::SharedHashes;
+
+/// The part of the engine hashes that all owners have in common.
+#[derive(Debug, Default)]
+pub(crate) struct EngineHashes {
+    shared: SharedHashes,
+    /// Owners that have private hashes.
+    with_private: OwnerSet,
+    /// Hashes that were moved from the shared table to private ones since the last [`take_work`](Self::take_work).
+    moved: usize,
 }
 
-/// A held block: its engine hash, its position if known, and its number of copies.
-pub(crate) type HeldBlock = (EngineBlockHash, Option<Position>, u32);
+/// The part of the engine hashes that belongs to one owner.
+#[derive(Debug)]
+pub(crate) struct OwnerHashes {
+    slot: OwnerSlot,
+    domain: HashDomain,
+    may_share: bool,
+    private: PrivateHashes,
+    /// Number of blocks held by their shared hashes. Only the tree lists these blocks.
+    shared_count: usize,
+    /// Number of copies beyond the first, by block.
+    extra_copies: ChunkedMap<EngineBlockHash, u32>,
+    /// Number of engine hashes beyond the first, by position.
+    aliases: ChunkedMap<Position, u32>,
+    /// Position of the block that was removed last. A hint, which may be outdated.
+    last_removed: Option<Position>,
+}
 
-impl<'a> HeldBlocks<'a> {
-    /// Returns the position of a block that an owner holds: `None` if it does not hold the block, `Some(None)` if the
-    /// position is unknown.
-    pub(crate) fn position(&self, slot: OwnerSlot, block: EngineBlockHash) -> Option<Option<Position>> {
-        let owner = self.registry.owner(slot)?;
-        let private =
-            if owner.blocks.private_count() > 0 { owner.blocks.private_position(block) } else { None };
-        private.or_else(|| self.shared_position(slot, owner, block).map(Some))
+/// How an owner held blocks before [`EngineHashes::insert`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HeldBefore {
+    /// Not at all. The caller must add the owner to their holders.
+    No,
+    /// By other engine hashes.
+    ByOtherHashes,
+    /// By these engine hashes. Nothing has changed.
+    ByTheseHashes,
+}
+
+/// Result of [`EngineHashes::remove`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum HashRemoval {
+    /// The owner does not hold the first block.
+    Unknown,
+    /// One of several copies of the first block was removed.
+    Copy,
+    /// The last copy of the first block was removed. It had no position.
+    Unplaced,
+    /// The last copy of the first block was removed. The owner still holds its position by another engine hash.
+    Alias(Position),
+    /// The last copies of the first `range.len` blocks were removed. The caller must remove the owner from `range`.
+    Range {
+        range: RunRange,
+        /// True if the event lists the last block first.
+        backwards: bool,
+    },
+}
+
+impl OwnerHashes {
+    pub(crate) fn new(slot: OwnerSlot, domain: HashDomain) -> Self {
+        Self {
+            slot,
+            domain,
+            may_share: true,
+            private: PrivateHashes::default(),
+            shared_count: 0,
+            extra_copies: ChunkedMap::default(),
+            aliases: ChunkedMap::default(),
+            last_removed: None,
+        }
     }
 
-    /// Returns true if an owner holds all its blocks by shared hashes.
-    pub(crate) fn shares_all_hashes(&self, slot: OwnerSlot) -> bool {
-        self.registry.owner(slot).is_some_and(|owner| owner.blocks.private_count() == 0)
+    /// Returns the number of held blocks.
+    pub(crate) fn len(&self) -> usize {
+        self.private.len() + self.shared_count
     }
 
-    /// Returns the position of a block that an owner holds by its shared hash.
-    fn shared_position(&self, slot: OwnerSlot, owner: &Owner, block: EngineBlockHash) -> Option<Position> {
-        if owner.blocks.shared_count() == 0 {
+    /// Returns the number of held blocks whose position is unknown.
+    pub(crate) fn unplaced_count(&self) -> usize {
+        self.private.without_position()
+    }
+
+    /// Returns true if the block is held and its position is unknown.
+    pub(crate) fn is_unplaced(&self, block: EngineBlockHash) -> bool {
+        self.unplaced_count() > 0 && self.private.position(block) == Some(None)
+    }
+
+    /// Returns the held blocks whose position is unknown, in no particular order.
+    pub(crate) fn unplaced(&self) -> impl Iterator<Item = EngineBlockHash> {
+        let all = (self.unplaced_count() > 0).then(|| self.private.iter()).into_iter().flatten();
+        all.filter_map(|(block, position)| position.is_none().then_some(block))
+    }
+
+    /// Returns the number of copies of a held block.
+    pub(crate) fn copies(&self, block: EngineBlockHash) -> u32 {
+        1 + self.extra_copies.get(block).copied().unwrap_or(0)
+    }
+
+    /// Returns the blocks that have more than one copy, each with the number of further ones.
+    pub(crate) fn extra_copies(&self) -> impl Iterator<Item = (EngineBlockHash, u32)> {
+        self.extra_copies.iter().map(|(block, more)| (block, *more))
+    }
+
+    /// Adds copies of a held block.
+    pub(crate) fn add_copies(&mut self, block: EngineBlockHash, copies: u32) {
+        *self.extra_copies.get_or_default(block) += copies;
+    }
+
+    /// Removes all copies of a block except one. Returns their number.
+    pub(crate) fn drop_extra_copies(&mut self, block: EngineBlockHash) -> u32 {
+        self.extra_copies.remove(block).unwrap_or(0)
+    }
+
+    /// Returns the number of engine hashes beyond the first at a position that the owner holds.
+    pub(crate) fn aliases_at(&self, position: Position) -> usize {
+        self.aliases.get(position).map_or(0, |count| *count as usize)
+    }
+
+    pub(crate) fn has_aliases(&self) -> bool {
+        !self.aliases.is_empty()
+    }
+
+    /// Records that the owner will hold positions without an engine hash. Call it while the owner has no position.
+    pub(crate) fn allow_positions_without_hash(&mut self) {
+        self.may_share = false;
+    }
+
+    /// Loads the table entries of these blocks into the CPU cache.
+    pub(crate) fn prefetch(&self, blocks: &[EngineBlockHash]) {
+        self.private.prefetch(blocks);
+    }
+
+    /// Frees the memory of removed hashes if it is a significant part.
+    pub(crate) fn compact(&mut self) {
+        self.private.compact();
+    }
+
+    /// Frees some of a closed owner's memory. Returns false if there is little left.
+    pub(crate) fn free_some(&mut self) -> bool {
+        self.extra_copies.free_some() || self.aliases.free_some()
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.private.heap_bytes() + self.extra_copies.heap_bytes() + self.aliases.heap_bytes()
+    }
+
+    fn holds_any_privately(&self, blocks: &[EngineBlockHash]) -> bool {
+        self.private.len() > 0 && blocks.iter().any(|block| self.private.holds(*block))
+    }
+}
+
+/// Subtracts one from a counter that is absent while it is 0. Returns false if it was 0.
+fn decrement<K: Copy + Eq + std::hash::Hash>(counters: &mut ChunkedMap<K, u32>, key: K) -> bool {
+    match counters.get_mut(key) {
+        None => return false,
+        Some(1) => _ = counters.remove(key),
+        Some(count) => *count -= 1,
+    }
+    true
+}
+
+/// Lookups.
+impl EngineHashes {
+    /// Returns the position of a block: `None` if the owner does not hold it, `Some(None)` if the position is unknown.
+    pub(crate) fn position(
+        &self,
+        tree: &PrefixTree,
+        owner: &OwnerHashes,
+        block: EngineBlockHash,
+    ) -> Option<Option<Position>> {
+        let private = if owner.private.len() > 0 { owner.private.position(block) } else { None };
+        private.or_else(|| self.shared_position(tree, owner, block).map(Some))
+    }
+
+    fn shared_position(
+        &self,
+        tree: &PrefixTree,
+        owner: &OwnerHashes,
+        block: EngineBlockHash,
+    ) -> Option<Position> {
+        if owner.shared_count == 0 {
             return None;
         }
-        let at = self.shared_hashes.find(owner.domain, block)?;
-        (self.tree.holds(at, slot) && !self.shared_hashes.is_private(at.run, slot)).then_some(at)
+        // Engines evict a chain from its end, so the block before the last removed one needs no search.
+        let before =
+            owner.last_removed.and_then(|at| Some(Position { offset: at.offset.checked_sub(1)?, ..at }));
+        let before = before.filter(|at| self.shared.match_len(owner.domain, *at, &[block]) == 1);
+        let at = before.or_else(|| self.shared.find(owner.domain, block))?;
+        (tree.holds(at, owner.slot) && !self.shared.is_private(at.run, owner.slot)).then_some(at)
     }
 
-    /// Returns the parts of a run that an owner holds, in order. O(segments of the run).
-    pub(crate) fn parts_of(self, run: u32, slot: OwnerSlot) -> impl Iterator<Item = Range<u32>> + use<'a> {
-        let segments = self.tree.run(run).map_or(&[][..], |run| run.holders.segments());
-        let mut from = 0;
-        segments.iter().filter_map(move |segment| {
-            let part = std::mem::replace(&mut from, segment.end)..segment.end;
-            segment.owners.contains(slot).then_some(part)
+    /// Returns the hashes of all blocks that have a position, in the runs for which `is_wanted` returns true. Each
+    /// list has consecutive blocks, and comes with the position of the first one. O(blocks of the owner) at most.
+    pub(crate) fn ranges<'a>(
+        &'a self,
+        tree: &'a PrefixTree,
+        owner: &'a OwnerHashes,
+        is_wanted: impl Fn(u32) -> bool + Copy + 'a,
+    ) -> impl Iterator<Item = (Position, &'a [EngineBlockHash])> + 'a {
+        let runs = tree.runs_of(owner.slot).filter(move |run| owner.shared_count > 0 && is_wanted(*run));
+        let shared = runs.flat_map(move |run| self.shared_ranges(tree, owner, run));
+        let private = owner.private.ranges().filter_map(|(start, hashes)| Some((start?, hashes)));
+        shared.chain(private.filter(move |(start, _)| is_wanted(start.run)))
+    }
+
+    fn shared_ranges<'a>(
+        &'a self,
+        tree: &'a PrefixTree,
+        owner: &OwnerHashes,
+        run: u32,
+    ) -> impl Iterator<Item = (Position, &'a [EngineBlockHash])> + use<'a> {
+        let (slot, domain) = (owner.slot, owner.domain);
+        let run_if_shared = tree.get(run).filter(|_| !self.shared.is_private(run, slot));
+        run_if_shared.into_iter().flat_map(move |run| run.held_by(slot)).map(move |offsets| {
+            let start = Position { run, offset: offsets.start };
+            (start, &self.shared.hashes_from(domain, start)[..offsets.len()])
         })
     }
 
-    /// Returns the blocks that an owner holds, in no particular order. O(its blocks and runs).
-    pub(crate) fn blocks_of(self, slot: OwnerSlot, owner: &'a Owner) -> impl Iterator<Item = HeldBlock> {
-        let private = owner.blocks.iter_private();
-        let runs = owner.runs.iter().filter(|_| owner.blocks.shared_count() > 0);
-        let shared = runs.flat_map(move |run| self.shared_in(*run, slot)).map(|(hash, at)| (hash, Some(at)));
-        private.chain(shared).map(|(hash, position)| (hash, position, owner.blocks.copies(hash)))
+    /// Fills `path` with the positions of a prompt's engine hashes. It applies to all owners of the domain except
+    /// [`off_path`](Self::off_path). O(runs + unknown hashes).
+    pub(crate) fn follow(&self, domain: HashDomain, hashes: &[EngineBlockHash], path: &mut Path) {
+        let mut at = 0;
+        while let Some(hash) = hashes.get(at) {
+            let Some(start) = self.shared.find(domain, *hash) else {
+                at += 1;
+                continue;
+            };
+            let len = self.shared.match_len(domain, start, &hashes[at..]);
+            path.push(at, start.range(len));
+            at += len;
+        }
     }
 
-    /// Returns the blocks of a run that an owner holds by their shared hashes.
-    fn shared_in(
-        self,
-        run: u32,
-        slot: OwnerSlot,
-    ) -> impl Iterator<Item = (EngineBlockHash, Position)> + use<'a> {
-        let parts = self.parts_of(run, slot).filter(move |_| !self.shared_hashes.is_private(run, slot));
-        let positions = parts.flatten().map(move |offset| Position { run, offset });
-        positions.filter_map(move |at| Some((self.shared_hashes.hash_at(at)?, at)))
+    /// Returns the owners whose blocks must be looked up one by one, with [`position`](Self::position).
+    pub(crate) fn off_path(&self) -> &OwnerSet {
+        &self.with_private
     }
 }
 
-impl Index {
-    pub(crate) fn held_blocks(&self) -> HeldBlocks<'_> {
-        HeldBlocks { registry: &self.registry, tree: &self.view.tree, shared_hashes: &self.shared_hashes }
+/// Changes.
+impl EngineHashes {
+    /// Gives an owner consecutive blocks, the first one at `start`; they need not be in the tree yet. Takes as many as
+    /// it can handle alike, and returns their range.
+    ///
+    /// Returns `None` and adds nothing if the owner holds one of these hashes elsewhere or without a position, or if
+    /// one occurs twice. It may also return `None` if the owner holds them here.
+    pub(crate) fn insert(
+        &mut self,
+        tree: &PrefixTree,
+        owner: &mut OwnerHashes,
+        start: Position,
+        hashes: &[EngineBlockHash],
+    ) -> Option<(RunRange, HeldBefore)> {
+        let (range, is_held) = tree.uniform_start(start.range(hashes.len()), owner.slot);
+        let hashes = &hashes[..range.len];
+        if owner.may_share && !self.shared.is_private(start.run, owner.slot) {
+            let equal = self.shared.match_len(owner.domain, start, hashes);
+            if is_held && equal > 0 {
+                return Some((start.range(equal), HeldBefore::ByTheseHashes));
+            }
+            let len = if equal > 0 { equal } else { hashes.len() };
+            if owner.holds_any_privately(&hashes[..len]) {
+                return None;
+            }
+            if equal > 0 || self.shared.try_insert(owner.domain, start, hashes) {
+                owner.shared_count += len;
+                return Some((start.range(len), HeldBefore::No));
+            }
+        }
+        self.insert_private(tree, owner, start, hashes)?;
+        if !is_held {
+            return Some((range, HeldBefore::No));
+        }
+        (0..range.len).for_each(|i| *owner.aliases.get_or_default(start.plus(i)) += 1);
+        Some((range, HeldBefore::ByOtherHashes))
     }
 
-    /// Records a block's position. Returns true if the owner is new there; the caller must then add it to the holders.
-    fn set_position(&mut self, slot: OwnerSlot, block: EngineBlockHash, at: Position) -> bool {
-        let held = self.view.tree.holds(at, slot);
-        if !held && self.share_hash(slot, block, at) {
+    fn insert_private(
+        &mut self,
+        tree: &PrefixTree,
+        owner: &mut OwnerHashes,
+        start: Position,
+        hashes: &[EngineBlockHash],
+    ) -> Option<()> {
+        if hashes.iter().any(|block| self.shared_position(tree, owner, *block).is_some()) {
+            return None;
+        }
+        let had_private = owner.private.len() > 0;
+        if !owner.private.insert_all(hashes, start) {
+            return None;
+        }
+        if !had_private {
+            self.with_private.insert(owner.slot.word());
+        }
+        self.make_private(tree, owner, start.run);
+        Some(())
+    }
+
+    /// Gives an owner a block that it does not hold, without a position.
+    pub(crate) fn insert_unplaced(&mut self, owner: &mut OwnerHashes, block: EngineBlockHash) {
+        if owner.private.len() == 0 {
+            self.with_private.insert(owner.slot.word());
+        }
+        owner.private.insert(block, None);
+    }
+
+    /// Records the position of a held block that has none. Returns true if the caller must add the owner to its
+    /// holders.
+    pub(crate) fn place(
+        &mut self,
+        tree: &PrefixTree,
+        owner: &mut OwnerHashes,
+        block: EngineBlockHash,
+        at: Position,
+    ) -> bool {
+        let is_held = tree.holds(at, owner.slot);
+        let shares = !is_held
+            && owner.may_share
+            && !self.shared.is_private(at.run, owner.slot)
+            && (self.shared.match_len(owner.domain, at, &[block]) == 1
+                || self.shared.try_insert(owner.domain, at, &[block]));
+        if shares {
+            self.remove_private(owner, block);
+            owner.shared_count += 1;
             return true;
         }
-        self.make_hashes_private(at.run, slot);
-        if let Some(owner) = self.registry.owner_mut(slot) {
-            owner.blocks.set_position(block, at, held);
+        self.make_private(tree, owner, at.run);
+        owner.private.set_position(block, at);
+        if is_held {
+            *owner.aliases.get_or_default(at) += 1;
         }
-        !held
+        !is_held
     }
 
-    /// Lets an owner hold a block by its shared hash, which is `block` if there is none yet. Returns false if it needs
-    /// a private hash.
-    fn share_hash(&mut self, slot: OwnerSlot, block: EngineBlockHash, at: Position) -> bool {
-        let Self { registry, shared_hashes, .. } = self;
-        let Some(owner) = registry.owner_mut(slot) else { return false };
-        // A content hash does not identify a single position.
-        let agrees = owner.blocks.content_count() == 0
-            && !shared_hashes.is_private(at.run, slot)
-            && (shared_hashes.match_len(owner.domain, at, &[block]) == 1
-                || shared_hashes.try_insert(owner.domain, at, &[block]));
-        if agrees {
-            owner.blocks.remove_private(block);
-            owner.blocks.add_shared(1);
+    /// Takes the position `at` from a block, which stays held. Returns true if the caller must remove the owner from
+    /// its holders.
+    pub(crate) fn unplace(&mut self, owner: &mut OwnerHashes, block: EngineBlockHash, at: Position) -> bool {
+        if self.remove_private(owner, block).is_none() {
+            owner.shared_count -= 1;
         }
-        agrees
+        self.insert_unplaced(owner, block);
+        !decrement(&mut owner.aliases, at)
     }
 
-    /// Moves an owner's engine hashes of a run from the shared table to its private one. O(blocks of the run).
-    pub(crate) fn make_hashes_private(&mut self, run: u32, slot: OwnerSlot) {
-        if self.shared_hashes.is_private(run, slot) {
-            return;
+    /// Removes a copy of the first of `hashes`, and of as many further ones as form a range with it.
+    pub(crate) fn remove(
+        &mut self,
+        tree: &PrefixTree,
+        owner: &mut OwnerHashes,
+        hashes: &[EngineBlockHash],
+    ) -> HashRemoval {
+        if !owner.extra_copies.is_empty() && decrement(&mut owner.extra_copies, hashes[0]) {
+            return HashRemoval::Copy;
         }
-        let shares = self.registry.owner(slot).is_some_and(|owner| owner.blocks.shared_count() > 0);
-        let shared: Vec<_> =
-            if shares { self.held_blocks().shared_in(run, slot).collect() } else { Vec::new() };
-        self.work_done += shared.len();
-        self.shared_hashes.mark_private(run, slot);
-        let Some(owner) = self.registry.owner_mut(slot) else { return };
-        owner.blocks.remove_shared(shared.len());
-        for (hash, at) in shared {
-            owner.blocks.add(hash);
-            owner.blocks.set_position(hash, at, false);
+        match self.remove_private(owner, hashes[0]) {
+            Some(None) => return HashRemoval::Unplaced,
+            Some(Some(at)) if decrement(&mut owner.aliases, at) => return HashRemoval::Alias(at),
+            Some(Some(at)) => return HashRemoval::Range { range: at.range(1), backwards: false },
+            None => {}
         }
+        let Some(first) = self.shared_position(tree, owner, hashes[0]) else { return HashRemoval::Unknown };
+        let (range, backwards) =
+            self.removable_range(tree, owner, first, hashes).unwrap_or((first.range(1), false));
+        owner.shared_count -= range.len;
+        owner.last_removed = Some(range.start);
+        HashRemoval::Range { range, backwards }
     }
 
-    /// Removes a copy of a block from an owner. After the last one, the caller must remove the owner from the holders
-    /// of the position.
-    pub(crate) fn take_copy(&mut self, slot: OwnerSlot, block: EngineBlockHash) -> CopyRemoval {
-        let Some(owner) = self.registry.owner_mut(slot) else { return CopyRemoval::Unknown };
-        let taken = owner.blocks.take_copy(block);
-        if taken != CopyRemoval::Unknown || owner.blocks.shared_count() == 0 {
-            return taken;
+    /// Returns the range that `hashes` start with, forwards or backwards, if the owner holds one copy of all its
+    /// blocks.
+    fn removable_range(
+        &self,
+        tree: &PrefixTree,
+        owner: &OwnerHashes,
+        first: Position,
+        hashes: &[EngineBlockHash],
+    ) -> Option<(RunRange, bool)> {
+        if hashes.len() == 1 || !owner.extra_copies.is_empty() {
+            return None;
         }
-        let shared = self.registry.owner(slot);
-        let shared = shared.and_then(|owner| self.held_blocks().shared_position(slot, owner, block));
-        let Some((at, owner)) = shared.zip(self.registry.owner_mut(slot)) else {
-            return CopyRemoval::Unknown;
+        let (range, backwards) = match self.shared.match_len_back(first, hashes) {
+            len @ 2.. => (Position { offset: first.offset + 1 - len as u32, ..first }.range(len), true),
+            _ => (first.range(self.shared.match_len(owner.domain, first, hashes)), false),
         };
-        owner.blocks.remove_shared(1);
-        CopyRemoval::Last(Some(at))
+        (tree.uniform_start(range, owner.slot) == (range, true)).then_some((range, backwards))
     }
 
-    /// Records a block's position and adds the owner to its holders. Returns true if the owner is new there.
-    pub(crate) fn place_block(&mut self, slot: OwnerSlot, block: EngineBlockHash, at: Position) -> bool {
-        let new = self.set_position(slot, block, at);
-        self.ages.touch(at.run);
-        if new {
-            self.hold(at, 1, slot);
-        }
-        new
-    }
-
-    /// Makes an owner hold consecutive blocks, the first one at `position`, by these engine hashes. Returns `None` if
-    /// the owner already holds one of the hashes, or one occurs twice.
-    pub(crate) fn place_blocks(
+    fn remove_private(
         &mut self,
-        slot: OwnerSlot,
-        position: Position,
-        hashes: &[EngineBlockHash],
-    ) -> Option<()> {
-        let mut from = 0;
-        while from < hashes.len() {
-            let at = Position { run: position.run, offset: position.offset + from as u32 };
-            let rest = &hashes[from..];
-            let (end, held) = self.view.tree.uniform_until(at, rest.len(), slot);
-            let rest = &rest[..(end - at.offset) as usize];
-            let shared = if held { 0 } else { self.share_hashes(slot, at, rest) };
-            let n = if shared > 0 { shared } else { rest.len() };
-            if shared == 0 {
-                self.add_private_hashes(slot, at, rest, held)?;
+        owner: &mut OwnerHashes,
+        block: EngineBlockHash,
+    ) -> Option<Option<Position>> {
+        if owner.private.len() == 0 {
+            return None;
+        }
+        let position = owner.private.remove(block)?;
+        if owner.private.len() == 0 {
+            self.with_private.remove(owner.slot.word());
+        }
+        Some(position)
+    }
+
+    /// Moves an owner's hashes of a run from the shared table to its private one, which must not be empty. O(blocks of
+    /// the run).
+    fn make_private(&mut self, tree: &PrefixTree, owner: &mut OwnerHashes, run: u32) {
+        if owner.shared_count > 0 {
+            let mut moved = 0;
+            for (start, hashes) in self.shared_ranges(tree, owner, run) {
+                assert!(owner.private.insert_all(hashes, start), "a hash is both shared and private");
+                moved += hashes.len();
             }
-            if !held {
-                self.hold(at, n, slot);
+            owner.shared_count -= moved;
+            self.moved += moved;
+        }
+        if !self.shared.is_private(run, owner.slot) {
+            self.shared.mark_private(run, owner.slot);
+        }
+    }
+
+    /// Call it after an owner was removed from blocks of the tree.
+    pub(crate) fn on_removed(&mut self, tree: &PrefixTree, owner: OwnerSlot, change: RunChange) {
+        if change.has_left {
+            self.shared.unmark_private(change.run, owner);
+        }
+        if let Some(len) = change.new_len {
+            self.on_trimmed(tree, change.run, len);
+        }
+    }
+
+    /// Call it after a run was shortened to `len` blocks; 0 if it is gone.
+    pub(crate) fn on_trimmed(&mut self, tree: &PrefixTree, run: u32, len: usize) {
+        self.shared.truncate_run(run, len);
+        if len == 0 && tree.is_chunk_free(run) {
+            self.shared.free_chunk(run);
+        }
+    }
+
+    /// Call it when an owner is closed.
+    pub(crate) fn on_closed(&mut self, owner: OwnerSlot) {
+        self.with_private.remove(owner.word());
+    }
+
+    /// Returns the work, in blocks, that changes since the last call did beyond the blocks that they were given.
+    pub(crate) fn take_work(&mut self) -> usize {
+        std::mem::take(&mut self.moved)
+    }
+}
+
+/// Sizes and checks.
+impl EngineHashes {
+    /// Bytes kept for each run in addition to its hashes.
+    pub(crate) const RUN_BYTES: usize = SharedHashes::RUN_BYTES;
+
+    /// Returns the memory that the owners of a domain have in common, in bytes.
+    pub(crate) fn domain_bytes(&self, domain: HashDomain) -> usize {
+        self.shared.domain_bytes(domain)
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.shared.heap_bytes() + self.with_private.heap_bytes()
+    }
+
+    pub(crate) fn check(&self, tree: &PrefixTree) -> Result<(), String> {
+        self.shared.check(|run| tree.get(run).map_or(0, |run| run.blocks().len()))
+    }
+
+    /// Checks that an owner's tables agree with each other and with the tree. Returns the number of its positions.
+    pub(crate) fn check_owner(&self, tree: &PrefixTree, owner: &OwnerHashes) -> Result<usize, String> {
+        let slot = owner.slot;
+        owner.private.check()?;
+        if self.with_private.contains(slot) != (owner.private.len() > 0) {
+            return Err(format!("{slot:?} is wrongly listed as having or lacking private hashes"));
+        }
+        let is_stray = |(block, more): &(_, u32)| *more == 0 || self.position(tree, owner, *block).is_none();
+        if let Some((block, more)) = owner.extra_copies().find(is_stray) {
+            return Err(format!("{more} additional copies of {block}, which is not held"));
+        }
+        let mut hashes_at: Map<Position, usize> = Map::default();
+        for (start, hashes) in self.ranges(tree, owner, |_| true) {
+            (0..hashes.len()).for_each(|i| *hashes_at.entry(start.plus(i)).or_default() += 1);
+        }
+        let held = hashes_at.values().sum::<usize>() + owner.unplaced_count();
+        if held != owner.len() {
+            return Err(format!("{slot:?} holds {held} blocks, counted {}", owner.len()));
+        }
+        for (at, hashes) in &hashes_at {
+            if !tree.holds(*at, slot) {
+                return Err(format!("{slot:?} holds {at:?}, but the run does not list it as a holder"));
             }
-            self.entries += n;
-            from += n;
+            if hashes - 1 != owner.aliases_at(*at) {
+                return Err(format!("wrong count of the {hashes} hashes at {at:?}"));
+            }
         }
-        Some(())
-    }
-
-    /// Lets an owner hold consecutive blocks by their shared hashes, as far as these equal `hashes`. Returns their
-    /// number; the caller must add the owner to the holders.
-    fn share_hashes(&mut self, slot: OwnerSlot, at: Position, hashes: &[EngineBlockHash]) -> usize {
-        let Self { registry, shared_hashes, .. } = self;
-        let Some(owner) = registry.owner_mut(slot) else { return 0 };
-        if owner.blocks.content_count() > 0 || shared_hashes.is_private(at.run, slot) {
-            return 0;
-        }
-        let mut n = shared_hashes.match_len(owner.domain, at, hashes);
-        if n == 0 && shared_hashes.try_insert(owner.domain, at, hashes) {
-            n = hashes.len();
-        }
-        owner.blocks.add_shared(n);
-        n
-    }
-
-    /// Adds private hashes of consecutive blocks to an owner. `held` is true if it already holds these blocks by other
-    /// engine hashes.
-    fn add_private_hashes(
-        &mut self,
-        slot: OwnerSlot,
-        at: Position,
-        hashes: &[EngineBlockHash],
-        held: bool,
-    ) -> Option<()> {
-        self.make_hashes_private(at.run, slot);
-        let owner = self.registry.owner_mut(slot)?;
-        owner.blocks.add_at(hashes, at, held)?;
-        if owner.blocks.content_count() > 0 {
-            hashes.iter().for_each(|block| self.place_by_content(slot, *block));
-        }
-        Some(())
-    }
-
-    /// Returns the next stretch of a chain, and creates its blocks if they do not exist. The caller must then add an
-    /// owner, or trim the run.
-    pub(crate) fn ensure_stretch(
-        &mut self,
-        namespace_id: NamespaceId,
-        after: Option<Position>,
-        hashes: &[SequenceHash],
-    ) -> Stretch {
-        let stretch = self.view.tree.stretch(namespace_id, after, hashes);
-        if stretch.new {
-            self.record_ancestors(stretch.position, after);
-            let blocks = &hashes[..stretch.n];
-            let prepared = self.view.tree.prepare(namespace_id, stretch.position, blocks);
-            drop(self.view.edit(|view| view.tree.create(stretch.position, blocks, prepared)));
-        }
-        stretch
-    }
-
-    /// Removes blocks without owner from the end of a run.
-    pub(crate) fn trim(&mut self, run: u32) {
-        if let Some(len) = self.view.edit(|view| view.tree.trim(run)) {
-            self.on_run_truncated(run, len);
-        }
-    }
-
-    /// Adds an owner to the holders of `n` consecutive blocks.
-    pub(crate) fn hold(&mut self, at: Position, n: usize, slot: OwnerSlot) {
-        self.enter_run(at, slot);
-        self.view.edit(|view| view.tree.hold(at.run, at.offset..at.offset + n as u32, slot));
-    }
-
-    /// Adds a run to those of an owner that is about to hold blocks there, from `at` on.
-    pub(crate) fn enter_run(&mut self, at: Position, slot: OwnerSlot) {
-        let before = at.offset.checked_sub(1).map(|offset| Position { offset, ..at });
-        if before.is_none_or(|before| !self.view.tree.holds(before, slot))
-            && let Some(owner) = self.registry.owner_mut(slot)
-        {
-            owner.runs.insert(at.run);
-        }
-    }
-
-    /// Returns the parts of a run that an owner holds.
-    pub(crate) fn parts_of(&self, run: u32, slot: OwnerSlot) -> SmallVec<[Range<u32>; 2]> {
-        self.held_blocks().parts_of(run, slot).collect()
-    }
-
-    /// Removes an owner from the holders of one block.
-    pub(crate) fn release(&mut self, at: Position, slot: OwnerSlot) {
-        self.release_range(at, 1, slot);
-    }
-
-    /// Removes an owner from the holders of `n` consecutive blocks.
-    pub(crate) fn release_range(&mut self, at: Position, n: usize, slot: OwnerSlot) {
-        let Released { new_len, has_left } = self.view.edit(|view| view.tree.release(at, n, slot));
-        if let Some(len) = new_len {
-            self.on_run_truncated(at.run, len);
-        }
-        if has_left && let Some(owner) = self.registry.owner_mut(slot) {
-            owner.runs.remove(&at.run);
-            self.shared_hashes.unmark_private(at.run, slot);
-        }
-    }
-
-    /// Drops data of blocks that are no longer in a run, which now has `len` blocks; 0 if it was removed.
-    fn on_run_truncated(&mut self, run: u32, len: usize) {
-        self.shared_hashes.truncate_run(run, len);
-        if self.view.tree.is_chunk_free(run) {
-            self.shared_hashes.free_chunk(run);
-            self.ages.free_chunk(run);
-            self.ancestors.free_chunk(run);
-        }
+        Ok(hashes_at.len())
     }
 }

@@ -1,25 +1,25 @@
 //! Engine hashes that one owner keeps for itself, packed, because most of an index's memory is here.
 //!
-//! Hashes are appended to segments of 4096, in the order of their arrival. A segment has a column of hashes (8 bytes
-//! each). Blocks arrive in chains, so consecutive hashes mostly belong to consecutive blocks of a run; an extent stores
+//! Hashes are appended to columns of 4096, in the order of their arrival, and take 8 bytes
+//! each. Blocks arrive in chains, so consecutive hashes mostly belong to consecutive blocks of a run; a range stores
 //! the position of the first one. A [`NumberTable`] finds a hash in the columns. A removed hash leaves a hole. When
-//! half of a segment consists of holes, its hashes move to the end of the newest segment. So no change costs more than
-//! a segment.
+//! half of a column consists of holes, its hashes move to the end of the newest column. So no change costs more than
+//! a column.
 
+use crate::containers::table::NumberTable;
 use crate::hash::EngineBlockHash;
-use crate::index::containers::table::NumberTable;
-use crate::index::memory::vec_bytes;
-use crate::index::tree::Position;
+use crate::heap::vec_bytes;
+use crate::tree::run::Position;
 
-const SEGMENT_BITS: u32 = 12;
-/// Engine hashes per segment, holes included.
-const SEGMENT: usize = 1 << SEGMENT_BITS;
+const COLUMN_BITS: u32 = 12;
+/// Engine hashes per column, holes included.
+const COLUMN: usize = 1 << COLUMN_BITS;
 /// Run number of blocks whose position is unknown.
 const NO_RUN: u32 = u32::MAX;
 
-/// The hashes from `first` up to the next extent belong to consecutive blocks of `run`, the first one at `offset`.
+/// The hashes from `first` up to the next range belong to consecutive blocks of `run`, the first one at `offset`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Extent {
+struct HashRange {
     first: u32,
     run: u32,
     offset: u32,
@@ -27,77 +27,77 @@ struct Extent {
 
 /// The engine hashes and positions of one owner's blocks.
 #[derive(Debug, Default)]
-pub(crate) struct PrivateHashes {
-    segments: Vec<HashColumn>,
-    /// Segments without hashes.
+pub(super) struct PrivateHashes {
+    columns: Vec<HashColumn>,
+    /// Columns without hashes.
     free: Vec<u32>,
-    /// The segment to which new hashes are appended.
+    /// The column to which new hashes are appended.
     newest: u32,
-    /// Finds a hash's number, which consists of its segment and its index in the column.
+    /// Finds a hash's number, which consists of its column and its index in the column.
     table: NumberTable,
     without_position: usize,
 }
 
 #[derive(Debug, Default)]
 struct HashColumn {
-    column: Vec<EngineBlockHash>,
+    hashes: Vec<EngineBlockHash>,
     /// Bit set of removed hashes, by index in the column.
     holes: Vec<u64>,
-    extents: Vec<Extent>,
+    ranges: Vec<HashRange>,
     live: usize,
 }
 
-/// Returns the segment of a hash's number, and the index in its column.
+/// Returns the column of a hash's number, and the index in its column.
 fn split(number: u64) -> (usize, usize) {
-    ((number >> SEGMENT_BITS) as usize, number as usize & (SEGMENT - 1))
+    ((number >> COLUMN_BITS) as usize, number as usize & (COLUMN - 1))
 }
 
-fn hash_at(segments: &[HashColumn], number: u64) -> EngineBlockHash {
-    let (segment, at) = split(number);
-    segments[segment].column[at]
+fn hash_at(columns: &[HashColumn], number: u64) -> EngineBlockHash {
+    let (column, at) = split(number);
+    columns[column].hashes[at]
 }
 
 impl PrivateHashes {
-    pub(crate) fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.table.len()
     }
 
-    pub(crate) fn without_position(&self) -> usize {
+    pub(super) fn without_position(&self) -> usize {
         self.without_position
     }
 
-    pub(crate) fn holds(&self, block: EngineBlockHash) -> bool {
+    pub(super) fn holds(&self, block: EngineBlockHash) -> bool {
         self.find(block).is_some()
     }
 
     fn find(&self, block: EngineBlockHash) -> Option<u64> {
-        self.table.find(block, |number| hash_at(&self.segments, number))
+        self.table.find(block, |number| hash_at(&self.columns, number))
     }
 
     /// Returns the position of a held block: `None` if it is not held, `Some(None)` if the position is unknown.
-    pub(crate) fn position(&self, block: EngineBlockHash) -> Option<Option<Position>> {
+    pub(super) fn position(&self, block: EngineBlockHash) -> Option<Option<Position>> {
         self.find(block).map(|number| self.position_of(number))
     }
 
     fn position_of(&self, number: u64) -> Option<Position> {
-        let (segment, at) = split(number);
-        self.segments[segment].position(at)
+        let (column, at) = split(number);
+        self.columns[column].position(at)
     }
 
     /// Adds a block. Returns false if it is held already.
-    pub(crate) fn insert(&mut self, block: EngineBlockHash, position: Option<Position>) -> bool {
+    pub(super) fn insert(&mut self, block: EngineBlockHash, position: Option<Position>) -> bool {
         let number = self.next_number();
-        let new = self.table.insert(block, number, |number| hash_at(&self.segments, number));
+        let new = self.table.insert(block, number, |number| hash_at(&self.columns, number));
         if new {
-            self.segments[split(number).0].push(block, position);
+            self.columns[split(number).0].push(block, position);
             self.without_position += usize::from(position.is_none());
         }
         new
     }
 
-    /// Adds consecutive blocks, the first one at `position`. Returns false and changes nothing if one of them is already
-    /// held or occurs twice.
-    pub(crate) fn insert_all(&mut self, blocks: &[EngineBlockHash], position: Position) -> bool {
+    /// Adds consecutive blocks, the first one at `position`. Returns false and changes nothing if one of them is
+    /// already held or occurs twice.
+    pub(super) fn insert_all(&mut self, blocks: &[EngineBlockHash], position: Position) -> bool {
         self.table.prefetch(blocks.iter());
         for (i, block) in blocks.iter().enumerate() {
             let here = Position { run: position.run, offset: position.offset + i as u32 };
@@ -113,26 +113,26 @@ impl PrivateHashes {
 
     /// Returns the number that the next new hash will have.
     fn next_number(&mut self) -> u64 {
-        if self.segments.get(self.newest as usize).is_none_or(|segment| segment.column.len() == SEGMENT) {
-            self.newest = self.free.pop().unwrap_or(self.segments.len() as u32);
-            if self.segments.len() == self.newest as usize {
-                self.segments.reserve_exact(self.segments.len() / 4 + 1);
-                self.segments.push(HashColumn::default());
+        if self.columns.get(self.newest as usize).is_none_or(|column| column.hashes.len() == COLUMN) {
+            self.newest = self.free.pop().unwrap_or(self.columns.len() as u32);
+            if self.columns.len() == self.newest as usize {
+                self.columns.reserve_exact(self.columns.len() / 4 + 1);
+                self.columns.push(HashColumn::default());
             }
         }
-        u64::from(self.newest) << SEGMENT_BITS | self.segments[self.newest as usize].column.len() as u64
+        u64::from(self.newest) << COLUMN_BITS | self.columns[self.newest as usize].hashes.len() as u64
     }
 
     /// Loads the table entries of these blocks into the CPU cache.
-    pub(crate) fn prefetch(&self, blocks: &[EngineBlockHash]) {
+    pub(super) fn prefetch(&self, blocks: &[EngineBlockHash]) {
         self.table.prefetch(blocks.iter());
     }
 
     /// Removes a block. Returns its position like [`position`](Self::position).
-    pub(crate) fn remove(&mut self, block: EngineBlockHash) -> Option<Option<Position>> {
+    pub(super) fn remove(&mut self, block: EngineBlockHash) -> Option<Option<Position>> {
         let number = self.find(block)?;
         let position = self.position_of(number);
-        self.table.remove(block, number, |number| hash_at(&self.segments, number));
+        self.table.remove(block, number, |number| hash_at(&self.columns, number));
         self.without_position -= usize::from(position.is_none());
         if self.table.is_empty() {
             *self = Self::default();
@@ -145,68 +145,73 @@ impl PrivateHashes {
     /// Marks a hash as removed from its column. The table must no longer refer to it there.
     fn mark_removed(&mut self, number: u64) {
         let (number, at) = split(number);
-        let segment = &mut self.segments[number];
-        segment.mark_removed(at);
-        if segment.column.len() > 2 * segment.live + 64 || segment.live == 0 {
-            self.compact_segment(number);
+        let column = &mut self.columns[number];
+        column.mark_removed(at);
+        if column.hashes.len() > 2 * column.live + 64 || column.live == 0 {
+            self.compact_column(number);
         }
     }
 
     /// Records the position of a held block.
-    pub(crate) fn set_position(&mut self, block: EngineBlockHash, position: Position) {
+    pub(super) fn set_position(&mut self, block: EngineBlockHash, position: Position) {
         let Some(number) = self.find(block) else { return };
         self.without_position -= usize::from(self.position_of(number).is_none());
-        let (segment, at) = split(number);
-        if at + 1 == self.segments[segment].column.len() {
-            self.segments[segment].pop();
-            self.segments[segment].push(block, Some(position));
+        let (column, at) = split(number);
+        if at + 1 == self.columns[column].hashes.len() {
+            self.columns[column].pop();
+            self.columns[column].push(block, Some(position));
         } else {
             self.relocate(block, number, Some(position));
             self.mark_removed(number);
         }
     }
 
-    /// Appends a hash that is already in the table to the newest segment.
+    /// Appends a hash that is already in the table to the newest column.
     fn relocate(&mut self, block: EngineBlockHash, number: u64, position: Option<Position>) {
         let next = self.next_number();
-        self.segments[split(next).0].push(block, position);
+        self.columns[split(next).0].push(block, position);
         self.table.renumber(block, number, next);
     }
 
-    /// Moves a segment's hashes to the end of the newest one, and frees the segment.
-    fn compact_segment(&mut self, number: usize) {
-        let segment = std::mem::take(&mut self.segments[number]);
+    /// Moves a column's hashes to the end of the newest one, and frees the column.
+    fn compact_column(&mut self, number: usize) {
+        let column = std::mem::take(&mut self.columns[number]);
         if self.newest as usize != number {
             self.free.push(number as u32);
         }
-        for (at, block, position) in segment.iter() {
-            self.relocate(block, (number << SEGMENT_BITS | at) as u64, position);
+        for (at, block, position) in column.iter() {
+            self.relocate(block, (number << COLUMN_BITS | at) as u64, position);
         }
     }
 
-    /// Removes the holes of up to four segments that have many. Further calls continue with the others.
-    pub(crate) fn compact(&mut self) {
-        let has_holes = |segment: &HashColumn| segment.column.len() > segment.live + segment.live / 16 + 64;
-        let segments = (0..self.segments.len()).filter(|number| has_holes(&self.segments[*number]));
-        for number in segments.take(4).collect::<Vec<_>>() {
-            self.compact_segment(number);
+    /// Removes the holes of up to four columns that have many. Further calls continue with the others.
+    pub(super) fn compact(&mut self) {
+        let has_holes = |column: &HashColumn| column.hashes.len() > column.live + column.live / 16 + 64;
+        let columns = (0..self.columns.len()).filter(|number| has_holes(&self.columns[*number]));
+        for number in columns.take(4).collect::<Vec<_>>() {
+            self.compact_column(number);
         }
     }
 
     /// Returns all held blocks with their positions.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (EngineBlockHash, Option<Position>)> {
-        self.segments.iter().flat_map(HashColumn::iter).map(|(_, block, position)| (block, position))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (EngineBlockHash, Option<Position>)> {
+        self.columns.iter().flat_map(HashColumn::iter).map(|(_, block, position)| (block, position))
     }
 
-    pub(crate) fn heap_bytes(&self) -> usize {
-        vec_bytes::<HashColumn>(self.segments.capacity())
+    /// Returns the hashes of consecutive blocks, each list with the position of its first block if that is known.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = (Option<Position>, &[EngineBlockHash])> {
+        self.columns.iter().flat_map(HashColumn::live_ranges)
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        vec_bytes::<HashColumn>(self.columns.capacity())
             + vec_bytes::<u32>(self.free.capacity())
             + self.table.heap_bytes()
-            + self.segments.iter().map(HashColumn::heap_bytes).sum::<usize>()
+            + self.columns.iter().map(HashColumn::heap_bytes).sum::<usize>()
     }
 
-    /// Checks that table, columns, extents and counts agree.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    /// Checks that table, columns, ranges and counts agree.
+    pub(super) fn check(&self) -> Result<(), String> {
         let (mut live, mut without_position) = (0, 0);
         for (block, position) in self.iter() {
             live += 1;
@@ -218,11 +223,11 @@ impl PrivateHashes {
                 ));
             }
         }
-        let counted: usize = self.segments.iter().map(|segment| segment.live).sum();
+        let counted: usize = self.columns.iter().map(|column| column.live).sum();
         let ascending =
-            |segment: &HashColumn| segment.extents.windows(2).all(|pair| pair[0].first < pair[1].first);
+            |column: &HashColumn| column.ranges.windows(2).all(|pair| pair[0].first < pair[1].first);
         if (live, live, without_position) != (self.len(), counted, self.without_position)
-            || !self.segments.iter().all(ascending)
+            || !self.columns.iter().all(ascending)
         {
             return Err(format!(
                 "{live} hashes, {without_position} without position; counted {}, {counted} and {}",
@@ -236,36 +241,36 @@ impl PrivateHashes {
 
 impl HashColumn {
     fn push(&mut self, block: EngineBlockHash, position: Option<Position>) {
-        let at = self.column.len() as u32;
+        let at = self.hashes.len() as u32;
         let (run, offset) = position.map_or((NO_RUN, 0), |position| (position.run, position.offset));
-        let continues = self.extents.last().is_some_and(|last| {
+        let continues = self.ranges.last().is_some_and(|last| {
             last.run == run && (run == NO_RUN || last.offset + (at - last.first) == offset)
         });
         if !continues {
-            if self.extents.len() == self.extents.capacity() {
-                self.extents.reserve_exact(self.extents.len() / 4 + 4);
+            if self.ranges.len() == self.ranges.capacity() {
+                self.ranges.reserve_exact(self.ranges.len() / 4 + 4);
             }
-            self.extents.push(Extent { first: at, run, offset });
+            self.ranges.push(HashRange { first: at, run, offset });
         }
-        if self.column.len() == self.column.capacity() {
-            self.column.reserve_exact((self.column.len() / 2 + 16).min(SEGMENT - self.column.len()));
+        if self.hashes.len() == self.hashes.capacity() {
+            self.hashes.reserve_exact((self.hashes.len() / 2 + 16).min(COLUMN - self.hashes.len()));
         }
-        self.column.push(block);
+        self.hashes.push(block);
         self.live += 1;
     }
 
     /// Removes the last hash, which must not be a hole.
     fn pop(&mut self) {
-        self.column.pop();
+        self.hashes.pop();
         self.live -= 1;
-        if self.extents.last().is_some_and(|last| last.first as usize == self.column.len()) {
-            self.extents.pop();
+        if self.ranges.last().is_some_and(|last| last.first as usize == self.hashes.len()) {
+            self.ranges.pop();
         }
     }
 
     fn position(&self, at: usize) -> Option<Position> {
-        let after = self.extents.partition_point(|extent| extent.first as usize <= at);
-        self.extents.get(after.checked_sub(1)?)?.position(at)
+        let after = self.ranges.partition_point(|range| range.first as usize <= at);
+        self.ranges.get(after.checked_sub(1)?)?.position(at)
     }
 
     fn is_hole(&self, at: usize) -> bool {
@@ -280,28 +285,40 @@ impl HashColumn {
         self.live -= 1;
     }
 
-    /// Returns the extents, each with the index at which it ends.
-    fn extents(&self) -> impl Iterator<Item = (&Extent, usize)> {
-        let ends = self.extents.iter().skip(1).map(|next| next.first as usize).chain([self.column.len()]);
-        self.extents.iter().zip(ends)
+    /// Returns the ranges, each with the index at which it ends.
+    fn ranges(&self) -> impl Iterator<Item = (&HashRange, usize)> {
+        let ends = self.ranges.iter().skip(1).map(|next| next.first as usize).chain([self.hashes.len()]);
+        self.ranges.iter().zip(ends)
+    }
+
+    /// Returns the ranges, divided at their holes.
+    fn live_ranges(&self) -> impl Iterator<Item = (Option<Position>, &[EngineBlockHash])> {
+        self.ranges().flat_map(move |(range, end)| {
+            let mut next = range.first as usize;
+            std::iter::from_fn(move || {
+                let start = (next..end).find(|at| !self.is_hole(*at))?;
+                next = (start..end).find(|at| self.is_hole(*at)).unwrap_or(end);
+                Some((range.position(start), &self.hashes[start..next]))
+            })
+        })
     }
 
     /// Returns the hashes, each with its index in the column and its position.
     fn iter(&self) -> impl Iterator<Item = (usize, EngineBlockHash, Option<Position>)> {
-        self.extents().flat_map(move |(extent, end)| {
-            let live = (extent.first as usize..end).filter(|at| !self.is_hole(*at));
-            live.map(|at| (at, self.column[at], extent.position(at)))
+        self.ranges().flat_map(move |(range, end)| {
+            let live = (range.first as usize..end).filter(|at| !self.is_hole(*at));
+            live.map(|at| (at, self.hashes[at], range.position(at)))
         })
     }
 
     fn heap_bytes(&self) -> usize {
-        vec_bytes::<EngineBlockHash>(self.column.capacity())
+        vec_bytes::<EngineBlockHash>(self.hashes.capacity())
             + vec_bytes::<u64>(self.holes.capacity())
-            + vec_bytes::<Extent>(self.extents.capacity())
+            + vec_bytes::<HashRange>(self.ranges.capacity())
     }
 }
 
-impl Extent {
+impl HashRange {
     fn position(&self, at: usize) -> Option<Position> {
         let offset = self.offset + (at as u32 - self.first);
         (self.run != NO_RUN).then_some(Position { run: self.run, offset })

@@ -5,13 +5,13 @@ use super::*;
 use proptest::prelude::*;
 use std::collections::HashMap;
 
-/// Returns hashes that filled several segments before most were removed, so that later changes pack and free segments.
+/// Returns hashes that filled several columns before most were removed, so that later changes pack and free columns.
 fn scattered(model: &mut HashMap<EngineBlockHash, Option<Position>>) -> PrivateHashes {
     let mut names = PrivateHashes::default();
-    for n in 0..3 * SEGMENT as u64 {
+    for n in 0..3 * COLUMN as u64 {
         names.insert(EngineBlockHash(10_000 + n), None);
     }
-    for n in 0..3 * SEGMENT as u64 {
+    for n in 0..3 * COLUMN as u64 {
         let block = EngineBlockHash(10_000 + n);
         if n % 40 == 0 {
             model.insert(block, None);

@@ -9,14 +9,14 @@ use foldhash::fast::FixedState;
 use std::hash::BuildHasher;
 use std::ops::Range;
 
+use crate::containers::Map;
+use crate::containers::chunked::ChunkedVec;
+use crate::containers::table::{NUMBER_BITS, NumberTable};
 use crate::hash::EngineBlockHash;
-use crate::index::containers::chunked::ChunkedVec;
-use crate::index::containers::table::{NUMBER_BITS, NumberTable};
-use crate::index::memory::{allocated, vec_bytes};
-use crate::index::tree::Position;
-use crate::index::tree::owner_set::{OwnerSet, OwnerSlot};
-use crate::index::workers::owner_state::Map;
+use crate::heap::{allocated, vec_bytes};
 use crate::limits::MAX_RUN_BLOCKS;
+use crate::tree::owner_set::{OwnerSet, OwnerSlot};
+use crate::tree::run::Position;
 
 /// Marks a block without a shared hash. An engine hash with this value is never shared.
 const NONE: EngineBlockHash = EngineBlockHash(0);
@@ -28,7 +28,7 @@ const OFFSET_BITS: u32 = MAX_RUN_BLOCKS.ilog2();
 /// A tenant and model, as a 32-bit hash. Engines of different models may use one engine hash for different blocks, so
 /// each domain has its own shared hashes. A collision of two domains is unlikely, and only costs memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(crate) struct HashDomain(pub(crate) u32);
+pub(crate) struct HashDomain(u32);
 
 /// The shared hashes of one run.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ struct RunHashes {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct SharedHashes {
+pub(super) struct SharedHashes {
     runs: ChunkedVec<RunHashes>,
     /// Positions by domain and engine hash.
     table: NumberTable,
@@ -74,7 +74,7 @@ impl HashDomain {
 impl SharedHashes {
     /// Changes the hashes of a run, and counts the change in memory.
     #[inline]
-    fn change_run(&mut self, run: u32, change: impl FnOnce(&mut RunHashes)) {
+    fn change_run<T>(&mut self, run: u32, change: impl FnOnce(&mut RunHashes) -> T) {
         let run = self.runs.get_or_default(run);
         let (old_domain, before) = (run.domain, run.heap_bytes());
         change(run);
@@ -97,25 +97,19 @@ impl SharedHashes {
     }
 
     /// Returns the memory of a domain's hashes, with a proportional share of the table, in bytes.
-    pub(crate) fn domain_bytes(&self, domain: HashDomain) -> usize {
+    pub(super) fn domain_bytes(&self, domain: HashDomain) -> usize {
         let bytes = self.domain_bytes.get(&domain).copied().unwrap_or(0);
         bytes + (self.table.heap_bytes() as u128 * bytes as u128 / self.all_bytes.max(1) as u128) as usize
     }
 
     /// Returns the shared hashes from a position on, up to the last one of the run. Some may be [`NONE`].
-    fn hashes_from(&self, domain: HashDomain, position: Position) -> &[EngineBlockHash] {
+    pub(super) fn hashes_from(&self, domain: HashDomain, position: Position) -> &[EngineBlockHash] {
         let run = self.runs.get(position.run).filter(|run| run.domain == domain);
         run.and_then(|run| run.hashes.get(position.offset as usize..)).unwrap_or(&[])
     }
 
-    /// Returns the shared hash of the block at a position.
-    pub(crate) fn hash_at(&self, position: Position) -> Option<EngineBlockHash> {
-        let hashes = &self.runs.get(position.run)?.hashes;
-        hashes.get(position.offset as usize).copied().filter(|hash| *hash != NONE)
-    }
-
     /// Returns the position of the block with this shared hash.
-    pub(crate) fn find(&self, domain: HashDomain, block: EngineBlockHash) -> Option<Position> {
+    pub(super) fn find(&self, domain: HashDomain, block: EngineBlockHash) -> Option<Position> {
         if block == NONE {
             return None;
         }
@@ -123,7 +117,7 @@ impl SharedHashes {
     }
 
     /// Returns how many of `blocks` equal the shared hashes from a position on.
-    pub(crate) fn match_len(
+    pub(super) fn match_len(
         &self,
         domain: HashDomain,
         position: Position,
@@ -138,7 +132,7 @@ impl SharedHashes {
     }
 
     /// Returns how many of `blocks` equal the shared hashes from a position backwards.
-    pub(crate) fn match_len_back(&self, position: Position, blocks: &[EngineBlockHash]) -> usize {
+    pub(super) fn match_len_back(&self, position: Position, blocks: &[EngineBlockHash]) -> usize {
         let hashes = self.runs.get(position.run).map_or(&[][..], |run| &run.hashes);
         let back = hashes.get(..=position.offset as usize).unwrap_or_default().iter().rev();
         back.zip(blocks).take_while(|(hash, block)| hash == block && **hash != NONE).count()
@@ -146,7 +140,7 @@ impl SharedHashes {
 
     /// Makes `blocks` the shared hashes from a position on. Returns false and changes nothing if one of the positions
     /// already has a shared hash, or one of the hashes another position.
-    pub(crate) fn try_insert(
+    pub(super) fn try_insert(
         &mut self,
         domain: HashDomain,
         position: Position,
@@ -192,32 +186,32 @@ impl SharedHashes {
     }
 
     /// Drops the shared hashes of blocks that are no longer in a run, which now has `len` blocks.
-    pub(crate) fn truncate_run(&mut self, run: u32, len: usize) {
+    pub(super) fn truncate_run(&mut self, run: u32, len: usize) {
         let Some(old_len) = self.runs.get(run).map(|run| run.hashes.len()) else { return };
         self.remove_from_table(run, len.min(old_len)..old_len);
         self.change_run(run, |run| run.truncate(len));
     }
 
     /// Returns true if the owner keeps its own hashes of this run.
-    pub(crate) fn is_private(&self, run: u32, owner: OwnerSlot) -> bool {
+    pub(super) fn is_private(&self, run: u32, owner: OwnerSlot) -> bool {
         self.runs.get(run).is_some_and(|run| run.private_owners.contains(owner))
     }
 
-    pub(crate) fn mark_private(&mut self, run: u32, owner: OwnerSlot) {
-        self.change_run(run, |run| run.private_owners.insert(owner));
+    pub(super) fn mark_private(&mut self, run: u32, owner: OwnerSlot) {
+        self.change_run(run, |run| run.private_owners.insert(owner.word()));
     }
 
     /// Forgets that the owner keeps its own hashes of this run. Called when it no longer holds a block there.
-    pub(crate) fn unmark_private(&mut self, run: u32, owner: OwnerSlot) {
+    pub(super) fn unmark_private(&mut self, run: u32, owner: OwnerSlot) {
         if self.is_private(run, owner) {
-            self.change_run(run, |run| run.private_owners.remove(owner));
+            self.change_run(run, |run| run.private_owners.remove(owner.word()));
         }
     }
 
     /// Bytes kept for a run in addition to its hashes.
-    pub(crate) const RUN_BYTES: usize = size_of::<RunHashes>();
+    pub(super) const RUN_BYTES: usize = size_of::<RunHashes>();
 
-    pub(crate) fn heap_bytes(&self) -> usize {
+    pub(super) fn heap_bytes(&self) -> usize {
         self.all_bytes
             + self.runs.heap_bytes()
             + allocated(self.domain_bytes.allocation_size())
@@ -225,7 +219,7 @@ impl SharedHashes {
     }
 
     /// Frees the memory of all runs in the chunk of this run number. None of them may exist any more.
-    pub(crate) fn free_chunk(&mut self, run: u32) {
+    pub(super) fn free_chunk(&mut self, run: u32) {
         // `private_owners` may have entries for runs that were never created.
         for run in self.runs.take_chunk(run) {
             self.count_bytes(run.domain, run.heap_bytes(), 0);
@@ -233,7 +227,7 @@ impl SharedHashes {
     }
 
     /// Checks that the table contains the position of every shared hash, and nothing else.
-    pub(crate) fn check(&self, len_of: impl Fn(u32) -> usize) -> Result<(), String> {
+    pub(super) fn check(&self, len_of: impl Fn(u32) -> usize) -> Result<(), String> {
         let mut hashes = 0;
         for (number, run) in self.runs.iter() {
             if run.hashes.len() > len_of(number) || run.hashes.last() == Some(&NONE) {
@@ -255,7 +249,7 @@ impl SharedHashes {
         for (_, run) in self.runs.iter().filter(|(_, run)| run.heap_bytes() > 0) {
             *found.entry(run.domain).or_default() += run.heap_bytes();
         }
-        let agree = found == self.domain_bytes && self.all_bytes == found.values().sum();
+        let agree = found == self.domain_bytes && self.all_bytes == found.values().sum::<usize>();
         agree
             .then_some(())
             .ok_or_else(|| format!("hashes take {found:?} bytes, counted {:?}", self.domain_bytes))

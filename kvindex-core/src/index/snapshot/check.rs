@@ -2,23 +2,33 @@
 
 use std::hash::Hash;
 
+use super::records::OwnerRecord;
+use super::{ENVELOPE, HeldRange, RunRecord, Snapshot, SnapshotError};
+use crate::containers::Set;
 use crate::hash::{EngineBlockHash, SequenceHash};
-use crate::index::SnapshotError;
-use crate::index::snapshot::records::OwnerRecord;
-use crate::index::snapshot::{ENVELOPE, HeldRange, RunRecord, Snapshot};
-use crate::index::workers::owner_state::Set;
+use crate::ids::WorkerId;
+use crate::index::blocks::contents::MAX_POSITIONS;
 use crate::limits::{MAX_OWNERS_PER_STREAM, MAX_RUN_BLOCKS};
 
 /// What is wrong with a snapshot, for an error text.
 type CheckError = &'static str;
 
 impl Snapshot {
-    pub(crate) fn read(bytes: &[u8]) -> Result<Self, SnapshotError> {
-        let body = ENVELOPE.open(bytes)?;
-        let mut snapshot: Self =
-            rmp_serde::from_slice(body).map_err(|error| SnapshotError::Damaged(error.to_string()))?;
-        snapshot.check().map_err(|reason| SnapshotError::Damaged(reason.to_owned()))?;
-        Ok(snapshot)
+    /// Reads one or more snapshots that follow each other.
+    pub(crate) fn read_all(mut bytes: &[u8]) -> Result<Vec<Self>, SnapshotError> {
+        let mut all = Vec::new();
+        while all.is_empty() || !bytes.is_empty() {
+            let body = ENVELOPE.open_next(&mut bytes)?;
+            let mut snapshot: Self =
+                rmp_serde::from_slice(body).map_err(|error| SnapshotError::Damaged(error.to_string()))?;
+            snapshot.check().map_err(|reason| SnapshotError::Damaged(reason.to_owned()))?;
+            all.push(snapshot);
+        }
+        Ok(all)
+    }
+
+    pub(crate) fn worker_ids(&self) -> impl Iterator<Item = &WorkerId> {
+        self.workers.iter().map(|worker| &worker.spec.id)
     }
 
     fn check(&mut self) -> Result<(), CheckError> {
@@ -63,12 +73,12 @@ impl Snapshot {
         for run in self.runs() {
             let run = run.ok_or("columns have wrong lengths")?;
             let namespace =
-                self.namespaces.get(run.namespace_id as usize).ok_or("a run has an unknown namespace")?;
+                self.namespaces.get(run.namespace_number as usize).ok_or("a run has an unknown namespace")?;
             if namespace.scheme.content_only || !(1..=MAX_RUN_BLOCKS).contains(&run.blocks.len()) {
                 return Err("a run is empty or too long, or has content hashes");
             }
-            blocks.extend(run.blocks.iter().map(|block| (run.namespace_id, *block)));
-            check_parts(run, &mut held)?;
+            blocks.extend(run.blocks.iter().map(|block| (run.namespace_number, *block)));
+            check_ranges(run, &mut held)?;
         }
         if has_duplicates(&mut blocks) {
             return Err("duplicate block");
@@ -77,21 +87,18 @@ impl Snapshot {
     }
 }
 
-fn check_parts(run: RunRecord<'_>, held: &mut [Vec<EngineBlockHash>]) -> Result<(), CheckError> {
-    let within = |part: HeldRange, len: usize| {
-        part.n > 0 && part.start.checked_add(part.n).is_some_and(|end| end as usize <= len)
+fn check_ranges(run: RunRecord<'_>, held: &mut [Vec<EngineBlockHash>]) -> Result<(), CheckError> {
+    let within = |range: HeldRange, len: usize| {
+        range.n > 0 && range.start.checked_add(range.n).is_some_and(|end| end as usize <= len)
     };
-    let in_bounds = run.shared.len() <= run.blocks.len()
-        && run.shared().all(|(part, _)| within(part, run.shared.len()))
-        && run.own().all(|(part, _)| within(part, run.blocks.len()));
+    let in_bounds = run.common.len() <= run.blocks.len()
+        && run.common().all(|(range, _)| within(range, run.common.len()))
+        && run.own().all(|(range, _)| within(range, run.blocks.len()));
     if !in_bounds {
-        return Err("a part exceeds its run");
+        return Err("a range exceeds its run");
     }
-    if run.shared().any(|(_, hashes)| hashes.contains(&EngineBlockHash(0))) {
-        return Err("a shared engine hash is missing");
-    }
-    for (part, hashes) in run.shared().chain(run.own()) {
-        held.get_mut(part.owner as usize).ok_or("a part has an unknown owner")?.extend_from_slice(hashes);
+    for (range, hashes) in run.common().chain(run.own()) {
+        held.get_mut(range.owner as usize).ok_or("a range has an unknown owner")?.extend_from_slice(hashes);
     }
     Ok(())
 }
@@ -107,16 +114,20 @@ fn check_owner(
         return Err("an owner has a copy count for a block that it does not hold");
     }
     owner.hashes.sort_unstable();
-    let waits = |(_, block, namespace_id, _): &(_, EngineBlockHash, u32, _)| {
-        owner.hashes.binary_search(block).is_ok() && content_only.get(*namespace_id as usize) == Some(&false)
+    let waits = |(_, block, namespace_number, _): &(_, EngineBlockHash, u32, _)| {
+        owner.hashes.binary_search(block).is_ok()
+            && content_only.get(*namespace_number as usize) == Some(&false)
     };
     if !owner.orphans.iter().all(waits) || !distinct(owner.orphans.iter().map(|orphan| orphan.1)) {
         return Err("invalid orphan block");
     }
     let positions = || owner.contents.iter().flat_map(|(_, _, positions)| positions);
-    let unique = distinct(positions()) && distinct(owner.contents.iter().map(|content| content.0));
+    let is_short = owner.contents.iter().all(|(_, _, positions)| positions.len() <= MAX_POSITIONS);
+    let unique =
+        is_short && distinct(positions()) && distinct(owner.contents.iter().map(|content| content.0));
     if !unique
-        || !positions().all(|(namespace_id, _)| content_only.get(*namespace_id as usize) == Some(&true))
+        || !positions()
+            .all(|(namespace_number, _)| content_only.get(*namespace_number as usize) == Some(&true))
     {
         return Err("invalid position of a content hash");
     }

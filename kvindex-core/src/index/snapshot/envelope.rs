@@ -5,7 +5,7 @@
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::index::SnapshotError;
+use super::SnapshotError;
 
 const HEADER: usize = 24;
 
@@ -33,8 +33,9 @@ impl EnvelopeFormat {
         bytes
     }
 
-    /// Checks an envelope and returns its body.
-    pub(crate) fn open(self, bytes: &[u8]) -> Result<&[u8], SnapshotError> {
+    /// Checks the envelope that `rest` starts with, removes it from `rest` and returns its body.
+    pub(crate) fn open_next<'a>(self, rest: &mut &'a [u8]) -> Result<&'a [u8], SnapshotError> {
+        let bytes = *rest;
         let damaged = |what: &str| SnapshotError::Damaged(what.to_owned());
         let header = bytes.first_chunk::<HEADER>().ok_or(SnapshotError::NotASnapshot)?;
         if !header.starts_with(self.magic) {
@@ -44,15 +45,14 @@ impl EnvelopeFormat {
         if version != self.version {
             return Err(SnapshotError::Version { found: version, read: self.version });
         }
-        let (content, digest) = bytes.split_last_chunk::<8>().ok_or_else(|| damaged("truncated"))?;
-        let body = content.get(HEADER..).ok_or_else(|| damaged("truncated"))?;
-        let length = header.last_chunk::<8>().map(|len| u64::from_le_bytes(*len));
-        if length != Some(body.len() as u64) {
-            return Err(damaged("wrong length"));
-        }
+        let length = header.last_chunk::<8>().and_then(|len| usize::try_from(u64::from_le_bytes(*len)).ok());
+        let split = length.and_then(|length| bytes.split_at_checked(length.checked_add(HEADER)?));
+        let (content, after) = split.ok_or_else(|| damaged("wrong length"))?;
+        let (digest, after) = after.split_first_chunk::<8>().ok_or_else(|| damaged("truncated"))?;
         if u64::from_le_bytes(*digest) != xxh3_64(content) {
             return Err(damaged("wrong checksum"));
         }
-        Ok(body)
+        *rest = after;
+        Ok(&content[HEADER..])
     }
 }

@@ -1,205 +1,109 @@
-//! Writes a snapshot: one pass over the runs, and one over the owners' private hashes.
+//! Writes a snapshot: lists the blocks of each owner, and sorts them by run.
 
+use super::records::{OwnerRecord, StreamRecord, WorkerRecord};
+use super::{ENVELOPE, Snapshot};
+use crate::containers::Map;
 use crate::hash::EngineBlockHash;
 use crate::ids::WorkerId;
-use crate::index::snapshot::records::{OwnerRecord, StreamRecord, WorkerRecord};
-use crate::index::snapshot::{ENVELOPE, HeldRange, Snapshot};
-use crate::index::tree::{NamespaceId, Position, Run};
-use crate::index::workers::Owner;
-use crate::index::{IndexReader, OwnerSlot};
+use crate::index::Index;
+use crate::index::workers::stream::Owner;
+use crate::tree::run::{NamespaceId, RunRange};
 
-/// Number of an owner or namespace that is not in the snapshot.
-const NONE: u32 = u32::MAX;
-
-/// Consecutive blocks that an owner holds by private hashes.
-struct PrivateExtent {
-    run: u32,
-    part: HeldRange,
-    /// Index of its first hash in `Export::private_hashes`.
-    first_hash: usize,
+/// Consecutive blocks of one owner.
+struct OwnerRange<'a> {
+    range: RunRange,
+    /// The owner's number in the snapshot.
+    owner: u32,
+    hashes: &'a [EngineBlockHash],
 }
 
 /// A snapshot that is being written.
 struct Export<'a> {
-    reader: IndexReader<'a>,
-    /// Number of each slot's owner in the snapshot, or [`NONE`].
-    number_of: Vec<u32>,
-    /// Bit set of the exported owners' slots, in the format of an owner set.
-    mask: Vec<u64>,
-    /// For each owner, the index of its last part in the current run.
-    last_part: Vec<usize>,
-    /// Runs in which the exported owners hold blocks.
-    runs: Vec<u32>,
-    /// Private hashes, ordered by run.
-    extents: Vec<PrivateExtent>,
-    private_hashes: Vec<EngineBlockHash>,
+    index: &'a Index,
     snapshot: Snapshot,
+    /// The number of each namespace in the snapshot.
+    numbers: Map<NamespaceId, u32>,
+    owners: u32,
+    ranges: Vec<OwnerRange<'a>>,
 }
 
-impl IndexReader<'_> {
-    /// Returns a snapshot of these workers for [`Index::import`](crate::Index::import): their registrations, their
-    /// streams with stamps, and all their blocks. Skips unknown workers. O(entries of the workers).
-    #[must_use]
-    pub fn export(&self, workers: &[WorkerId]) -> Vec<u8> {
-        let slots = self.registry().slot_count();
-        let mut export = Export {
-            reader: *self,
-            number_of: vec![NONE; slots],
-            mask: vec![0; slots.div_ceil(64)],
-            last_part: Vec::new(),
-            runs: Vec::new(),
-            extents: Vec::new(),
-            private_hashes: Vec::new(),
-            snapshot: Snapshot::default(),
-        };
-        export.add_workers(workers);
-        export.add_runs();
-        export.number_namespaces();
-        ENVELOPE.encode(&export.snapshot)
+/// Returns a snapshot of these workers, which must be distinct: their registrations, their streams with stamps, and all
+/// their blocks. Skips unknown workers. O(entries of the workers).
+pub(crate) fn export<'w>(index: &Index, workers: impl IntoIterator<Item = &'w WorkerId>) -> Vec<u8> {
+    let mut export = Export {
+        index,
+        snapshot: Snapshot::default(),
+        numbers: Map::default(),
+        owners: 0,
+        ranges: Vec::new(),
+    };
+    for worker in workers.into_iter().filter_map(|id| index.workers.get(id)) {
+        let streams = index.workers.streams_of(worker).map(|stream| {
+            StreamRecord::of(stream, stream.owners.iter().map(|owner| export.add_owner(owner)).collect())
+        });
+        let (spec, registration) = ((*worker.spec).clone(), worker.registration);
+        let record = WorkerRecord { spec, streams: streams.collect(), registration };
+        export.snapshot.workers.push(record);
     }
+    let mut ranges = std::mem::take(&mut export.ranges);
+    ranges.sort_by_key(|held| held.range.start.run);
+    ranges.chunk_by(|a, b| a.range.start.run == b.range.start.run).for_each(|ranges| export.add_run(ranges));
+    ENVELOPE.encode(&export.snapshot)
 }
 
 impl Export<'_> {
-    fn add_workers(&mut self, workers: &[WorkerId]) {
-        let registry = self.reader.registry();
-        let mut workers: Vec<&WorkerId> = workers.iter().collect();
-        workers.sort_unstable();
-        workers.dedup();
-        for worker in workers.into_iter().filter_map(|id| registry.worker(id)) {
-            let mut streams = Vec::new();
-            for stream in worker.streams.values().filter_map(|number| registry.stream(*number)) {
-                let slots = stream.slots.iter().filter_map(|slot| Some((*slot, registry.owner(*slot)?)));
-                let owners = slots.map(|(slot, owner)| self.add_owner(slot, owner)).collect();
-                streams.push(StreamRecord::of(stream, owners));
+    fn add_owner(&mut self, owner: &Owner) -> OwnerRecord {
+        let (blocks, number) = (&self.index.blocks, self.owners);
+        self.owners += 1;
+        let ranges = blocks.ranges(owner.slot, |_| true);
+        self.ranges.extend(ranges.map(|(at, hashes)| OwnerRange {
+            range: at.range(hashes.len()),
+            owner: number,
+            hashes,
+        }));
+        OwnerRecord::of(owner, blocks.owner(owner.slot), |namespace| self.number_of(namespace))
+    }
+
+    fn number_of(&mut self, namespace: NamespaceId) -> u32 {
+        *self.numbers.entry(namespace).or_insert_with(|| {
+            self.snapshot.namespaces.push(self.index.blocks.namespaces()[namespace].clone());
+            self.snapshot.namespaces.len() as u32 - 1
+        })
+    }
+
+    /// Adds a run, as far as these ranges cover it.
+    fn add_run(&mut self, ranges: &[OwnerRange<'_>]) {
+        let (tree, number) = (self.index.blocks.tree(), ranges[0].range.start.run);
+        let majority = majority_hashes(ranges);
+        let (common, own): (Vec<_>, Vec<_>) =
+            ranges.iter().partition(|it| *it.hashes == majority[it.range.indexes()]);
+        let common_len = common.iter().map(|held| held.range.indexes().end).max().unwrap_or(0);
+        let namespace = self.number_of(tree.run(number).namespace());
+        let counts = [majority.len(), common_len, common.len(), own.len()].map(|count| count as u32);
+        let snapshot = &mut self.snapshot;
+        snapshot.layout.extend([namespace].into_iter().chain(counts).chain([tree.age(number)]));
+        for held in common.iter().chain(&own) {
+            snapshot.layout.extend([held.owner, held.range.start.offset, held.range.len as u32]);
+        }
+        snapshot.blocks.extend(&tree.run(number).blocks()[..majority.len()]);
+        snapshot.common.extend(&majority[..common_len]);
+        snapshot.own.extend(own.iter().flat_map(|held| held.hashes));
+        snapshot.ancestors.extend(tree.ancestors(number).0);
+    }
+}
+
+/// Returns for each block of a run the engine hash that most owners use, or any one if there is no majority
+/// (Boyer-Moore vote).
+fn majority_hashes(ranges: &[OwnerRange<'_>]) -> Vec<EngineBlockHash> {
+    let len = ranges.iter().map(|held| held.range.indexes().end).max().unwrap_or(0);
+    let (mut leaders, mut leads) = (vec![EngineBlockHash(0); len], vec![0; len]);
+    for held in ranges {
+        for (offset, hash) in held.range.indexes().zip(held.hashes) {
+            if leads[offset] == 0 {
+                leaders[offset] = *hash;
             }
-            let (spec, registration) = ((*worker.spec).clone(), worker.registration);
-            self.snapshot.workers.push(WorkerRecord { spec, streams, registration });
-        }
-        self.extents.sort_unstable_by_key(|extent| (extent.run, extent.part.owner, extent.first_hash));
-    }
-
-    /// Numbers an owner, and collects its private hashes.
-    fn add_owner(&mut self, slot: OwnerSlot, owner: &Owner) -> OwnerRecord {
-        let number = self.last_part.len() as u32;
-        self.last_part.push(0);
-        self.number_of[slot.index()] = number;
-        self.mask[slot.index() / 64] |= 1 << (slot.0 % 64);
-        self.runs.extend(&owner.runs);
-        let mut hashes = Vec::new();
-        let first = self.extents.len();
-        for (block, position) in owner.blocks.iter_private() {
-            let Some(Position { run, offset }) = position else {
-                hashes.push(block);
-                continue;
-            };
-            let continues = |last: &&mut PrivateExtent| last.run == run && last.part.end() == offset;
-            match self.extents[first..].last_mut().filter(continues) {
-                Some(last) => last.part.n += 1,
-                None => {
-                    let part = HeldRange { owner: number, start: offset, n: 1 };
-                    self.extents.push(PrivateExtent { run, part, first_hash: self.private_hashes.len() });
-                }
-            }
-            self.private_hashes.push(block);
-        }
-        hashes.sort_unstable();
-        OwnerRecord::of(owner, hashes)
-    }
-
-    fn add_runs(&mut self) {
-        let tree = self.reader.tree();
-        let extents = std::mem::take(&mut self.extents);
-        let mut rest = extents.as_slice();
-        let mut runs = std::mem::take(&mut self.runs);
-        runs.sort_unstable();
-        runs.dedup();
-        for (number, run) in runs.into_iter().filter_map(|number| Some((number, tree.run(number)?))) {
-            let n = rest.iter().take_while(|extent| extent.run == number).count();
-            let (own, after) = rest.split_at(n);
-            rest = after;
-            self.add_run(number, run, own);
+            leads[offset] += if leaders[offset] == *hash { 1 } else { -1 };
         }
     }
-
-    fn add_run(&mut self, number: u32, run: &Run, own: &[PrivateExtent]) {
-        let shared = self.shared_parts(number, run);
-        if shared.is_empty() && own.is_empty() {
-            return;
-        }
-        let shared_len = shared.iter().map(|part| part.end()).max().unwrap_or(0);
-        let len = own.iter().map(|extent| extent.part.end()).max().unwrap_or(0).max(shared_len);
-        let age = self.reader.ages().age(number);
-        let counts = [run.namespace_id, len, shared_len, shared.len() as u32, own.len() as u32, age];
-        let parts = shared.iter().chain(own.iter().map(|extent| &extent.part));
-        self.snapshot.ancestors.extend(self.reader.ancestors().of(number).0);
-        let Snapshot { layout, blocks, shared: shared_column, own: private_column, .. } = &mut self.snapshot;
-        layout.extend(counts);
-        layout.extend(parts.flat_map(|part| [part.owner, part.start, part.n]));
-        blocks.extend(run.blocks.iter().take(len as usize));
-        let shared_hashes = self.reader.held_blocks().shared_hashes;
-        let hash_at =
-            |offset| shared_hashes.hash_at(Position { run: number, offset }).unwrap_or(EngineBlockHash(0));
-        shared_column.extend((0..shared_len).map(hash_at));
-        for extent in own {
-            private_column.extend_from_slice(
-                &self.private_hashes[extent.first_hash..extent.first_hash + extent.part.n as usize],
-            );
-        }
-    }
-
-    /// Returns the parts of a run that exported owners hold by shared hashes. Blocks that are hashed by content only
-    /// are in the owners' records instead.
-    fn shared_parts(&mut self, number: u32, run: &Run) -> Vec<HeldRange> {
-        let (registry, shared_hashes) = (self.reader.registry(), self.reader.held_blocks().shared_hashes);
-        let mut parts: Vec<HeldRange> = Vec::new();
-        let mut from = 0;
-        for segment in run.holders.segments() {
-            let (first, words) = segment.owners.words();
-            for (i, word) in (first..).zip(words) {
-                let members = word & self.mask.get(i).copied().unwrap_or(0);
-                for slot in crate::index::bits(i, members) {
-                    let shares = registry.owner(slot).is_some_and(|owner| owner.blocks.shared_count() > 0);
-                    if !shares || shared_hashes.is_private(number, slot) {
-                        continue;
-                    }
-                    let owner = self.number_of[slot.index()];
-                    let last = &mut self.last_part[owner as usize];
-                    match parts.get_mut(*last).filter(|part| part.owner == owner && part.end() == from) {
-                        Some(part) => part.n += segment.end - from,
-                        None => {
-                            *last = parts.len();
-                            parts.push(HeldRange { owner, start: from, n: segment.end - from });
-                        }
-                    }
-                }
-            }
-            from = segment.end;
-        }
-        parts
-    }
-
-    /// Lists the namespaces in use, and replaces their numbers by those in the list.
-    fn number_namespaces(&mut self) {
-        let namespaces = self.reader.namespaces();
-        let mut number_of = vec![NONE; namespaces.by_number().len()];
-        let Snapshot { namespaces: listed, workers, layout, .. } = &mut self.snapshot;
-        let mut renumber = |namespace_id: &mut u32| {
-            let Some(number) = number_of.get_mut(*namespace_id as usize) else { return };
-            if *number == NONE {
-                *number = listed.len() as u32;
-                listed.extend(namespaces.get(NamespaceId(*namespace_id)).cloned());
-            }
-            *namespace_id = *number;
-        };
-        let streams = workers.iter_mut().flat_map(|worker| &mut worker.streams);
-        let owners = streams.flat_map(|stream| &mut stream.owners);
-        owners.for_each(|owner| owner.namespaces().for_each(&mut renumber));
-        let mut at = 0;
-        while let Some([namespace_id, _, _, shared, own, _]) =
-            layout.get_mut(at..).and_then(|rest| rest.first_chunk_mut())
-        {
-            renumber(namespace_id);
-            at += 6 + 3 * (*shared + *own) as usize;
-        }
-    }
+    leaders
 }

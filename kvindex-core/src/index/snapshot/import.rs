@@ -9,336 +9,262 @@
 //! The import trusts that consecutive blocks in the snapshot follow each other: only their tokens could prove it, and
 //! snapshots come from our own nodes with a checksum.
 
+use super::records::{WorkerRecord, restore_content_positions};
+use super::{ColumnOffsets, HeldRange, RunRecord, Snapshot, SnapshotError};
 use crate::hash::{EngineBlockHash, SequenceHash};
-use crate::ids::{StreamId, WorkerId};
-use crate::index::apply::steps::STEP_BUDGET;
-use crate::index::outcome::Outcome;
-use crate::index::snapshot::records::{OwnerRecord, WorkerRecord};
-use crate::index::snapshot::{ColumnOffsets, HeldRange, RunRecord, Snapshot};
-use crate::index::tree::namespaces::{NamespaceKey, NamespaceRef};
-use crate::index::tree::search::BlockSearch;
-use crate::index::tree::{NamespaceId, Position, Stretch};
-use crate::index::{Coverage, Index, OwnerSlot, SnapshotError};
+use crate::ids::WorkerId;
+use crate::index::Index;
+use crate::index::apply::applier::{Applier, Backlog, STEP_BUDGET};
+use crate::index::apply::{run_task, streams};
+use crate::index::blocks::Blocks;
+use crate::index::engine_hashes::HeldBefore;
+use crate::index::namespaces::NamespaceKey;
+use crate::index::workers::stream::Coverage;
+use crate::tree::owner_set::{CacheId, OwnerSlot};
+use crate::tree::run::{NamespaceId, RunRange};
+use crate::tree::search::BlockSearch;
 
-/// Number of blocks that one step compares with the first blocks of the snapshot's runs.
-const COMPARED_PER_STEP: usize = 256 * STEP_BUDGET;
+/// Number of blocks that are compared with the first blocks of the snapshot's runs in the time of storing one.
+const COMPARED_PER_BLOCK: usize = 256;
 
-/// A snapshot that is being imported; see [`Index::import_step`].
-#[derive(Debug)]
-pub struct Import {
-    snapshot: Snapshot,
-    workers: Vec<WorkerId>,
+/// A snapshot that is being imported.
+pub(crate) struct Import<'a> {
+    backlog: Backlog,
+    importer: Importer<'a>,
+}
+
+struct Importer<'a> {
+    snapshot: &'a Snapshot,
+    /// For each worker of the snapshot, whether it is imported.
+    selected: Vec<bool>,
     stage: ImportStage,
     /// The snapshot's namespaces, by their number in the snapshot.
-    namespaces: Vec<NamespaceRef>,
-    /// Slots of the snapshot's owners, by their number in the snapshot.
-    slots: Vec<OwnerSlot>,
-    /// By owner, whether a prefix may be served with missing blocks.
-    with_holes: Vec<bool>,
+    namespaces: Vec<NamespaceId>,
+    /// Slots of the snapshot's owners, by their number in the snapshot; `None` for those that are not imported.
+    slots: Vec<Option<OwnerSlot>>,
     /// Coverage that each stream gets when all its blocks are imported.
-    coverage: Vec<(u32, Coverage)>,
+    coverage: Vec<(CacheId, Coverage)>,
     /// First blocks of the snapshot's runs that start no run in the index.
     first_blocks: BlockSearch,
-    /// Runs that may end in blocks without owner.
-    runs_to_trim: Vec<u32>,
 }
 
 /// Progress of an import.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ImportStage {
-    /// Drops what the index holds of the snapshot's workers.
-    Replace,
-    /// Registers the workers, with their blocks that have no known position.
-    Register,
+    /// Drops what the index holds of the snapshot's workers, from this one on.
+    Replace(usize),
+    /// Registers the workers from this one on, with their blocks that have no known position.
+    Register(usize),
     /// Searches the index's runs, from this one on, for first blocks of the snapshot's runs.
     Search(u32),
     /// Adds the snapshot's runs, from this one on.
     Runs(ColumnOffsets),
+    Done,
+    /// The workers were dropped again.
+    Failed,
 }
 
-impl Import {
-    /// Reads and checks a snapshot. This takes most of an import's time, and needs no access to the index.
-    ///
-    /// # Errors
-    /// If the bytes are not a snapshot, have another format version, or are damaged.
-    pub fn read(bytes: &[u8]) -> Result<Self, SnapshotError> {
-        let mut snapshot = Snapshot::read(bytes)?;
-        let workers = snapshot.workers.iter().map(|worker| worker.spec.id.clone()).collect();
-        // `Importer::advance` takes them from the end.
-        snapshot.workers.reverse();
-        Ok(Self {
-            workers,
+impl<'a> Import<'a> {
+    /// Prepares to replace everything that an index holds of the selected workers of a snapshot.
+    pub(crate) fn new(snapshot: &'a Snapshot, select: impl Fn(&WorkerId) -> bool) -> Self {
+        let importer = Importer {
             snapshot,
-            stage: ImportStage::Replace,
+            selected: snapshot.worker_ids().map(select).collect(),
+            stage: ImportStage::Replace(0),
             namespaces: Vec::new(),
             slots: Vec::new(),
-            with_holes: Vec::new(),
             coverage: Vec::new(),
             first_blocks: BlockSearch::default(),
-            runs_to_trim: Vec::new(),
-        })
-    }
-}
-
-impl Index {
-    /// Imports bytes from [`IndexReader::export`](crate::IndexReader::export). They replace everything that the index
-    /// holds of the snapshot's workers; other workers do not change. Returns the snapshot's workers.
-    ///
-    /// No change events are reported: subscribers that follow these workers must start again. O(entries imported or
-    /// replaced).
-    ///
-    /// ```
-    /// use kvindex_core::{Command, Index, WorkerId, WorkerSpec};
-    /// let (mut source, mut target) = (Index::default(), Index::default());
-    /// let worker = WorkerId::new("vllm-0")?;
-    /// source.apply(&Command::register(WorkerSpec::new(worker.clone(), "llama")));
-    /// target.import(&source.reader().export(&[worker]))?;
-    /// assert_eq!(target.digest(), source.digest());
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// # Errors
-    /// Returns an error if the bytes are not a snapshot, have another format version, or are damaged; the index is
-    /// unchanged then. Also returns an error if the blocks cannot be added; the index then holds nothing of the
-    /// snapshot's workers.
-    pub fn import(&mut self, bytes: &[u8]) -> Result<Vec<WorkerId>, SnapshotError> {
-        let mut import = Import::read(bytes)?;
-        while !self.import_step(&mut import)? {}
-        Ok(import.workers)
+        };
+        Self { backlog: Backlog::default(), importer }
     }
 
-    /// Does the next part of an [`import`](Self::import). Returns true when the import is done. As with
-    /// [`step`](Self::step), only queries may run between two steps. Until the import is done, the [`Coverage`] of its
-    /// streams is incomplete.
+    /// Continues until the import is done, which returns true, or until `work_done` reaches [`STEP_BUDGET`]. Only
+    /// queries may run before the next step. Until the import is done, the [`Coverage`] of its streams is incomplete.
     ///
     /// # Errors
-    /// Returns an error if the blocks cannot be added; the index then holds nothing of the snapshot's workers.
-    pub fn import_step(&mut self, import: &mut Import) -> Result<bool, SnapshotError> {
-        self.has_listeners = false;
-        self.work_done = 0;
-        let mut outcome = Outcome::default();
-        while self.work_done < STEP_BUDGET {
-            if let Some(task) = self.tasks.pop() {
-                self.run_task(task, &mut |_| {}, &mut outcome);
-                continue;
-            }
-            let Some(next) = Importer { index: self, import }.advance() else {
-                import.workers.iter().for_each(|id| self.unregister(id, &mut |_| {}, &mut outcome));
-                self.drain_tasks();
-                self.free_namespaces();
-                return Err(SnapshotError::Damaged("an owner has too many blocks".to_owned()));
-            };
-            match next {
-                Some(stage) => import.stage = stage,
-                None => {
-                    self.free_namespaces();
-                    return Ok(true);
-                }
-            }
+    /// Returns an error if the blocks cannot be added; the index then holds nothing of the selected workers.
+    pub(crate) fn step(&mut self, index: &mut Index, work_done: &mut usize) -> Result<bool, SnapshotError> {
+        let mut applier = Applier::new(index, &mut self.backlog, work_done, None);
+        let mut is_done = false;
+        while !is_done && applier.has_budget() {
+            is_done = !run_task(&mut applier) && !self.importer.advance(&mut applier);
         }
-        Ok(false)
+        index.workers.update_masks();
+        if is_done {
+            // Not earlier: the snapshot's namespaces have no user until their first block is imported.
+            index.free_namespaces();
+        }
+        match self.importer.stage {
+            ImportStage::Failed if is_done => {
+                Err(SnapshotError::Damaged("an owner holds a block twice".to_owned()))
+            }
+            _ => Ok(is_done),
+        }
     }
-}
-
-struct Importer<'a> {
-    index: &'a mut Index,
-    import: &'a mut Import,
 }
 
 impl Importer<'_> {
-    /// Does a part of the current stage. Returns the next stage, `Some(None)` when the import is done, and `None` if it
-    /// failed.
-    fn advance(&mut self) -> Option<Option<ImportStage>> {
-        match self.import.stage {
-            ImportStage::Replace => {
-                let mut outcome = Outcome::default();
-                let workers = &self.import.workers;
-                workers.iter().for_each(|id| self.index.unregister(id, &mut |_| {}, &mut outcome));
-                Some(Some(ImportStage::Register))
+    /// Does the next thing. Returns false if there was nothing left to do.
+    fn advance(&mut self, applier: &mut Applier<'_>) -> bool {
+        let workers = &self.snapshot.workers;
+        *applier.work_done += 1;
+        self.stage = match self.stage {
+            ImportStage::Replace(next) if next < workers.len() => {
+                self.drop_worker(applier, next);
+                ImportStage::Replace(next + 1)
             }
-            ImportStage::Register => match self.import.snapshot.workers.pop() {
-                Some(worker) => self.register(worker).map(|()| Some(ImportStage::Register)),
-                None => Some(Some(self.begin_search())),
-            },
-            ImportStage::Search(from) => Some(Some(self.search(from))),
-            ImportStage::Runs(at) => self.import_runs(at),
+            ImportStage::Replace(_) => {
+                let namespaces = applier.index.blocks.namespaces_mut();
+                let all = self.snapshot.namespaces.iter();
+                self.namespaces =
+                    all.map(|it| namespaces.intern(NamespaceKey::of(it), it.block_size, it.scheme)).collect();
+                ImportStage::Register(0)
+            }
+            ImportStage::Register(next) if next < workers.len() => {
+                self.register(applier, &workers[next], self.selected[next]);
+                ImportStage::Register(next + 1)
+            }
+            ImportStage::Register(_) => self.begin_search(&applier.index.blocks),
+            ImportStage::Search(from) => self.search(applier, from),
+            ImportStage::Runs(at) => self.import_next_run(applier, at),
+            ImportStage::Done | ImportStage::Failed => return false,
+        };
+        true
+    }
+
+    fn drop_worker(&self, applier: &mut Applier<'_>, number: usize) {
+        if self.selected[number] {
+            streams::unregister(applier, &self.snapshot.workers[number].spec.id);
         }
     }
 
     /// Registers a worker with its streams, its owners, and their blocks without a known position.
-    fn register(&mut self, worker: WorkerRecord) -> Option<()> {
-        if self.import.namespaces.is_empty() {
-            self.restore_namespaces()?;
+    fn register(&mut self, applier: &mut Applier<'_>, worker: &WorkerRecord, is_selected: bool) {
+        if !is_selected {
+            return self.slots.extend(worker.streams.iter().flat_map(|stream| &stream.owners).map(|_| None));
         }
-        let id = worker.spec.id.clone();
-        self.index.registry.register(worker.spec, worker.registration);
-        for mut stream in worker.streams {
-            let stream_id = StreamId { worker: id.clone(), dp_rank: stream.dp_rank };
-            let owners = std::mem::take(&mut stream.owners);
-            let number = self.index.restore_stream(&stream_id, stream)?;
-            let stamp = &mut self.index.registry.stream_mut(number)?.stamp;
-            self.import.coverage.push((number, std::mem::replace(&mut stamp.coverage, Coverage::Incomplete)));
-            for owner in owners {
-                self.index.work_done += 1 + owner.hashes.len();
-                self.add_owner(number, owner)?;
+        applier.index.workers.register(worker.spec.clone(), worker.registration);
+        for stream in &worker.streams {
+            let cache = stream.restore(applier.index, &worker.spec.id);
+            let coverage = &mut applier.index.workers[cache].stamp.coverage;
+            self.coverage.push((cache, *coverage));
+            if *coverage == Coverage::Complete {
+                *coverage = Coverage::Incomplete;
+            }
+            for owner in &stream.owners {
+                *applier.work_done += 1 + owner.hashes.len();
+                self.slots.push(Some(owner.restore(applier.index, cache, &self.namespaces)));
             }
         }
-        Some(())
-    }
-
-    fn restore_namespaces(&mut self) -> Option<()> {
-        for namespace in &self.import.snapshot.namespaces {
-            let (tenant, model, lora) = (&*namespace.tenant, &*namespace.model, namespace.lora.as_deref());
-            let key = NamespaceKey { tenant, model, lora };
-            let namespace_id = self.index.restore_namespace(key, namespace.block_size, namespace.scheme);
-            self.import.namespaces.push(self.index.namespace_ref(namespace_id)?);
-        }
-        Some(())
-    }
-
-    fn add_owner(&mut self, stream: u32, mut record: OwnerRecord) -> Option<()> {
-        for namespace_id in record.namespaces() {
-            *namespace_id = self.import.namespaces.get(*namespace_id as usize)?.id().0;
-        }
-        let state = self.index.registry.stream(stream)?;
-        let with_holes = state.has_holes();
-        let positions = record.contents.iter().flat_map(|(_, _, positions)| positions);
-        for (namespace_id, _) in positions.filter(|_| with_holes) {
-            self.index.allow_holes_in(NamespaceId(*namespace_id));
-        }
-        self.import.slots.push(self.index.restore_owner(stream, record)?);
-        self.import.with_holes.push(with_holes);
-        Some(())
     }
 
     /// Collects the first blocks that must be searched for in the middle of the index's runs.
-    fn begin_search(&mut self) -> ImportStage {
-        let (tree, import) = (&self.index.view.tree, &mut *self.import);
-        let first = |run: RunRecord<'_>| {
-            Some((import.namespaces.get(run.namespace_id as usize)?.id(), *run.blocks.first()?))
-        };
-        let firsts = import.snapshot.runs().flatten().filter_map(first);
-        let has_runs = |namespace_id: NamespaceId| tree.sizes().of(namespace_id.0).runs > 0;
-        let wanted = firsts.filter(|(namespace_id, first)| {
-            has_runs(*namespace_id) && tree.head(*namespace_id, *first).is_none()
+    fn begin_search(&mut self, blocks: &Blocks) -> ImportStage {
+        let tree = blocks.tree();
+        let first = |run: RunRecord<'_>| (self.namespaces[run.namespace_number as usize], run.blocks[0]);
+        let wanted = self.snapshot.runs().flatten().map(first).filter(|(namespace, first)| {
+            tree.namespace_size(*namespace).0 > 0 && tree.head(*namespace, *first).is_none()
         });
-        import.first_blocks = BlockSearch::new(wanted);
+        self.first_blocks = BlockSearch::new(wanted);
         ImportStage::Search(0)
     }
 
-    fn search(&mut self, from: u32) -> ImportStage {
-        let (tree, firsts) = (&self.index.view.tree, &mut self.import.first_blocks);
-        if firsts.is_empty() {
-            return ImportStage::Runs(ColumnOffsets::default());
-        }
-        let mut compared = 0;
-        for number in from..tree.end() {
-            if compared >= COMPARED_PER_STEP {
-                self.index.work_done += STEP_BUDGET;
+    fn search(&mut self, applier: &mut Applier<'_>, from: u32) -> ImportStage {
+        let (tree, mut compared) = (applier.index.blocks.tree(), 0);
+        let end = if self.first_blocks.is_empty() { 0 } else { tree.run_number_limit() };
+        for number in from..end {
+            if compared >= STEP_BUDGET * COMPARED_PER_BLOCK {
+                *applier.work_done += STEP_BUDGET;
                 return ImportStage::Search(number);
             }
-            if let Some(run) = tree.run(number) {
-                firsts.scan(number, run);
-                compared += 8 + run.blocks.len();
+            if let Some(run) = tree.get(number) {
+                self.first_blocks.scan(number, run);
+                compared += 8 + run.blocks().len();
             }
         }
         ImportStage::Runs(ColumnOffsets::default())
     }
 
-    fn import_runs(&mut self, mut at: ColumnOffsets) -> Option<Option<ImportStage>> {
-        let snapshot = std::mem::take(&mut self.import.snapshot);
-        let mut result = Some(());
-        while result.is_some() && at.layout < snapshot.layout.len() && self.index.work_done < STEP_BUDGET {
-            result = snapshot.run_at(at).and_then(|(run, next)| {
-                at = next;
-                self.index.work_done += 1 + run.shared.len() + run.own.len();
-                self.import_run(run)
-            });
-        }
-        let is_last = at.layout == snapshot.layout.len();
-        self.import.snapshot = snapshot;
-        for run in std::mem::take(&mut self.import.runs_to_trim) {
-            if self.index.view.tree.needs_trim(run) {
-                self.index.trim(run);
+    fn import_next_run(&self, applier: &mut Applier<'_>, at: ColumnOffsets) -> ImportStage {
+        let Some((run, next)) = self.snapshot.run_at(at) else {
+            for (cache, coverage) in &self.coverage {
+                applier.index.workers[*cache].stamp.coverage = *coverage;
             }
+            return ImportStage::Done;
+        };
+        *applier.work_done += run.common.len() + run.own.len() + run.common_ranges.len();
+        if self.import_run(&mut applier.index.blocks, run).is_some() {
+            return ImportStage::Runs(next);
         }
-        result?;
-        if !is_last {
-            return Some(Some(ImportStage::Runs(at)));
-        }
-        for (stream, coverage) in std::mem::take(&mut self.import.coverage) {
-            self.index.registry.stream_mut(stream)?.stamp.coverage = coverage;
-        }
-        self.import.namespaces.clear();
-        Some(None)
+        (0..self.selected.len()).for_each(|number| self.drop_worker(applier, number));
+        ImportStage::Failed
     }
 
-    fn import_run(&mut self, run: RunRecord<'_>) -> Option<()> {
-        let namespace_id = self.import.namespaces.get(run.namespace_id as usize)?.id();
-        let stretches = self.ensure_chain(namespace_id, run.blocks)?;
-        for (part, hashes) in run.shared().chain(run.own()) {
-            let slot = *self.import.slots.get(part.owner as usize)?;
-            if *self.import.with_holes.get(part.owner as usize)? {
-                self.index.allow_holes_in(namespace_id);
-            }
-            self.import_part(slot, &stretches, part, hashes)?;
+    fn import_run(&self, blocks: &mut Blocks, run: RunRecord<'_>) -> Option<()> {
+        let held = || {
+            let all = run.common().chain(run.own());
+            all.filter_map(|(range, hashes)| Some((self.slots[range.owner as usize]?, range, hashes)))
+        };
+        let len = held().map(|(_, range, _)| range.end() as usize).max().unwrap_or(0);
+        let located =
+            self.extend_chain(blocks, self.namespaces[run.namespace_number as usize], &run.blocks[..len]);
+        if let Some((first, false)) = located.first() {
+            blocks.change_ancestors(first.start.run, |_| run.ancestors);
         }
-        if let Some(first) = stretches.first().filter(|first| first.new) {
-            self.index.ancestors.set(first.position.run, run.ancestors);
-        }
-        for Stretch { position, new, .. } in stretches {
-            if new && position.offset == 0 || self.index.ages.age(position.run) > run.age {
-                self.index.ages.set_age(position.run, run.age);
+        for (RunRange { start, .. }, existed) in &located {
+            if !existed && start.offset == 0 || blocks.tree().age(start.run) > run.age {
+                blocks.set_age(start.run, run.age);
             }
         }
-        Some(())
+        let result =
+            held().try_for_each(|(slot, range, hashes)| import_range(blocks, slot, &located, range, hashes));
+        located.iter().for_each(|(range, _)| blocks.trim(range.start.run));
+        result
     }
 
-    /// Finds or creates the blocks of a chain. Returns their positions.
-    fn ensure_chain(&mut self, namespace_id: NamespaceId, blocks: &[SequenceHash]) -> Option<Vec<Stretch>> {
-        let mut stretches: Vec<Stretch> = Vec::with_capacity(1);
-        let (mut at, mut parent) = (0, None);
-        while at < blocks.len() {
-            let known =
-                if at == 0 { self.import.first_blocks.position(namespace_id, blocks[0]) } else { None };
-            let stretch = match known {
-                Some(position) => {
-                    let n = self.index.view.tree.match_len(position, blocks);
-                    Stretch { position, n, new: false }
-                }
-                None => self.index.ensure_stretch(namespace_id, parent, &blocks[at..]),
-            };
-            if stretch.new {
-                self.import.runs_to_trim.push(stretch.position.run);
-            }
-            let last = (stretch.n as u32).checked_sub(1)?;
-            parent = Some(Position { run: stretch.position.run, offset: stretch.position.offset + last });
-            at += stretch.n;
-            stretches.push(stretch);
+    /// Finds or creates the blocks of a chain. Returns their ranges, each with true if it existed.
+    fn extend_chain(
+        &self,
+        blocks: &mut Blocks,
+        namespace: NamespaceId,
+        chain: &[SequenceHash],
+    ) -> Vec<(RunRange, bool)> {
+        let found = chain.first().and_then(|first| self.first_blocks.position(namespace, *first));
+        let mut located =
+            Vec::from_iter(found.map(|at| (at.range(blocks.tree().match_len(at, chain)), true)));
+        let mut from = located.first().map_or(0, |(range, _)| range.len);
+        while from < chain.len() {
+            let parent = located.last().map(|(range, _)| range.last());
+            let location = blocks.extend_chain(namespace, parent, &chain[from..]);
+            located.push((location.range, location.exists));
+            from += location.range.len;
         }
-        Some(stretches)
+        located
     }
+}
 
-    /// Makes an owner hold a part of a snapshot's run, whose blocks are in these stretches.
-    fn import_part(
-        &mut self,
-        slot: OwnerSlot,
-        stretches: &[Stretch],
-        part: HeldRange,
-        hashes: &[EngineBlockHash],
-    ) -> Option<()> {
-        let mut from = 0;
-        for stretch in stretches {
-            let to = from + stretch.n as u32;
-            let (start, end) = (part.start.max(from), part.end().min(to));
-            if start < end {
-                let position =
-                    Position { run: stretch.position.run, offset: stretch.position.offset + start - from };
-                let hashes = hashes.get((start - part.start) as usize..(end - part.start) as usize)?;
-                self.index.place_blocks(slot, position, hashes)?;
+/// Makes an owner hold a range of a snapshot's run, whose blocks are at `located` in the index.
+fn import_range(
+    blocks: &mut Blocks,
+    slot: OwnerSlot,
+    located: &[(RunRange, bool)],
+    held: HeldRange,
+    mut hashes: &[EngineBlockHash],
+) -> Option<()> {
+    let mut skipped = held.start as usize;
+    for (range, _) in located {
+        while skipped < range.len && !hashes.is_empty() {
+            let len = hashes.len().min(range.len - skipped);
+            let stored = blocks.store_at(slot, range.start.plus(skipped), &hashes[..len]);
+            let (RunRange { len, .. }, _) =
+                stored.filter(|(_, before)| *before != HeldBefore::ByTheseHashes)?;
+            if !blocks.owner(slot).contents.is_empty() {
+                hashes[..len].iter().for_each(|block| restore_content_positions(blocks, slot, *block));
             }
-            from = to;
+            (skipped, hashes) = (skipped + len, &hashes[len..]);
         }
-        Some(())
+        skipped = skipped.saturating_sub(range.len);
     }
+    Some(())
 }

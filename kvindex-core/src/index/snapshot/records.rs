@@ -3,13 +3,16 @@
 use serde::{Deserialize, Serialize};
 
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
-use crate::ids::{BatchSeq, DpRank, Generation, Group, Registration, StreamId, Tier};
-use crate::index::apply::report_mode::ReportModeDetector;
-use crate::index::tree::NamespaceId;
+use crate::ids::{BatchSeq, DpRank, Generation, Group, Registration, StreamId, Tier, WorkerId};
+use crate::index::Index;
+use crate::index::blocks::contents::Content;
+use crate::index::blocks::orphans::Orphan;
+use crate::index::blocks::{Blocks, OwnerBlocks};
 use crate::index::workers::groups::Groups;
-use crate::index::workers::owner_state::{Content, Orphan};
-use crate::index::workers::{Owner, Stream};
-use crate::index::{Coverage, Index, OwnerSlot, StreamStamp};
+use crate::index::workers::report_mode::ReportModeDetector;
+use crate::index::workers::stream::{Coverage, Owner, Stream, StreamStamp};
+use crate::tree::owner_set::{CacheId, OwnerSlot};
+use crate::tree::run::NamespaceId;
 use crate::worker::WorkerSpec;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,7 +59,7 @@ pub(crate) struct OwnerRecord {
     pub(crate) has_neighbours: bool,
 }
 
-type ContentRecord = (EngineBlockHash, Option<LocalBlockHash>, Vec<(u32, SequenceHash)>);
+type ContentRecord = (EngineBlockHash, LocalBlockHash, Vec<(u32, SequenceHash)>);
 
 impl StreamRecord {
     /// Creates the record of a stream, with these records of its owners.
@@ -77,24 +80,53 @@ impl StreamRecord {
             panics: stream.panics,
         }
     }
+
+    /// Restores the stream without its owners, and returns its cache. Its worker must be registered.
+    pub(crate) fn restore(&self, index: &mut Index, worker: &WorkerId) -> CacheId {
+        let id = StreamId { worker: worker.clone(), dp_rank: self.dp_rank };
+        let cache = index.workers.open_stream(&id, Registration(0)).expect("the worker was just registered");
+        // The journal has no removals from before the snapshot.
+        index.journal.discarded_until_ms = index.journal.discarded_until_ms.max(Some(self.applied_at_ms));
+        let stream = &mut index.workers[cache];
+        stream.other_tiers = self.other_tiers;
+        stream.silent_clear = self.silent_clear;
+        stream.missed_events = self.missed;
+        stream.panics = self.panics;
+        stream.groups = self.groups.clone();
+        stream.report_mode = self.reports.clone();
+        stream.stamp = StreamStamp {
+            generation: self.generation,
+            applied: self.applied,
+            applied_at_ms: self.applied_at_ms,
+            coverage: self.coverage,
+            payload_digest: self.payload_digest,
+        };
+        cache
+    }
 }
 
 impl OwnerRecord {
-    /// Creates the record of an owner. `hashes` are its blocks without a known position.
-    pub(crate) fn of(owner: &Owner, hashes: Vec<EngineBlockHash>) -> Self {
-        let mut copies: Vec<_> = owner.blocks.iter_copies().collect();
+    /// Creates the record of an owner. `number_of` returns the number of a namespace in the snapshot.
+    pub(super) fn of(
+        owner: &Owner,
+        held: &OwnerBlocks,
+        mut number_of: impl FnMut(NamespaceId) -> u32,
+    ) -> Self {
+        let mut hashes: Vec<_> = held.hashes.unplaced().collect();
+        hashes.sort_unstable();
+        let mut copies: Vec<_> = held.hashes.extra_copies().map(|(block, more)| (block, more + 1)).collect();
         copies.sort_unstable();
-        let mut orphans: Vec<_> = owner
-            .blocks
-            .iter_waiting()
-            .map(|(parent, o)| (parent, o.block, o.namespace.id().0, o.local))
-            .collect();
-        orphans.sort_unstable();
-        let positions =
-            |c: &Content| c.positions.iter().map(|(namespace_id, hash)| (namespace_id.0, *hash)).collect();
-        let mut contents: Vec<_> =
-            owner.blocks.iter_contents().map(|(block, c)| (block, c.local, positions(c))).collect();
-        contents.sort_unstable();
+        let mut orphans: Vec<Orphan> = held.orphans.iter().collect();
+        orphans.sort_unstable_by_key(|orphan| (orphan.parent, orphan.block));
+        let orphans =
+            orphans.iter().map(|it| (it.parent, it.block, number_of(it.namespace), it.local)).collect();
+        let content = |(block, Content { local, positions }): (_, &Content)| {
+            (
+                block,
+                *local,
+                positions.iter().map(|(namespace, hash)| (number_of(*namespace), *hash)).collect(),
+            )
+        };
         Self {
             tier: owner.tier.clone(),
             group: owner.group,
@@ -104,87 +136,43 @@ impl OwnerRecord {
             hashes,
             copies,
             orphans,
-            contents,
+            contents: held.contents.iter().map(content).collect(),
             by_tokens: owner.by_tokens,
         }
     }
 
-    /// Returns every namespace number in the record.
-    pub(crate) fn namespaces(&mut self) -> impl Iterator<Item = &mut u32> {
-        let positions = self.contents.iter_mut().flat_map(|(_, _, positions)| positions);
-        let orphans = self.orphans.iter_mut().map(|(_, _, namespace_id, _)| namespace_id);
-        positions.map(|(namespace_id, _)| namespace_id).chain(orphans)
+    /// Restores the owner and its blocks without a known position. `namespaces` are those of the snapshot.
+    pub(super) fn restore(&self, index: &mut Index, cache: CacheId, namespaces: &[NamespaceId]) -> OwnerSlot {
+        let slot = index.open_owner(cache, &self.tier, self.group).expect("the number of owners was checked");
+        let owner = index.workers[cache].owner_mut(slot);
+        (owner.chunk, owner.block_size) = (self.chunk, self.block_size);
+        (owner.has_neighbours, owner.by_tokens) = (self.has_neighbours, self.by_tokens);
+        let blocks = &mut index.blocks;
+        for (block, local, positions) in &self.contents {
+            blocks.learn_content(slot, *block, *local, None);
+            for (namespace, hash) in positions {
+                blocks.learn_content(slot, *block, *local, Some((namespaces[*namespace as usize], *hash)));
+            }
+        }
+        for block in &self.hashes {
+            blocks.add(slot, *block);
+            restore_content_positions(blocks, slot, *block);
+        }
+        for (block, copies) in &self.copies {
+            blocks.add_copies(slot, *block, copies - 1);
+        }
+        for (parent, block, namespace, local) in self.orphans.iter().copied() {
+            blocks.wait_for_parent(
+                slot,
+                Orphan { parent, block, namespace: namespaces[namespace as usize], local },
+            );
+        }
+        slot
     }
 }
 
-impl Index {
-    /// Restores a stream from its record, without owners, and returns its number.
-    pub(crate) fn restore_stream(&mut self, id: &StreamId, record: StreamRecord) -> Option<u32> {
-        let stream = self.registry.open_stream(id, Registration(0)).ok()?;
-        // The journal has no removals from before the snapshot.
-        let before = self.journal.discarded_until_ms.unwrap_or(0);
-        self.journal.discarded_until_ms = Some(before.max(record.applied_at_ms));
-        let state = self.registry.stream_mut(stream)?;
-        state.other_tiers = record.other_tiers;
-        state.silent_clear = record.silent_clear;
-        state.missed_events = record.missed;
-        state.panics = record.panics;
-        state.groups = record.groups;
-        state.report_mode = record.reports;
-        state.stamp = StreamStamp {
-            generation: record.generation,
-            applied: record.applied,
-            applied_at_ms: record.applied_at_ms,
-            coverage: record.coverage,
-            payload_digest: record.payload_digest,
-        };
-        self.update_plain_owners(stream);
-        Some(stream)
-    }
-
-    /// Restores an owner and its blocks without a known position from its record.
-    pub(crate) fn restore_owner(&mut self, stream: u32, record: OwnerRecord) -> Option<OwnerSlot> {
-        let slot = self.open_owner(stream, &record.tier, record.group)?;
-        let owner = self.registry.owner_mut(slot)?;
-        owner.chunk = record.chunk;
-        (owner.block_size, owner.has_neighbours) = (record.block_size, record.has_neighbours);
-        owner.by_tokens = record.by_tokens;
-        // Contents first, because an owner with content hashes does not use shared hashes.
-        for (block, local, positions) in record.contents {
-            let positions: Vec<_> =
-                positions.into_iter().map(|(namespace_id, hash)| (NamespaceId(namespace_id), hash)).collect();
-            for (namespace_id, hash) in &positions {
-                let namespace_id = self.namespace_ref(*namespace_id)?;
-                self.registry.owner_mut(slot)?.blocks.claim(&namespace_id, *hash);
-            }
-            *self.registry.owner_mut(slot)?.blocks.content(block) = Content { local, positions };
-        }
-        for block in record.hashes {
-            self.registry.owner_mut(slot)?.blocks.add(block);
-            self.entries += 1;
-            self.place_by_content(slot, block);
-        }
-        let owner = self.registry.owner_mut(slot)?;
-        for (block, copies) in record.copies {
-            owner.blocks.set_copies(block, copies);
-        }
-        for (parent, block, namespace_id, local) in record.orphans {
-            let namespace_id = self.namespace_ref(NamespaceId(namespace_id))?;
-            self.registry
-                .owner_mut(slot)?
-                .blocks
-                .wait_for(parent, Orphan { block, namespace: namespace_id, local });
-        }
-        Some(slot)
-    }
-
-    /// Adds the owner to the holders of all positions of a block that is hashed by content only.
-    pub(crate) fn place_by_content(&mut self, slot: OwnerSlot, block: EngineBlockHash) {
-        let content = self.registry.owner(slot).and_then(|owner| owner.blocks.content_of(block));
-        for (namespace_id, hash) in content.map(|content| content.positions.clone()).unwrap_or_default() {
-            let at = self.ensure_stretch(namespace_id, None, &[hash]).position;
-            self.hold(at, 1, slot);
-            self.ages.touch(at.run);
-        }
-    }
+/// Adds an owner to the holders of all positions of a block, if that is hashed by content only.
+pub(super) fn restore_content_positions(blocks: &mut Blocks, slot: OwnerSlot, block: EngineBlockHash) {
+    let positions = blocks.owner(slot).contents.positions(block).to_vec();
+    positions.into_iter().for_each(|position| blocks.store_content(slot, position));
 }

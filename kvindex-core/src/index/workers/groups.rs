@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::StoredRun;
+use crate::command::StoredChain;
 use crate::engine::{GroupKind, GroupSpec, gcd};
 use crate::ids::{Group, Tier};
 use crate::limits::MAX_OWNERS_PER_STREAM;
@@ -17,14 +17,14 @@ pub(crate) struct AnnouncedGroup {
     /// first event.
     device_size: u32,
     /// Greatest common divisor of all announced block sizes, in tokens; 0 until the first event.
-    unit: u32,
+    common_size: u32,
     pub(crate) sliding_window: Option<u32>,
     /// Tokens per block on all other tiers, which may store several blocks as one; 0 until the first event.
     other_size: u32,
     /// Tokens that one local hash covers in its events; 0 until the first event with tokens.
-    hash_unit: u32,
+    hash_block_size: u32,
     /// Whether its events had local hashes of different sizes, or of no size.
-    mixed_hash_units: bool,
+    mixed_hash_block_sizes: bool,
 }
 
 /// All groups that a stream announced, ordered by number.
@@ -34,7 +34,7 @@ pub(crate) struct Groups(Vec<AnnouncedGroup>);
 
 /// The blocks of a prefix that a group needs, so that the engine can continue from the end of the prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum Required {
     /// All blocks.
     All,
     /// The blocks that contain this many last tokens of the prefix.
@@ -49,52 +49,55 @@ pub(crate) enum Need {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct GroupShape {
     pub(crate) group: Group,
-    pub(crate) need: Need,
+    pub(crate) required: Required,
     /// Tokens per block; 0 if unknown.
     pub(crate) block_size: u32,
-    /// Whether `need` is known.
+    /// Whether `required` is known.
     pub(crate) known: bool,
-    /// Whether `need` was learned from events.
+    /// Whether `required` was learned from events.
     pub(crate) learned: bool,
 }
 
 impl Groups {
-    /// Updates the properties of a stored run's group. Learning a sequence of runs again has no further effect, which
+    /// Updates the properties of a stored chain's group. Learning a sequence of runs again has no further effect, which
     /// the recovery from a panic relies on.
-    pub(crate) fn learn(&mut self, run: &StoredRun) {
-        let size = run.block_size.saturating_mul(run.stride.max(1));
-        let at = match self.0.binary_search_by_key(&run.group, |known| known.group) {
+    pub(crate) fn learn(&mut self, stored: &StoredChain) {
+        let size = stored.block_size.saturating_mul(stored.hashes_per_block.max(1));
+        let at = match self.0.binary_search_by_key(&stored.group, |known| known.group) {
             Ok(at) => at,
             Err(_) if self.0.len() >= MAX_OWNERS_PER_STREAM => return,
             Err(at) => {
-                self.0.insert(at, AnnouncedGroup::new(run.group));
+                self.0.insert(at, AnnouncedGroup::new(stored.group));
                 at
             }
         };
         let known = &mut self.0[at];
         // A group's kind does not change within a generation, so the first announced value counts.
-        known.kind = known.kind.or(run.kind);
-        known.sliding_window = known.sliding_window.or(run.sliding_window).filter(|window| *window > 0);
-        let largest = if run.tier == Tier::Device { &mut known.device_size } else { &mut known.other_size };
+        known.kind = known.kind.or(stored.kind);
+        known.sliding_window = known.sliding_window.or(stored.sliding_window).filter(|window| *window > 0);
+        let largest =
+            if stored.tier == Tier::Device { &mut known.device_size } else { &mut known.other_size };
         *largest = size.max(*largest);
-        known.unit = gcd(known.unit, size);
-        if !run.local_hashes.is_empty() {
-            known.mixed_hash_units |= run.block_size == 0 || ![0, run.block_size].contains(&known.hash_unit);
-            known.hash_unit = run.block_size;
+        known.common_size = gcd(known.common_size, size);
+        if !stored.local_hashes.is_empty() {
+            known.mixed_hash_block_sizes |=
+                stored.block_size == 0 || ![0, stored.block_size].contains(&known.hash_block_size);
+            known.hash_block_size = stored.block_size;
         }
     }
 
-    /// Returns true for an ordinary model: one group, which needs every block, and one block size.
-    pub(crate) fn is_simple(&self, configured: &[GroupSpec]) -> bool {
-        configured.is_empty() && self.0.len() <= 1 && self.0.iter().all(AnnouncedGroup::is_simple)
+    /// Returns true unless the model has one group, which needs every block, and one block size.
+    pub(crate) fn is_hybrid(&self, configured: &[GroupSpec]) -> bool {
+        !configured.is_empty() || self.0.len() > 1 || self.0.iter().any(AnnouncedGroup::is_hybrid)
     }
 
     /// Returns the greatest common divisor of all block sizes, in tokens; 0 if none is known.
-    pub(crate) fn unit(&self, configured: &[GroupSpec]) -> u32 {
-        let common =
-            |unit, group: &AnnouncedGroup| if unit == group.unit { unit } else { gcd(group.unit, unit) };
+    pub(crate) fn common_block_size(&self, configured: &[GroupSpec]) -> u32 {
+        let common = |common_size, group: &AnnouncedGroup| {
+            if common_size == group.common_size { common_size } else { gcd(group.common_size, common_size) }
+        };
         let announced = self.0.iter().fold(0, common);
-        configured.iter().fold(announced, |unit, group| gcd(unit, group.block_size))
+        configured.iter().fold(announced, |common_size, group| gcd(common_size, group.block_size))
     }
 
     /// Returns the tokens per block of a group in device memory, or on the other tiers if it has none there; 0 if
@@ -105,8 +108,10 @@ impl Groups {
     }
 
     /// Returns true if every sequence hash covers this many tokens.
-    pub(crate) fn has_hash_unit(&self, tokens: u32) -> bool {
-        self.0.iter().all(|known| !known.mixed_hash_units && [0, tokens].contains(&known.hash_unit))
+    pub(crate) fn has_hash_block_size(&self, tokens: u32) -> bool {
+        self.0
+            .iter()
+            .all(|known| !known.mixed_hash_block_sizes && [0, tokens].contains(&known.hash_block_size))
     }
 
     /// Returns every announced or configured group. Configured properties take precedence.
@@ -129,7 +134,7 @@ impl Groups {
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        crate::index::memory::vec_bytes::<AnnouncedGroup>(self.0.capacity())
+        crate::heap::vec_bytes::<AnnouncedGroup>(self.0.capacity())
     }
 
     pub(crate) fn clear(&mut self) {
@@ -143,17 +148,18 @@ impl AnnouncedGroup {
             group,
             kind: None,
             device_size: 0,
-            unit: 0,
+            common_size: 0,
             sliding_window: None,
             other_size: 0,
-            hash_unit: 0,
-            mixed_hash_units: false,
+            hash_block_size: 0,
+            mixed_hash_block_sizes: false,
         }
     }
 
-    fn is_simple(&self) -> bool {
-        let one_size = [self.device_size, self.other_size].iter().all(|size| [0, self.unit].contains(size));
-        one_size && !matches!(self.kind, Some(GroupKind::SlidingWindow | GroupKind::Mamba))
+    fn is_hybrid(&self) -> bool {
+        let one_size =
+            [self.device_size, self.other_size].iter().all(|size| [0, self.common_size].contains(size));
+        !one_size || matches!(self.kind, Some(GroupKind::SlidingWindow | GroupKind::Mamba))
     }
 
     fn shape(&self, several: bool) -> GroupShape {
@@ -163,8 +169,8 @@ impl AnnouncedGroup {
             Some(_) => true,
             None => !several,
         };
-        let need = need(self.kind, self.sliding_window);
-        GroupShape { group: self.group, need, block_size: self.block_size(), known, learned: true }
+        let required = required(self.kind, self.sliding_window);
+        GroupShape { group: self.group, required, block_size: self.block_size(), known, learned: true }
     }
 
     fn block_size(&self) -> u32 {
@@ -174,19 +180,19 @@ impl AnnouncedGroup {
 
 impl GroupShape {
     fn of(spec: &GroupSpec) -> Self {
-        let need = need(Some(spec.kind), spec.sliding_window);
+        let required = required(Some(spec.kind), spec.sliding_window);
         let known = spec.kind != GroupKind::Other;
-        Self { group: spec.group, need, block_size: spec.block_size, known, learned: false }
+        Self { group: spec.group, required, block_size: spec.block_size, known, learned: false }
     }
 }
 
-fn need(kind: Option<GroupKind>, window: Option<u32>) -> Need {
+fn required(kind: Option<GroupKind>, window: Option<u32>) -> Required {
     // The window includes the token to be computed next, so one token fewer is needed.
     let before = window.map(|window| window.saturating_sub(1).max(1));
     match (kind, before) {
-        (Some(GroupKind::Mamba), _) => Need::State,
-        (Some(GroupKind::SlidingWindow), Some(tokens)) => Need::Window(tokens),
-        (Some(GroupKind::DrafterWindow), Some(tokens)) => Need::RequestWindow(tokens),
-        _ => Need::All,
+        (Some(GroupKind::Mamba), _) => Required::State,
+        (Some(GroupKind::SlidingWindow), Some(tokens)) => Required::Window(tokens),
+        (Some(GroupKind::DrafterWindow), Some(tokens)) => Required::RequestWindow(tokens),
+        _ => Required::All,
     }
 }

@@ -1,86 +1,37 @@
-//! Workers, their event streams, and the owners by which streams hold blocks.
+//! Workers, their event streams, and the numbers that streams and owners have in the tree.
 
 pub(crate) mod groups;
 pub(crate) mod models;
-pub(crate) mod owner_state;
-pub(crate) mod owners;
+pub(crate) mod report_mode;
+pub(crate) mod stream;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::mem::size_of_val;
 use std::sync::Arc;
 
-use crate::engine::EngineProfile;
-use crate::ids::{BatchSeq, DpRank, Generation, Group, Registration, StreamId, Tier, WorkerId};
-use crate::index::apply::report_mode::ReportModeDetector;
-use crate::index::engine_hashes::shared::HashDomain;
-use crate::index::journal::Incident;
-use crate::index::memory::{allocated, spec_bytes, tree_bytes, vec_bytes};
-use crate::index::tree::Position;
-use crate::index::tree::owner_set::OwnerSlot;
-use crate::index::visits;
-use crate::index::workers::groups::Groups;
-use crate::index::workers::models::{Models, WorkerRef};
-use crate::index::workers::owner_state::{Map, OwnerBlocks};
+use super::checksum;
+use super::namespaces::WorkerSerial;
+use crate::containers::Map;
+use crate::containers::slab::Slab;
+use crate::heap::{allocated, btree_bytes, vec_bytes};
+use crate::ids::{DpRank, Group, Registration, StreamId, Tier, WorkerId};
 use crate::limits::MAX_OWNERS_PER_STREAM;
+use crate::tree::owner_set::{CacheId, OwnerSlot};
 use crate::worker::WorkerSpec;
-use serde::{Deserialize, Serialize};
-
-/// How reliable the index's information about a stream is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Coverage {
-    /// Every batch of this generation was applied: results are exact.
-    #[default]
-    Complete,
-    /// Earlier batches are missing, and their blocks were dropped: results may be too low, never too high.
-    Incomplete,
-    /// Batches are missing, and older blocks were kept: results may be too low or too high.
-    Suspect,
-}
-
-/// State of a stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct StreamStamp {
-    /// Current generation of the engine's cache.
-    pub generation: Generation,
-    /// Last applied batch of this generation; `None` before the first.
-    pub applied: Option<BatchSeq>,
-    /// When that batch was received, in milliseconds since the Unix epoch; 0 before the first.
-    pub applied_at_ms: u64,
-    /// How reliable the stream's blocks are.
-    pub coverage: Coverage,
-    /// XXH3-64 of that batch as the engine sent it; `None` if it was not computed, and after a gap.
-    pub payload_digest: Option<u64>,
-}
+use groups::Groups;
+use models::{Models, StreamIds};
+use report_mode::ReportModeDetector;
+use stream::{Owner, Selection, Stream, StreamStamp, level_of};
 
 #[derive(Debug)]
-pub(crate) struct Stream {
-    pub(crate) id: StreamId,
-    pub(crate) registration: Registration,
-    /// Description of the worker. `profile` is derived from it.
+pub(crate) struct Worker {
     pub(crate) spec: Arc<WorkerSpec>,
-    pub(crate) profile: EngineProfile,
-    pub(crate) serial: u32,
-    pub(crate) stamp: StreamStamp,
-    pub(crate) slots: Vec<OwnerSlot>,
-    pub(crate) incidents: VecDeque<Incident>,
-    /// Whether blocks on other tiers than the device were ever announced. A clear of the device then covers only a
-    /// part.
-    pub(crate) other_tiers: bool,
-    /// Whether the device was cleared while other tiers had blocks. These may be gone as well.
-    pub(crate) silent_clear: bool,
-    /// Whether batches or events were lost or unreadable. Their blocks may be on any tier.
-    pub(crate) missed_events: bool,
-    /// Number of commands of this generation that panicked.
-    pub(crate) panics: u8,
-    pub(crate) groups: Groups,
-    pub(crate) report_mode: ReportModeDetector,
-}
-
-#[derive(Debug)]
-pub(crate) struct WorkerEntry {
-    pub(crate) spec: Arc<WorkerSpec>,
+    pub(crate) spec_digest: u64,
     pub(crate) registration: Registration,
-    pub(crate) streams: BTreeMap<DpRank, u32>,
+    serial: WorkerSerial,
+    pub(crate) streams: BTreeMap<DpRank, CacheId>,
+    /// Until the worker has a stream, an empty cache of rank 0 stands for it in answers.
+    placeholder: Option<CacheId>,
 }
 
 /// Why a command is not applied to any stream.
@@ -92,185 +43,171 @@ pub(crate) enum Rejected {
     OtherRegistration,
 }
 
-/// A (worker, dp rank, tier, group) that holds blocks.
-#[derive(Debug)]
-pub(crate) struct Owner {
-    pub(crate) stream: u32,
-    pub(crate) tier: Tier,
-    pub(crate) group: Group,
-    /// Blocks per chunk, if this tier stores blocks only in chunks: the greatest common divisor of its events' lengths.
-    /// 0 until the first event.
-    pub(crate) chunk: u32,
-    /// Tokens of its largest block; 0 if its events do not contain block sizes.
-    pub(crate) block_size: u32,
-    /// Whether it ever held two neighbouring blocks. Its engine hashes then stand for single blocks, not for chunks.
-    pub(crate) has_neighbours: bool,
-    /// Whether blocks on another tier than the device were placed by tokens alone. Connectors leave out extra keys
-    /// there.
-    pub(crate) by_tokens: bool,
-    /// The tenant and model with which it shares engine hashes.
-    pub(crate) domain: HashDomain,
-    /// Position of the block that was removed last. A hint, which may be outdated.
-    pub(crate) last_removed: Option<Position>,
-    /// The runs in which it holds blocks.
-    pub(crate) runs: BTreeSet<u32>,
-    pub(crate) blocks: OwnerBlocks,
-}
-
+/// The workers of a shard. Indexing returns the stream of a cache, and panics if there is none.
 #[derive(Debug, Default)]
-pub(crate) struct Registry {
-    /// Index in `entries` of each worker.
-    workers: BTreeMap<WorkerId, u32>,
-    entries: Vec<Option<WorkerEntry>>,
-    free_entries: Vec<u32>,
+pub(crate) struct Workers {
+    by_id: BTreeMap<WorkerId, Worker>,
+    /// Every command needs this lookup.
+    cache_of: Map<StreamId, CacheId>,
+    streams: Slab<Stream>,
+    /// Answers refer to this list after the lock is released. A change copies it if one still does.
+    ids: Arc<StreamIds>,
+    free_caches: Vec<CacheId>,
+    /// Free slots of the caches that belong to no stream. They are for owners without a level of their own.
+    spare_slots: Vec<OwnerSlot>,
     models: Models,
-    /// Stream numbers by id. Every command needs this lookup.
-    numbers: Map<StreamId, u32>,
-    streams: Vec<Option<Stream>>,
-    free_streams: Vec<u32>,
-    owners: Vec<Option<Owner>>,
-    free_owners: Vec<u32>,
+    /// Streams that may have changed since [`update_masks`](Self::update_masks) ran.
+    changed: Vec<CacheId>,
     next_serial: u32,
 }
 
-impl Registry {
-    /// Adds a worker, or replaces its description. A worker that is already registered keeps its registration number.
-    pub(crate) fn register(&mut self, spec: WorkerSpec, number: Registration) {
-        let spec = Arc::new(spec);
-        let Some(known) = self.workers.get(&spec.id) else {
-            let new = WorkerEntry { spec: Arc::clone(&spec), registration: number, streams: BTreeMap::new() };
-            let entry = slab_insert(&mut self.entries, &mut self.free_entries, new);
-            self.models.insert(entry, &spec);
-            self.workers.insert(spec.id.clone(), entry);
-            return;
-        };
-        let Some(entry) = &mut self.entries[*known as usize] else { return };
-        for number in entry.streams.values() {
-            if let Some(stream) = self.streams.get_mut(*number as usize).and_then(Option::as_mut) {
-                stream.spec = Arc::clone(&spec);
-                stream.profile = spec.profile();
-            }
-        }
-        self.models.insert(*known, &spec);
-        entry.spec = spec;
+impl Worker {
+    fn caches(&self) -> impl Iterator<Item = CacheId> {
+        self.streams.values().copied().chain(self.placeholder)
     }
 
-    pub(crate) fn worker(&self, id: &WorkerId) -> Option<&WorkerEntry> {
-        self.entry(*self.workers.get(id)?)
+    /// Returns the memory of the worker without its streams, in bytes.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let spec = &*self.spec;
+        let optional = [&spec.engine_version, &spec.address, &spec.service, &spec.role, &spec.pd_group];
+        let pod = spec.pod.iter().flat_map(|pod| [&pod.namespace, &pod.name, &pod.uid]);
+        let labels = spec.labels.iter().flat_map(|(key, value)| [key, value]);
+        let texts = [&spec.model, &spec.tenant].into_iter().chain(pod).chain(labels);
+        allocated(16 + size_of_val(spec))
+            + allocated(16 + spec.id.as_str().len())
+            + texts
+                .chain(optional.into_iter().flatten())
+                .map(|text| allocated(text.capacity()))
+                .sum::<usize>()
+            + btree_bytes::<String, String>(spec.labels.len())
+            + allocated(size_of_val(spec.groups.as_slice()))
+            + btree_bytes::<DpRank, CacheId>(self.streams.len())
+    }
+}
+
+/// Lookups.
+impl Workers {
+    pub(crate) fn get(&self, id: &WorkerId) -> Option<&Worker> {
+        self.by_id.get(id)
     }
 
     /// Returns all workers in order of their ids.
-    pub(crate) fn workers(&self) -> impl Iterator<Item = &WorkerEntry> {
-        self.workers.values().filter_map(|entry| self.entry(*entry))
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &Worker> {
+        self.by_id.values()
     }
 
-    /// Returns a reference to the first worker of a tenant and model, and all its workers in order of their ids, each
-    /// with its position for [`WorkerRef::at`]. `None` if the model has no workers.
-    pub(crate) fn workers_of(
-        &self,
-        tenant: &str,
-        model: &str,
-    ) -> Option<(WorkerRef, impl Iterator<Item = (usize, &WorkerEntry)>)> {
-        let workers = self.models.get(tenant, model)?;
-        let entries =
-            workers.0.iter().enumerate().filter_map(|(at, (entry, _))| Some((at, self.entry(*entry)?)));
-        Some((WorkerRef::first(workers), entries))
+    pub(crate) fn streams(&self) -> impl Iterator<Item = &Stream> {
+        self.streams.iter().map(|(_, stream)| stream)
     }
 
-    /// Returns the names of a tenant's models, sorted.
-    pub(crate) fn models_of(&self, tenant: &str) -> impl ExactSizeIterator<Item = &String> {
-        self.models.names(tenant)
-    }
-
-    fn entry(&self, entry: u32) -> Option<&WorkerEntry> {
-        self.entries.get(entry as usize)?.as_ref()
-    }
-
-    /// Returns the numbers of a worker's streams.
-    pub(crate) fn streams_of(&self, id: &WorkerId) -> Vec<u32> {
-        self.worker(id).map_or_else(Vec::new, |w| w.streams.values().copied().collect())
-    }
-
-    /// Removes a worker and its streams, which must be empty. Returns false if it is not registered.
-    pub(crate) fn remove_worker(&mut self, id: &WorkerId) -> bool {
-        let Some(entry) = self.workers.remove(id) else { return false };
-        let Some(worker) = self.entries[entry as usize].take() else { return false };
-        self.free_entries.push(entry);
-        self.models.remove(entry, &worker.spec);
-        for stream in worker.streams.into_values() {
-            if let Some(gone) = self.streams[stream as usize].take() {
-                self.numbers.remove(&gone.id);
-            }
-            self.free_streams.push(stream);
-        }
-        true
-    }
-
-    /// Frees all memory if no worker is left. Call it only when no closed owner has a slot any more.
-    #[inline]
-    pub(crate) fn reset_if_empty(&mut self) {
-        if self.workers.is_empty() && !self.entries.is_empty() {
-            // Serial numbers continue, because the journal still refers to the old streams.
-            *self = Self { next_serial: self.next_serial, ..Self::default() };
-        }
-    }
-
-    pub(crate) fn heap_bytes(&self) -> usize {
-        let workers = self
-            .workers()
-            .map(|worker| spec_bytes(&worker.spec) + tree_bytes::<DpRank, u32>(worker.streams.len()));
-        let streams = self.streams.iter().flatten().map(Stream::heap_bytes);
-        workers.sum::<usize>()
-            + streams.sum::<usize>()
-            + tree_bytes::<WorkerId, u32>(self.workers.len())
-            + vec_bytes::<Option<WorkerEntry>>(self.entries.capacity())
-            + vec_bytes::<u32>(self.free_entries.capacity())
-            + self.models.heap_bytes()
-            + allocated(self.numbers.allocation_size())
-            + vec_bytes::<Option<Stream>>(self.streams.capacity())
-            + vec_bytes::<Option<Owner>>(self.owners.capacity())
-            + vec_bytes::<u32>(self.free_streams.capacity())
-            + vec_bytes::<u32>(self.free_owners.capacity())
-    }
-
-    pub(crate) fn stream(&self, stream: u32) -> Option<&Stream> {
-        self.streams.get(stream as usize)?.as_ref()
-    }
-
-    pub(crate) fn stream_mut(&mut self, stream: u32) -> Option<&mut Stream> {
-        self.streams.get_mut(stream as usize)?.as_mut()
-    }
-
-    pub(crate) fn streams_mut(&mut self) -> impl Iterator<Item = &mut Stream> {
-        self.streams.iter_mut().flatten()
+    /// Returns a worker's streams in order of their ranks.
+    pub(crate) fn streams_of<'a>(&'a self, worker: &'a Worker) -> impl Iterator<Item = &'a Stream> {
+        worker.streams.values().map(|cache| &self[*cache])
     }
 
     pub(crate) fn find_stream(&self, id: &StreamId) -> Option<&Stream> {
-        self.stream(self.stream_number_of(id)?)
+        self.cache_of.get(id).map(|cache| &self[*cache])
     }
 
-    /// Returns the stream's number, and creates the stream if it is new. `made_for` is the command's registration.
-    pub(crate) fn open_stream(&mut self, id: &StreamId, made_for: Registration) -> Result<u32, Rejected> {
-        if let Some(number) = self.numbers.get(id) {
-            let stream = self.stream(*number).ok_or(Rejected::UnknownWorker)?;
-            return if stream.accepts(made_for) { Ok(*number) } else { Err(Rejected::OtherRegistration) };
+    /// Returns the stream of a cache; `None` for the placeholder of a worker without streams.
+    pub(crate) fn stream(&self, cache: CacheId) -> Option<&Stream> {
+        self.streams.get(cache.0)
+    }
+
+    /// Returns the id of a cache's stream or placeholder.
+    pub(crate) fn id_of(&self, cache: CacheId) -> &StreamId {
+        self.ids[cache.0 as usize].as_ref().expect("the cache belongs to no stream")
+    }
+
+    pub(crate) fn ids(&self) -> &Arc<StreamIds> {
+        &self.ids
+    }
+
+    pub(crate) fn models(&self) -> &Models {
+        &self.models
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.iter().map(Worker::heap_bytes).sum::<usize>()
+            + btree_bytes::<WorkerId, Worker>(self.by_id.len())
+            + allocated(self.cache_of.allocation_size())
+            + self.streams.heap_bytes(Stream::heap_bytes)
+            + vec_bytes::<Option<StreamId>>(self.ids.capacity())
+            + vec_bytes::<CacheId>(self.free_caches.capacity() + self.changed.capacity())
+            + vec_bytes::<OwnerSlot>(self.spare_slots.capacity())
+            + self.models.heap_bytes()
+    }
+
+    /// Checks that the masks describe every stream as it is.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let is_current = |stream: &Stream| {
+            let model = self.models.get(&stream.spec.tenant, &stream.spec.model);
+            let owners = model.map(|model| model.word_of(stream.cache).owners & stream.cache.word().bits);
+            stream.selection == stream.compute_selection() && owners == Some(stream.selection.owners)
+        };
+        let outdated = self.streams().find(|stream| !is_current(stream));
+        outdated.map_or(Ok(()), |stream| Err(format!("the masks of {} are outdated", stream.id)))
+    }
+}
+
+/// Changes. Queries see them after [`update_masks`](Self::update_masks).
+impl Workers {
+    /// Adds a worker, or replaces its description. A worker that is already registered keeps its registration number.
+    pub(crate) fn register(&mut self, spec: WorkerSpec, registration: Registration) {
+        let (spec_digest, spec) = (checksum::of_record(&spec), Arc::new(spec));
+        let Some(worker) = self.by_id.get_mut(&spec.id) else {
+            let placeholder = Some(self.add_cache(&spec, DpRank(0)));
+            let (serial, streams) = (WorkerSerial(self.take_serial()), BTreeMap::new());
+            let id = spec.id.clone();
+            self.by_id.insert(id, Worker { spec, spec_digest, registration, serial, streams, placeholder });
+            return;
+        };
+        for cache in worker.caches() {
+            self.models.remove(cache, &worker.spec, &self.ids);
+            self.models.insert(cache, &spec, &self.ids);
+            if let Some(stream) = self.streams.get_mut(cache.0) {
+                (stream.spec, stream.profile) = (Arc::clone(&spec), spec.profile());
+                stream.selection = Selection::default();
+                self.changed.push(cache);
+            }
         }
-        let entry = *self.workers.get(&id.worker).ok_or(Rejected::UnknownWorker)?;
-        let worker = self.entries[entry as usize].as_mut().ok_or(Rejected::UnknownWorker)?;
-        if !registration_matches(made_for, worker.registration) {
-            return Err(Rejected::OtherRegistration);
+        (worker.spec, worker.spec_digest) = (spec, spec_digest);
+    }
+
+    /// Removes a worker, whose streams must have no owners. Returns false if it is not registered.
+    pub(crate) fn unregister(&mut self, id: &WorkerId) -> bool {
+        let Some(worker) = self.by_id.remove(id) else { return false };
+        for cache in worker.streams.values() {
+            self.cache_of.remove(&self.streams.remove(cache.0).id);
         }
-        let serial = self.next_serial;
-        self.next_serial += 1;
-        let stamp = StreamStamp::default();
-        let new = Stream {
+        worker.caches().for_each(|cache| self.remove_cache(cache, &worker.spec));
+        true
+    }
+
+    /// Returns the cache of a stream, and creates the stream if it is new. `made_for` is the command's registration.
+    pub(crate) fn open_stream(&mut self, id: &StreamId, made_for: Registration) -> Result<CacheId, Rejected> {
+        if let Some(stream) = self.find_stream(id) {
+            return check_registration(made_for, stream.registration).map(|()| stream.cache);
+        }
+        let worker = self.by_id.get_mut(&id.worker).ok_or(Rejected::UnknownWorker)?;
+        check_registration(made_for, worker.registration)?;
+        let (spec, registration, worker_serial) =
+            (Arc::clone(&worker.spec), worker.registration, worker.serial);
+        if let Some(placeholder) = worker.placeholder.take() {
+            self.remove_cache(placeholder, &spec);
+        }
+        let cache = self.add_cache(&spec, id.dp_rank);
+        let stream = Stream {
             id: id.clone(),
-            registration: worker.registration,
-            spec: Arc::clone(&worker.spec),
-            profile: worker.spec.profile(),
-            serial,
-            stamp,
-            slots: Vec::new(),
+            cache,
+            serial: self.take_serial(),
+            worker_serial,
+            registration,
+            profile: spec.profile(),
+            spec,
+            stamp: StreamStamp::default(),
+            owners: Vec::new(),
+            selection: Selection::default(),
             incidents: VecDeque::new(),
             other_tiers: false,
             silent_clear: false,
@@ -279,150 +216,117 @@ impl Registry {
             groups: Groups::default(),
             report_mode: ReportModeDetector::default(),
         };
-        let number = slab_insert(&mut self.streams, &mut self.free_streams, new);
-        worker.streams.insert(id.dp_rank, number);
-        self.numbers.insert(id.clone(), number);
-        Ok(number)
+        self.streams.insert(cache.0, stream);
+        self.changed.push(cache);
+        self.cache_of.insert(id.clone(), cache);
+        self.by_id.entry(id.worker.clone()).and_modify(|worker| _ = worker.streams.insert(id.dp_rank, cache));
+        Ok(cache)
     }
 
-    pub(crate) fn owner(&self, slot: OwnerSlot) -> Option<&Owner> {
-        visits::count();
-        self.owners.get(slot.index())?.as_ref()
-    }
-
-    pub(crate) fn owner_mut(&mut self, slot: OwnerSlot) -> Option<&mut Owner> {
-        self.owners.get_mut(slot.index())?.as_mut()
-    }
-
-    /// Returns the number of owner slots, including free ones.
-    pub(crate) fn slot_count(&self) -> usize {
-        self.owners.len()
-    }
-
-    #[inline]
-    pub(crate) fn find_owner(&self, stream: u32, tier: &Tier, group: Group) -> Option<OwnerSlot> {
-        let is_match = |slot: &&OwnerSlot| {
-            self.owner(**slot).is_some_and(|owner| owner.group == group && owner.tier == *tier)
-        };
-        self.stream(stream)?.slots.iter().find(is_match).copied()
-    }
-
-    /// Creates an owner and returns its slot, or `None` if the stream has too many owners.
-    pub(crate) fn open_owner(&mut self, stream: u32, tier: &Tier, group: Group) -> Option<OwnerSlot> {
-        if self.stream(stream)?.slots.len() >= MAX_OWNERS_PER_STREAM {
+    /// Creates an owner and returns its slot, or `None` if the stream has too many. All closed owners must have left
+    /// the tree.
+    pub(super) fn open_owner(&mut self, cache: CacheId, tier: &Tier, group: Group) -> Option<OwnerSlot> {
+        let owners = &self[cache].owners;
+        if owners.len() >= MAX_OWNERS_PER_STREAM {
             return None;
         }
-        let spec = &self.stream(stream)?.spec;
-        let (domain, blocks) = (HashDomain::of(&spec.tenant, &spec.model), OwnerBlocks::default());
-        let owner = Owner {
-            stream,
-            tier: tier.clone(),
-            group,
-            chunk: 0,
-            block_size: 0,
-            has_neighbours: false,
-            by_tokens: false,
-            domain,
-            last_removed: None,
-            runs: BTreeSet::new(),
-            blocks,
-        };
-        let slot = OwnerSlot(slab_insert(&mut self.owners, &mut self.free_owners, owner));
-        // Ordered by tier and group, not by history: if an engine hash has two positions, that of the first owner
-        // counts.
-        let before =
-            |other: &OwnerSlot| self.owner(*other).is_some_and(|o| (&o.tier, o.group) < (tier, group));
-        let at = self.stream(stream)?.slots.iter().take_while(|other| before(other)).count();
-        let state = self.stream_mut(stream)?;
-        state.slots.insert(at, slot);
-        state.other_tiers |= *tier != Tier::Device;
+        let at = owners.partition_point(|other| (&other.tier, other.group) < (tier, group));
+        let level = level_of(cache, tier).filter(|slot| owners.iter().all(|other| other.slot != *slot));
+        let slot = level.unwrap_or_else(|| self.take_spare_slot());
+        let stream = &mut self[cache];
+        let tier = tier.clone();
+        stream.other_tiers |= tier != Tier::Device;
+        let owner =
+            Owner { slot, tier, group, chunk: 0, block_size: 0, has_neighbours: false, by_tokens: false };
+        stream.owners.insert(at, owner);
         Some(slot)
     }
 
-    /// Returns a stream's owners, each with true if it is plain, see [`Slots`](crate::index::view::Slots).
-    pub(crate) fn plain_slots(&self, number: u32) -> Vec<(OwnerSlot, bool)> {
-        let Some(stream) = self.stream(number) else { return Vec::new() };
-        let alone = stream.groups.is_simple(&stream.spec.groups) && stream.slots.len() == 1;
-        let plain = |slot: OwnerSlot| self.owner(slot).is_some_and(|owner| owner.tier == Tier::Device);
-        stream.slots.iter().map(|slot| (*slot, alone && plain(*slot))).collect()
+    /// Removes a stream's owners on one tier or on all, and returns them.
+    pub(crate) fn close_owners(&mut self, cache: CacheId, tier: Option<&Tier>) -> Vec<Owner> {
+        let is_closed = |owner: &mut Owner| tier.is_none_or(|tier| owner.tier == *tier);
+        let closed: Vec<Owner> = self[cache].owners.extract_if(.., is_closed).collect();
+        self.spare_slots.extend(closed.iter().map(|owner| owner.slot).filter(|slot| slot.cache() != cache));
+        closed
     }
 
-    pub(crate) fn stream_number_of(&self, id: &StreamId) -> Option<u32> {
-        self.numbers.get(id).copied()
-    }
-
-    /// Removes an owner from its stream and returns it with its blocks. Its slot stays in use until it is
-    /// [freed](Self::free_slot).
-    pub(crate) fn close_owner(&mut self, slot: OwnerSlot) -> Option<Owner> {
-        let owner = self.owners.get_mut(slot.index())?.take()?;
-        if let Some(stream) = self.stream_mut(owner.stream) {
-            stream.slots.retain(|s| *s != slot);
+    /// Brings the masks up to date with the streams. Call it before queries run. O(changed streams).
+    #[inline]
+    pub(crate) fn update_masks(&mut self) {
+        while let Some(cache) = self.changed.pop() {
+            let Some(stream) = self.streams.get_mut(cache.0) else { continue };
+            let selection = stream.compute_selection();
+            if selection != stream.selection {
+                stream.selection = selection;
+                self.models.set_selection(cache, &stream.spec, selection);
+            }
         }
-        Some(owner)
     }
 
-    /// Makes the slot of a closed owner available for a new one.
-    pub(crate) fn free_slot(&mut self, slot: OwnerSlot) {
-        self.free_owners.push(slot.0);
-    }
-
-    pub(crate) fn owners(&self) -> impl Iterator<Item = (OwnerSlot, &Owner)> {
-        (0u32..)
-            .zip(&self.owners)
-            .inspect(|_| visits::count())
-            .filter_map(|(i, owner)| Some((OwnerSlot(i), owner.as_ref()?)))
-    }
-}
-
-/// Returns true if a command made for one registration applies to the present one. 0 applies to any.
-fn registration_matches(made_for: Registration, current: Registration) -> bool {
-    made_for == current || made_for == Registration(0)
-}
-
-/// Adds an item to a slab, in a free slot if there is one. Returns the slot.
-fn slab_insert<T>(slab: &mut Vec<Option<T>>, free: &mut Vec<u32>, item: T) -> u32 {
-    if let Some(at) = free.pop() {
-        slab[at as usize] = Some(item);
-        return at;
-    }
-    slab.push(Some(item));
-    (slab.len() - 1) as u32
-}
-
-impl Stream {
-    /// Returns true if a command made for this registration applies to the stream.
-    pub(crate) fn accepts(&self, made_for: Registration) -> bool {
-        registration_matches(made_for, self.registration)
-    }
-
-    /// Returns true if the stream may serve a prefix whose first block it does not hold.
-    pub(crate) fn has_holes(&self) -> bool {
-        let in_chunks = self.other_tiers && self.spec.offload_chunk.is_some_and(|blocks| blocks > 1);
-        in_chunks || !self.groups.is_simple(&self.spec.groups)
-    }
-
-    /// Returns true if routers may ask the engine to report cache hits, so that the index learns the blocks of missed
-    /// events. Hybrid models are excluded, because they also report window blocks that they no longer hold.
-    pub(crate) fn accepts_reports(&self) -> bool {
-        self.missed_events && self.profile.may_announce_hits() && self.groups.is_simple(&self.spec.groups)
-    }
-
-    /// Starts a new generation, and discards what was learned from the previous one.
-    pub(crate) fn start_generation(&mut self, generation: Generation) {
-        self.stamp = StreamStamp { generation, ..StreamStamp::default() };
-        self.other_tiers = false;
-        self.silent_clear = false;
-        self.missed_events = false;
-        self.panics = 0;
-        self.groups.clear();
-        self.report_mode = ReportModeDetector::default();
-    }
-
-    /// Records an incident. Discards the oldest one if there are `max` already.
-    pub(crate) fn record_incident(&mut self, incident: Incident, max: usize) {
-        if self.incidents.len() >= max {
-            self.incidents.pop_front();
+    /// Frees all memory if no worker is left.
+    #[inline]
+    pub(crate) fn reset_if_empty(&mut self) {
+        if self.by_id.is_empty() && !self.ids.is_empty() {
+            // Serial numbers continue, because the journal still refers to the old streams.
+            *self = Self { next_serial: self.next_serial, ..Self::default() };
         }
-        self.incidents.push_back(incident);
     }
+
+    fn take_serial(&mut self) -> u32 {
+        self.next_serial = self.next_serial.wrapping_add(1);
+        self.next_serial
+    }
+
+    fn take_cache(&mut self) -> CacheId {
+        self.free_caches.pop().unwrap_or_else(|| {
+            Arc::make_mut(&mut self.ids).push(None);
+            CacheId(self.ids.len() as u32 - 1)
+        })
+    }
+
+    fn take_spare_slot(&mut self) -> OwnerSlot {
+        self.spare_slots.pop().unwrap_or_else(|| {
+            let cache = self.take_cache();
+            self.spare_slots.extend(cache.word().owners().skip(1));
+            cache.level(0)
+        })
+    }
+
+    fn add_cache(&mut self, spec: &WorkerSpec, dp_rank: DpRank) -> CacheId {
+        let cache = self.take_cache();
+        Arc::make_mut(&mut self.ids)[cache.0 as usize] = Some(StreamId { worker: spec.id.clone(), dp_rank });
+        self.models.insert(cache, spec, &self.ids);
+        cache
+    }
+
+    fn remove_cache(&mut self, cache: CacheId, spec: &WorkerSpec) {
+        self.models.remove(cache, spec, &self.ids);
+        Arc::make_mut(&mut self.ids)[cache.0 as usize] = None;
+        self.free_caches.push(cache);
+    }
+}
+
+impl std::ops::Index<CacheId> for Workers {
+    type Output = Stream;
+
+    #[inline]
+    fn index(&self, cache: CacheId) -> &Stream {
+        &self.streams[cache.0]
+    }
+}
+
+/// Any change of a stream goes through here, so that none can be missing from the masks.
+impl std::ops::IndexMut<CacheId> for Workers {
+    #[inline]
+    fn index_mut(&mut self, cache: CacheId) -> &mut Stream {
+        if self.changed.last() != Some(&cache) {
+            self.changed.push(cache);
+        }
+        &mut self.streams[cache.0]
+    }
+}
+
+/// Checks that a command made for one registration applies to the present one. 0 applies to any.
+pub(crate) fn check_registration(made_for: Registration, current: Registration) -> Result<(), Rejected> {
+    if made_for == current || made_for == Registration(0) { Ok(()) } else { Err(Rejected::OtherRegistration) }
 }

@@ -1,109 +1,208 @@
-//! The workers of each tenant and model, and references to their descriptions for answers.
+//! The streams of each tenant and model, as masks that are kept up to date for queries.
 
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
-use std::fmt;
-use std::ops::Deref;
-use std::sync::Arc;
 
-use crate::index::memory::vec_bytes;
+use super::stream::{MatchRule, Selection};
+use crate::containers::Map;
+use crate::heap::{allocated, vec_bytes};
+use crate::ids::StreamId;
+use crate::tree::owner_set::{CacheId, OwnerSet, Word};
 use crate::worker::WorkerSpec;
 
-/// A worker's number in the registry, and its description.
-type Member = (u32, Arc<WorkerSpec>);
+/// The id of each cache's stream, by cache number.
+pub(crate) type StreamIds = Vec<Option<StreamId>>;
 
-/// The workers of one model in order of their ids. A change copies the list if an answer still refers to it.
-#[derive(Debug, Clone, Default)]
-// Keeps the list out of the cache line of its reference count, which every query writes.
-#[repr(align(64))]
-pub(crate) struct ModelWorkers(pub(super) Vec<Member>);
+/// Something that a query can select workers by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Attribute<S> {
+    /// A worker's id or address.
+    Name(S),
+    Role(S),
+    PdGroup(S),
+    Label(S, S),
+}
 
-/// Workers by tenant and model.
+/// Up to sixteen streams of a model. All masks but `owners` have every level of a stream's cache.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ModelWord {
+    pub(crate) streams: Word,
+    /// See [`Selection::owners`].
+    pub(crate) owners: u64,
+    /// Streams with [`MatchRule::WholeChunks`].
+    pub(crate) whole_chunks: u64,
+    /// Streams with [`MatchRule::Hybrid`].
+    pub(crate) hybrid: u64,
+}
+
+/// The streams of one tenant's model. A worker without streams counts as one stream of rank 0.
 #[derive(Debug, Default)]
-pub(crate) struct Models(BTreeMap<String, BTreeMap<String, Arc<ModelWorkers>>>);
+pub(crate) struct Model {
+    /// Ordered by stream id.
+    ordered: Vec<CacheId>,
+    /// Ascending.
+    words: Vec<ModelWord>,
+    by_attribute: Map<Attribute<String>, OwnerSet>,
+    by_block_size: SmallVec<[(u32, OwnerSet); 1]>,
+}
+
+/// Models by tenant and name.
+#[derive(Debug, Default)]
+pub(crate) struct Models(BTreeMap<String, BTreeMap<String, Model>>);
+
+impl<S> Attribute<S> {
+    fn map<'a, T>(&'a self, convert: impl Fn(&'a S) -> T) -> Attribute<T> {
+        match self {
+            Self::Name(name) => Attribute::Name(convert(name)),
+            Self::Role(role) => Attribute::Role(convert(role)),
+            Self::PdGroup(group) => Attribute::PdGroup(convert(group)),
+            Self::Label(key, value) => Attribute::Label(convert(key), convert(value)),
+        }
+    }
+}
+
+impl hashbrown::Equivalent<Attribute<String>> for Attribute<&str> {
+    fn equivalent(&self, key: &Attribute<String>) -> bool {
+        *self == key.map(String::as_str)
+    }
+}
+
+fn attributes(spec: &WorkerSpec) -> impl Iterator<Item = Attribute<&str>> {
+    let single = [
+        Some(Attribute::Name(spec.id.as_str())),
+        spec.address.as_deref().map(Attribute::Name),
+        spec.role.as_deref().map(Attribute::Role),
+        spec.pd_group.as_deref().map(Attribute::PdGroup),
+    ];
+    let labels = spec.labels.iter().map(|(key, value)| Attribute::Label(key.as_str(), value.as_str()));
+    single.into_iter().flatten().chain(labels)
+}
+
+impl Model {
+    /// Returns the streams, ordered by worker id and rank.
+    pub(crate) fn ordered(&self) -> &[CacheId] {
+        &self.ordered
+    }
+
+    pub(crate) fn words(&self) -> &[ModelWord] {
+        &self.words
+    }
+
+    /// Returns the streams whose worker has an attribute.
+    pub(crate) fn with(&self, attribute: Attribute<&str>) -> Option<&OwnerSet> {
+        self.by_attribute.get(&attribute)
+    }
+
+    /// Returns the streams whose blocks have this many tokens.
+    pub(crate) fn with_block_size(&self, tokens: u32) -> Option<&OwnerSet> {
+        self.by_block_size.iter().find(|(size, _)| *size == tokens).map(|(_, streams)| streams)
+    }
+
+    /// Returns the masks that contain a stream of the model.
+    pub(crate) fn word_of(&self, cache: CacheId) -> &ModelWord {
+        &self.words[self.word_number(cache)]
+    }
+
+    fn word_number(&self, cache: CacheId) -> usize {
+        self.words.partition_point(|word| word.streams.index < cache.word().index)
+    }
+
+    fn order_of(&self, cache: CacheId, ids: &StreamIds) -> usize {
+        self.ordered.partition_point(|other| ids[other.0 as usize] < ids[cache.0 as usize])
+    }
+
+    fn set_selection(&mut self, cache: CacheId, selection: Selection) {
+        let (at, bits) = (self.word_number(cache), cache.word().bits);
+        let word = &mut self.words[at];
+        let if_rule = |rule| if selection.rule == rule { bits } else { 0 };
+        word.owners = word.owners & !bits | selection.owners;
+        word.whole_chunks = word.whole_chunks & !bits | if_rule(MatchRule::WholeChunks);
+        word.hybrid = word.hybrid & !bits | if_rule(MatchRule::Hybrid);
+        self.by_block_size.retain(|(_, streams)| !(streams.remove(cache.word()) && streams.is_empty()));
+        match self.by_block_size.iter_mut().find(|(size, _)| *size == selection.block_size) {
+            Some((_, streams)) => _ = streams.insert(cache.word()),
+            None if selection.block_size == 0 => {}
+            None => self.by_block_size.push((selection.block_size, OwnerSet::of(cache.word()))),
+        }
+    }
+
+    fn heap_bytes(&self) -> usize {
+        let attributes = self.by_attribute.iter().map(|(attribute, streams)| {
+            let names = match attribute.map(|name| allocated(name.len())) {
+                Attribute::Name(name) | Attribute::Role(name) | Attribute::PdGroup(name) => name,
+                Attribute::Label(key, value) => key + value,
+            };
+            names + streams.heap_bytes()
+        });
+        vec_bytes::<CacheId>(self.ordered.capacity())
+            + vec_bytes::<ModelWord>(self.words.capacity())
+            + allocated(self.by_attribute.allocation_size())
+            + attributes.sum::<usize>()
+    }
+}
 
 impl Models {
-    /// Adds a worker, or replaces its description. O(workers of its model).
-    pub(super) fn insert(&mut self, number: u32, spec: &Arc<WorkerSpec>) {
-        let of_model = self.0.entry(spec.tenant.clone()).or_default().entry(spec.model.clone()).or_default();
-        let (workers, member) = (&mut Arc::make_mut(of_model).0, (number, Arc::clone(spec)));
-        match workers.binary_search_by(|(_, other)| other.id.cmp(&spec.id)) {
-            Ok(at) => workers[at] = member,
-            Err(at) => workers.insert(at, member),
+    /// Adds a stream with the default [`Selection`]. O(streams of its model).
+    pub(super) fn insert(&mut self, cache: CacheId, spec: &WorkerSpec, ids: &StreamIds) {
+        let model = self.0.entry(spec.tenant.clone()).or_default().entry(spec.model.clone()).or_default();
+        model.ordered.insert(model.order_of(cache, ids), cache);
+        let (at, streams) = (model.word_number(cache), cache.word());
+        match model.words.get_mut(at).filter(|word| word.streams.index == streams.index) {
+            Some(word) => word.streams.bits |= streams.bits,
+            None => model.words.insert(at, ModelWord { streams, owners: 0, whole_chunks: 0, hybrid: 0 }),
+        }
+        for attribute in attributes(spec) {
+            model.by_attribute.entry(attribute.map(|name| (*name).to_owned())).or_default().insert(streams);
         }
     }
 
-    /// Removes a worker. O(workers of its model).
-    pub(super) fn remove(&mut self, number: u32, spec: &WorkerSpec) {
-        let Some(models) = self.0.get_mut(&spec.tenant) else { return };
-        let Some(workers) = models.get_mut(&spec.model) else { return };
-        Arc::make_mut(workers).0.retain(|(other, _)| *other != number);
-        if workers.0.is_empty() {
+    /// Removes a stream that was added with this description. O(streams of its model).
+    pub(super) fn remove(&mut self, cache: CacheId, spec: &WorkerSpec, ids: &StreamIds) {
+        let model = self.model_mut(spec);
+        model.set_selection(cache, Selection::default());
+        model.ordered.remove(model.order_of(cache, ids));
+        let at = model.word_number(cache);
+        model.words[at].streams.bits &= !cache.word().bits;
+        if model.words[at].streams.bits == 0 {
+            model.words.remove(at);
+        }
+        for attribute in attributes(spec) {
+            let streams = model.by_attribute.get_mut(&attribute);
+            if streams.is_some_and(|streams| streams.remove(cache.word()) && streams.is_empty()) {
+                model.by_attribute.remove(&attribute);
+            }
+        }
+        if model.ordered.is_empty()
+            && let Some(models) = self.0.get_mut(&spec.tenant)
+        {
             models.remove(&spec.model);
-        }
-        if models.is_empty() {
-            self.0.remove(&spec.tenant);
+            if models.is_empty() {
+                self.0.remove(&spec.tenant);
+            }
         }
     }
 
-    pub(super) fn get(&self, tenant: &str, model: &str) -> Option<&Arc<ModelWorkers>> {
+    pub(super) fn set_selection(&mut self, cache: CacheId, spec: &WorkerSpec, selection: Selection) {
+        self.model_mut(spec).set_selection(cache, selection);
+    }
+
+    fn model_mut(&mut self, spec: &WorkerSpec) -> &mut Model {
+        let model = self.0.get_mut(&spec.tenant).and_then(|models| models.get_mut(&spec.model));
+        model.expect("a registered worker has no model")
+    }
+
+    pub(crate) fn get(&self, tenant: &str, model: &str) -> Option<&Model> {
         self.0.get(tenant)?.get(model)
     }
 
-    pub(super) fn names(&self, tenant: &str) -> impl ExactSizeIterator<Item = &String> {
+    /// Returns the names of a tenant's models, sorted.
+    pub(crate) fn names(&self, tenant: &str) -> impl Iterator<Item = &String> {
         self.0.get(tenant).map(BTreeMap::keys).unwrap_or_default()
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        let bytes = |(model, workers): (&String, &Arc<ModelWorkers>)| {
-            model.len() + 2 * size_of::<ModelWorkers>() + vec_bytes::<Member>(workers.0.capacity())
-        };
+        let bytes =
+            |(name, model): (&String, &Model)| name.len() + 2 * size_of::<Model>() + model.heap_bytes();
         self.0.values().flatten().map(bytes).sum()
-    }
-}
-
-/// A worker's [`WorkerSpec`] at the time of a query. Stays valid when the index changes.
-#[derive(Clone)]
-pub struct WorkerRef {
-    /// The outer count belongs to one answer. With one count per worker, concurrent queries would slow each other down.
-    #[allow(clippy::redundant_allocation)]
-    workers: Arc<Arc<ModelWorkers>>,
-    position: usize,
-}
-
-impl WorkerRef {
-    /// Returns a reference to the first of `workers`.
-    pub(super) fn first(workers: &Arc<ModelWorkers>) -> Self {
-        Self { workers: Arc::new(Arc::clone(workers)), position: 0 }
-    }
-
-    /// Returns a reference to the worker of the same model at `position`.
-    pub(crate) fn at(&self, position: usize) -> Self {
-        Self { workers: Arc::clone(&self.workers), position }
-    }
-}
-
-impl Deref for WorkerRef {
-    type Target = Arc<WorkerSpec>;
-
-    fn deref(&self) -> &Arc<WorkerSpec> {
-        &self.workers.0[self.position].1
-    }
-}
-
-impl From<WorkerSpec> for WorkerRef {
-    fn from(spec: WorkerSpec) -> Self {
-        Self::first(&Arc::new(ModelWorkers(vec![(0, Arc::new(spec))])))
-    }
-}
-
-impl PartialEq for WorkerRef {
-    fn eq(&self, other: &Self) -> bool {
-        **self == **other
-    }
-}
-
-impl fmt::Debug for WorkerRef {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        (**self).fmt(f)
     }
 }

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
-use super::dictionary::{DictionaryStream, RunShape, TierGroup, get_tier};
+use super::dictionary::{ChainShape, DictionaryStream, TierGroup, get_tier};
 use super::head::HeadReader;
 use super::words::{WordReader, get_column};
 use super::{CodecError, VERSION};
-use crate::command::{Batch, Batches, Change, Changes, Command, GapPolicy, StoredRun, StreamEvents};
+use crate::command::{Batch, Batches, Change, Changes, Command, GapPolicy, StoredChain, StreamEvents};
 use crate::hash::EngineBlockHash;
 use crate::ids::{BatchSeq, DpRank, Generation, Registration, StreamId, WorkerId};
 use crate::replication::ShardCommand;
@@ -33,7 +33,7 @@ struct Decoder<'a> {
     words: WordReader<'a>,
     streams: Vec<DictionaryStream>,
     places: Vec<TierGroup>,
-    shapes: Vec<RunShape>,
+    shapes: Vec<ChainShape>,
     at_ms: u64,
 }
 
@@ -68,7 +68,7 @@ impl Decoder<'_> {
             9 => {
                 return Ok(ShardCommand::Host(Bytes::copy_from_slice(self.head.bytes("a host's command")?)));
             }
-            11 => Command::Forget(read_msgpack(self.head.bytes("blocks to forget")?)?),
+            11 => Command::Evict(read_msgpack(self.head.bytes("blocks to evict")?)?),
             13 => {
                 let (stream, at_ms) = read_msgpack(self.head.bytes("a stream to clear")?)?;
                 Command::Clear { stream, at_ms }
@@ -192,10 +192,10 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    fn stored(&mut self, stream: usize, tag: u64) -> Result<StoredRun, CodecError> {
+    fn stored(&mut self, stream: usize, tag: u64) -> Result<StoredChain, CodecError> {
         let number = tag >> 5;
         if is_new(number, self.shapes.len(), "a shape")? {
-            self.shapes.push(RunShape::get(&mut self.head)?);
+            self.shapes.push(ChainShape::get(&mut self.head)?);
         }
         let shape = self.shapes[number as usize].clone();
         let parent = match tag >> 1 & 3 {
@@ -214,12 +214,12 @@ impl Decoder<'_> {
         };
         let last = engine_hashes.last().copied();
         self.streams[stream].last_stored = last.or(self.streams[stream].last_stored);
-        let RunShape { place, lora, block_size, stride, scheme, kind, sliding_window } = shape;
+        let ChainShape { place, lora, block_size, hashes_per_block, scheme, kind, sliding_window } = shape;
         let (tier, group) = (place.tier, place.group);
-        Ok(StoredRun {
+        Ok(StoredChain {
             lora,
             block_size,
-            stride,
+            hashes_per_block,
             scheme,
             tier,
             group,

@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use super::CodecError;
 use super::head::{HeadReader, put_bytes, put_number};
-use crate::command::StoredRun;
+use crate::command::StoredChain;
 use crate::engine::GroupKind;
-use crate::hash::EngineBlockHash;
+use crate::hash::{EngineBlockHash, HashScheme, ItemForm};
 use crate::ids::{Group, Registration, StreamId, Tier};
 use crate::limits::MAX_NAME_BYTES;
-use crate::worker::{HashScheme, ItemForm};
 
 /// A stream, and the values expected next. Encoder and decoder update them identically.
 #[derive(Debug, Clone)]
@@ -18,7 +17,7 @@ pub(super) struct DictionaryStream {
     pub(super) registration: Registration,
     pub(super) generation: u64,
     pub(super) next_seq: u64,
-    /// Last block of the run that the stream stored last in this entry.
+    /// Last block of the chain that the stream stored last in this entry.
     pub(super) last_stored: Option<EngineBlockHash>,
 }
 
@@ -40,43 +39,43 @@ pub(super) struct TierGroup {
     pub(super) group: Group,
 }
 
-/// All fields of a [`StoredRun`] except its parent and hashes.
+/// All fields of a [`StoredChain`] except its parent and hashes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct RunShape {
+pub(super) struct ChainShape {
     pub(super) place: TierGroup,
     pub(super) lora: Option<Arc<str>>,
     pub(super) block_size: u32,
-    pub(super) stride: u32,
+    pub(super) hashes_per_block: u32,
     pub(super) scheme: HashScheme,
     pub(super) kind: Option<GroupKind>,
     pub(super) sliding_window: Option<u32>,
 }
 
-impl RunShape {
-    pub(super) fn of(run: &StoredRun) -> Self {
+impl ChainShape {
+    pub(super) fn of(stored: &StoredChain) -> Self {
         Self {
-            place: TierGroup { tier: run.tier.clone(), group: run.group },
-            lora: run.lora.clone(),
-            block_size: run.block_size,
-            stride: run.stride,
-            scheme: run.scheme,
-            kind: run.kind,
-            sliding_window: run.sliding_window,
+            place: TierGroup { tier: stored.tier.clone(), group: stored.group },
+            lora: stored.lora.clone(),
+            block_size: stored.block_size,
+            hashes_per_block: stored.hashes_per_block,
+            scheme: stored.scheme,
+            kind: stored.kind,
+            sliding_window: stored.sliding_window,
         }
     }
 
-    pub(super) fn matches(&self, run: &StoredRun) -> bool {
-        self.place.group == run.group
-            && self.place.tier == run.tier
-            && self.lora == run.lora
-            && (self.block_size, self.stride) == (run.block_size, run.stride)
-            && self.scheme == run.scheme
-            && (self.kind, self.sliding_window) == (run.kind, run.sliding_window)
+    pub(super) fn matches(&self, stored: &StoredChain) -> bool {
+        self.place.group == stored.group
+            && self.place.tier == stored.tier
+            && self.lora == stored.lora
+            && (self.block_size, self.hashes_per_block) == (stored.block_size, stored.hashes_per_block)
+            && self.scheme == stored.scheme
+            && (self.kind, self.sliding_window) == (stored.kind, stored.sliding_window)
     }
 
     /// Returns the number of local hashes of `blocks` blocks, or `None` on overflow.
     pub(super) fn local_hash_count(&self, blocks: usize) -> Option<usize> {
-        blocks.checked_mul(self.stride as usize)
+        blocks.checked_mul(self.hashes_per_block as usize)
     }
 
     pub(super) fn put(&self, head: &mut Vec<u8>) {
@@ -99,14 +98,14 @@ impl RunShape {
             | bits(self.sliding_window.is_some(), 1)
             | bits(self.scheme.salt, 2)
             | bits(self.scheme.content_only, 3)
-            | bits(self.stride != 1, 4)
+            | bits(self.hashes_per_block != 1, 4)
             | bits(self.scheme.lookahead != 0, 5)
             | items << 6
             | kind << 8;
         put_number(head, flags);
         put_number(head, self.block_size.into());
-        if self.stride != 1 {
-            put_number(head, self.stride.into());
+        if self.hashes_per_block != 1 {
+            put_number(head, self.hashes_per_block.into());
         }
         if self.scheme.lookahead != 0 {
             head.push(self.scheme.lookahead);
@@ -121,7 +120,7 @@ impl RunShape {
 
     pub(super) fn get(head: &mut HeadReader<'_>) -> Result<Self, CodecError> {
         let place = TierGroup::get(head)?;
-        let flags = head.at_most((1 << 11) - 1, "a run's flags")?;
+        let flags = head.at_most((1 << 11) - 1, "a chain's flags")?;
         let flag = |bit: u64| flags >> bit & 1 == 1;
         let items = match flags >> 6 & 3 {
             0 => ItemForm::Hidden,
@@ -139,12 +138,12 @@ impl RunShape {
             value => return Err(CodecError::TooLarge { what: "a group's kind", value, most: 5 }),
         };
         let block_size = get_u32(head, "a block size")?;
-        let stride = if flag(4) { get_u32(head, "a stride")? } else { 1 };
+        let hashes_per_block = if flag(4) { get_u32(head, "hashes per block")? } else { 1 };
         let lookahead = if flag(5) { head.byte("a lookahead")? } else { 0 };
         let lora = if flag(0) { Some(Arc::from(head.text("an adapter's name")?)) } else { None };
         let sliding_window = if flag(1) { Some(get_u32(head, "a window")?) } else { None };
         let scheme = HashScheme { salt: flag(2), items, lookahead, content_only: flag(3) };
-        Ok(Self { place, lora, block_size, stride, scheme, kind, sliding_window })
+        Ok(Self { place, lora, block_size, hashes_per_block, scheme, kind, sliding_window })
     }
 }
 

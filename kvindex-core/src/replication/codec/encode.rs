@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use hashbrown::HashMap;
 
-use super::dictionary::{DictionaryStream, RunShape, TierGroup, check_tier_name, put_tier};
+use super::dictionary::{ChainShape, DictionaryStream, TierGroup, check_tier_name, put_tier};
 use super::head::{put_bytes, put_delta, put_number};
 use super::words::{WordWriter, put_column};
 use super::{CodecError, VERSION};
-use crate::command::{Batch, Change, Command, GapPolicy, StoredRun, StreamEvents};
+use crate::command::{Batch, Change, Command, GapPolicy, StoredChain, StreamEvents};
 use crate::hash::EngineBlockHash;
 use crate::ids::{Registration, StreamId, Tier};
 use crate::replication::ShardCommand;
@@ -36,7 +36,7 @@ pub struct EntryEncoder {
     /// Number of each stream in this entry, for its latest registration.
     stream_numbers: HashMap<StreamId, usize>,
     places: Vec<TierGroup>,
-    shapes: Vec<RunShape>,
+    shapes: Vec<ChainShape>,
     at_ms: u64,
 }
 
@@ -132,7 +132,7 @@ impl EntryEncoder {
                 });
                 self.time(*at_ms);
             }
-            Command::Forget(blocks) => self.put_msgpack(11, blocks)?,
+            Command::Evict(blocks) => self.put_msgpack(11, blocks)?,
         }
         Ok(())
     }
@@ -219,7 +219,7 @@ impl EntryEncoder {
         while let [change, later @ ..] = rest {
             rest = later;
             match change {
-                Change::Stored(run) => self.stored(stream, run),
+                Change::Stored(stored) => self.stored(stream, stored),
                 Change::Removed { tier, group, hashes } => {
                     let merged =
                         later.iter().take_while(|next| self.can_merge_removals(change, next)).count();
@@ -237,25 +237,25 @@ impl EntryEncoder {
         }
     }
 
-    fn stored(&mut self, stream: usize, run: &StoredRun) {
-        let known = latest(&self.shapes, |shape| shape.matches(run));
+    fn stored(&mut self, stream: usize, stored: &StoredChain) {
+        let known = latest(&self.shapes, |shape| shape.matches(stored));
         let number = known.unwrap_or_else(|| {
-            self.shapes.push(RunShape::of(run));
+            self.shapes.push(ChainShape::of(stored));
             self.shapes.len() - 1
         });
         let shape = &self.shapes[number];
-        let parent = run.parent.map(|parent| [parent]);
+        let parent = stored.parent.map(|parent| [parent]);
         let back = parent.as_ref().and_then(|parent| self.words.find(parent));
-        let parent_form = match run.parent {
+        let parent_form = match stored.parent {
             None => 0,
-            Some(_) if run.parent == self.streams[stream].last_stored => 1,
+            Some(_) if stored.parent == self.streams[stream].last_stored => 1,
             Some(_) if back.is_none() => 2,
             Some(_) => 3,
         };
-        let literal = shape.local_hash_count(run.engine_hashes.len()) == Some(run.local_hashes.len())
-            && self.words.find(&run.engine_hashes).is_none()
-            && self.words.find(&run.local_hashes).is_none();
-        let columns = if !literal { 2 } else { u64::from(run.engine_hashes.len() != 1) };
+        let literal = shape.local_hash_count(stored.engine_hashes.len()) == Some(stored.local_hashes.len())
+            && self.words.find(&stored.engine_hashes).is_none()
+            && self.words.find(&stored.local_hashes).is_none();
+        let columns = if !literal { 2 } else { u64::from(stored.engine_hashes.len() != 1) };
         put_number(&mut self.head, parent_form << 1 | columns << 3 | (number as u64) << 5);
         if known.is_none() {
             shape.put(&mut self.head);
@@ -268,22 +268,22 @@ impl EntryEncoder {
             }
             _ => {}
         }
-        self.columns(columns, run);
+        self.columns(columns, stored);
         self.streams[stream].last_stored =
-            run.engine_hashes.last().copied().or(self.streams[stream].last_stored);
+            stored.engine_hashes.last().copied().or(self.streams[stream].last_stored);
     }
 
-    fn columns(&mut self, form: u64, run: &StoredRun) {
+    fn columns(&mut self, form: u64, stored: &StoredChain) {
         if form == 2 {
-            put_column(&mut self.head, &mut self.words, &run.engine_hashes);
-            put_column(&mut self.head, &mut self.words, &run.local_hashes);
+            put_column(&mut self.head, &mut self.words, &stored.engine_hashes);
+            put_column(&mut self.head, &mut self.words, &stored.local_hashes);
             return;
         }
         if form == 1 {
-            put_number(&mut self.head, run.engine_hashes.len() as u64);
+            put_number(&mut self.head, stored.engine_hashes.len() as u64);
         }
-        self.words.put_literal(&run.engine_hashes);
-        self.words.put_literal(&run.local_hashes);
+        self.words.put_literal(&stored.engine_hashes);
+        self.words.put_literal(&stored.local_hashes);
     }
 
     /// Returns whether both changes remove a single block from the same place. Such removals are encoded together.
@@ -339,7 +339,7 @@ fn latest<T>(described: &[T], matches: impl Fn(&T) -> bool) -> Option<usize> {
 fn check(events: &StreamEvents) -> Result<(), CodecError> {
     for change in events.batches.iter().flat_map(|batch| &batch.changes) {
         let tier = match change {
-            Change::Stored(run) => Some(&run.tier),
+            Change::Stored(stored) => Some(&stored.tier),
             Change::Removed { tier, .. } => Some(tier),
             Change::Cleared { tier } => tier.as_ref(),
             Change::Unreadable => None,

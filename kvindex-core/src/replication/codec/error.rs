@@ -35,8 +35,8 @@ pub enum CodecError {
     /// The name of a worker is invalid.
     #[error("entry contains an invalid worker id: {0}")]
     Name(#[from] NameError),
-    /// A run continues the stream's previous run, but this entry contains none.
-    #[error("entry continues a run that it does not contain")]
+    /// A chain continues the stream's previous chain, but this entry contains none.
+    #[error("entry continues a chain that it does not contain")]
     NoPreviousRun,
     /// More hashes are repeated than allowed. The limit bounds the memory that a few bytes can request.
     #[error("entry repeats {copied} hashes but contains only {literal}")]
@@ -49,7 +49,7 @@ pub enum CodecError {
     /// Bytes remain after the last command.
     #[error("entry contains {0} bytes that belong to no command")]
     TrailingBytes(usize),
-    /// A worker's description, or a list of blocks to forget, cannot be encoded or decoded.
+    /// A worker's description, or a list of blocks to evict, cannot be encoded or decoded.
     #[error("invalid description in the entry: {0}")]
     InvalidDescription(String),
 }

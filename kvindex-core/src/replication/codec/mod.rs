@@ -34,23 +34,23 @@
 //! changes, plus 1 if its sequence number is not the next one of the stream in this entry (initially 0). In that case
 //! the sequence number follows, as a delta from the next one. Then come the changes.
 //!
-//! A change starts with a number. Bit 0 is 0 for a stored run and 1 for other changes. A stored run:
+//! A change starts with a number. Bit 0 is 0 for a stored chain and 1 for other changes. A stored chain:
 //!
 //! | bits | meaning |
 //! |---|---|
-//! | 1–2 | parent: 0 none, 1 the last block of the run that the stream stored before in this entry, 2 literal, 3 repeated |
-//! | 3–4 | hashes: 0 one block and its `stride` local hashes, literal; 1 the same for many blocks, their number follows; 2 both as columns |
+//! | 1–2 | parent: 0 none, 1 the last block of the chain that the stream stored before in this entry, 2 literal, 3 repeated |
+//! | 3–4 | hashes: 0 one block and its `hashes_per_block` local hashes, literal; 1 the same for many blocks, their number follows; 2 both as columns |
 //! | 5 and up | the shape: its number in this entry, or the next free number, followed by the new shape |
 //!
 //! Engine hashes come before local hashes. A *column* is a number, twice its length plus 1 if it is repeated, followed
 //! by the distance if it is. A *place* is a number, 8 times the group plus the tier: 0 device, 1 host, 2 disk, 3
 //! external, 4 for a tier whose name (text) follows.
 //!
-//! A *shape* is a place, flags (number), the block size (number), and the optional fields in this order: stride
-//! (number) if bit 4 is set, else 1; lookahead (byte) if bit 5 is set, else 0; adapter (text) if bit 0 is set; window
-//! (number) if bit 1 is set. The other flags: bit 2 salt visible, bit 3 content only, bits 6–7 how items are visible
-//! (hidden, bare, with offset), bits 8–10 kind of the group (unknown, full, sliding window, mamba, other, drafter
-//! window).
+//! A *shape* is a place, flags (number), the block size (number), and the optional fields in this order: hashes per
+//! block (number) if bit 4 is set, else 1; lookahead (byte) if bit 5 is set, else 0; adapter (text) if bit 0 is set;
+//! window (number) if bit 1 is set. The other flags: bit 2 salt visible, bit 3 content only, bits 6–7 how items are
+//! visible (hidden, bare, with offset), bits 8–10 kind of the group (unknown, full, sliding window, mamba, other,
+//! drafter window).
 //!
 //! In other changes, bits 1–2 are the kind:
 //!
@@ -69,7 +69,7 @@
 //! | 5 | new generation | stream (number, as above), generation (delta), time (delta) |
 //! | 7 | gap | stream, generation (delta), first lost batch (delta from the next one), last lost batch (delta from the first), policy (0 purge, 1 keep), time (delta) |
 //! | 9 | command of the host application | bytes |
-//! | 11 | forget | the owner and its blocks as msgpack (bytes) |
+//! | 11 | evict | the owner and its blocks as msgpack (bytes) |
 //! | 13 | clear | stream and time as msgpack (bytes) |
 //!
 //! # Decoding

@@ -1,7 +1,7 @@
 //! Interface of the storage engines for a node's logs.
 //!
 //! One backend stores the logs of all shards of a node, so that one flush makes all their writes durable. It does not
-//! depend on Raft: entries and marks are opaque bytes.
+//! depend on Raft: entries and fields are opaque bytes.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -90,7 +90,7 @@ impl Durability {
 
 /// A value stored for a shard in addition to its entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Mark {
+pub enum StateField {
     /// The node's current vote.
     Vote,
     /// Position up to which the log is known to be committed.
@@ -99,11 +99,11 @@ pub enum Mark {
     Purged,
 }
 
-impl Mark {
-    /// All marks.
+impl StateField {
+    /// All fields.
     pub const ALL: [Self; 3] = [Self::Vote, Self::Committed, Self::Purged];
 
-    /// Returns the byte that identifies the mark in keys and checksums. Never changes.
+    /// Returns the byte that identifies the field in keys and checksums. Never changes.
     #[must_use]
     pub fn byte(self) -> u8 {
         match self {
@@ -135,12 +135,12 @@ pub enum LogChange {
         /// Last index to remove.
         last: u64,
     },
-    /// Sets a mark.
-    Mark {
-        /// Shard of the mark.
+    /// Sets a field.
+    SetField {
+        /// Shard of the field.
         shard: ShardId,
-        /// Mark to set.
-        mark: Mark,
+        /// Field to set.
+        field: StateField,
         /// The encoded value, including its checksum.
         record: Bytes,
     },
@@ -152,7 +152,7 @@ impl LogChange {
         /// Size of the key and bookkeeping of a removal.
         const REMOVED: u64 = 32;
         match self {
-            Self::Append { record, .. } | Self::Mark { record, .. } => record.len() + 64,
+            Self::Append { record, .. } | Self::SetField { record, .. } => record.len() + 64,
             Self::Remove { first, last, .. } => {
                 let entries = last.saturating_sub(*first).saturating_add(1);
                 usize::try_from(entries.saturating_mul(REMOVED)).unwrap_or(usize::MAX)
@@ -164,11 +164,11 @@ impl LogChange {
 /// Stored state of a shard's log at start.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StoredShard {
-    /// Value of [`Mark::Vote`].
+    /// Value of [`StateField::Vote`].
     pub vote: Option<Bytes>,
-    /// Value of [`Mark::Committed`].
+    /// Value of [`StateField::Committed`].
     pub committed: Option<Bytes>,
-    /// Value of [`Mark::Purged`].
+    /// Value of [`StateField::Purged`].
     pub purged: Option<Bytes>,
     /// Index of the first stored entry.
     pub first: Option<u64>,
@@ -177,12 +177,12 @@ pub struct StoredShard {
 }
 
 impl StoredShard {
-    /// Returns the field for a mark's value.
-    pub(super) fn mark_mut(&mut self, mark: Mark) -> &mut Option<Bytes> {
-        match mark {
-            Mark::Vote => &mut self.vote,
-            Mark::Committed => &mut self.committed,
-            Mark::Purged => &mut self.purged,
+    /// Returns the place of a field's value.
+    pub(super) fn field_mut(&mut self, field: StateField) -> &mut Option<Bytes> {
+        match field {
+            StateField::Vote => &mut self.vote,
+            StateField::Committed => &mut self.committed,
+            StateField::Purged => &mut self.purged,
         }
     }
 }

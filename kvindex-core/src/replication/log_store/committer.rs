@@ -174,7 +174,7 @@ struct Committer {
     failure: Arc<OnceLock<LogError>>,
     counters: Arc<LogCounters>,
     queue: mpsc::Receiver<Message>,
-    /// Lazy changes, in order. A later mark replaces an earlier one.
+    /// Lazy changes, in order. A later value of a state field replaces an earlier one.
     lazy: Vec<LogChange>,
     lazy_until: Option<Instant>,
     /// When to flush changes that are written but not flushed.
@@ -276,8 +276,8 @@ impl Committer {
 
     fn put_lazy(&mut self, change: LogChange) {
         let same = |old: &LogChange| match (old, &change) {
-            (LogChange::Mark { shard, mark, .. }, LogChange::Mark { shard: of, mark: new, .. }) => {
-                (shard, mark) == (of, new)
+            (LogChange::SetField { shard, field, .. }, LogChange::SetField { shard: of, field: new, .. }) => {
+                (shard, field) == (of, new)
             }
             _ => false,
         };

@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::super::ids::{NodeId, ShardId};
 use super::super::raft::{LogEntry, LogId, Vote};
 use super::{
-    Durability, LogBackend, LogChange, LogError, LogStore, Mark, MemoryBackend, StoredShard, WriteMode,
+    Durability, LogBackend, LogChange, LogError, LogStore, MemoryBackend, StateField, StoredShard, WriteMode,
 };
 
 fn blank(index: u64) -> LogEntry {
@@ -27,9 +27,9 @@ async fn first_failure_stops_the_store() {
     let backend = FailsOnce::default();
     let store = LogStore::start(Arc::new(backend), Durability::Fsync);
     let mut log = store.shard_log(ShardId(0)).await.unwrap();
-    let failed = store.write(vec![commit_mark()], WriteMode::Normal).await.unwrap_err();
+    let failed = store.write(vec![commit_field()], WriteMode::Normal).await.unwrap_err();
     assert!(matches!(failed, LogError::Engine { .. }));
-    assert_eq!(store.write(vec![commit_mark()], WriteMode::Normal).await, Err(failed.clone()));
+    assert_eq!(store.write(vec![commit_field()], WriteMode::Normal).await, Err(failed.clone()));
     assert!(log.append(vec![blank(0)], IOFlushed::noop()).await.is_err());
     assert!(log.try_get_log_entries(..).await.is_err());
     assert!(log.save_vote(&Vote::new(1, NodeId(1))).await.is_err());
@@ -41,7 +41,7 @@ async fn first_failure_stops_the_store() {
 async fn panic_of_the_writing_task_is_a_failure() {
     let store =
         LogStore::start(Arc::new(FailsOnce { panics: true, ..FailsOnce::default() }), Durability::Fsync);
-    store.write(vec![commit_mark()], WriteMode::Normal).await.unwrap_err();
+    store.write(vec![commit_field()], WriteMode::Normal).await.unwrap_err();
     assert_eq!(store.failure(), Some(LogError::Panicked));
 }
 
@@ -53,7 +53,7 @@ fn failed_log_does_not_busy_loop() {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
             let store = LogStore::start(Arc::new(FailsOnce::default()), Durability::ASYNC);
-            store.write(vec![commit_mark()], WriteMode::Normal).await.unwrap_err();
+            store.write(vec![commit_field()], WriteMode::Normal).await.unwrap_err();
             // A paused clock advances only while all tasks are idle.
             tokio::time::sleep(Duration::from_secs(10)).await;
         });
@@ -62,8 +62,8 @@ fn failed_log_does_not_busy_loop() {
     assert!(finished.recv_timeout(Duration::from_secs(30)).is_ok());
 }
 
-fn commit_mark() -> LogChange {
-    LogChange::Mark { shard: ShardId(0), mark: Mark::Committed, record: Bytes::new() }
+fn commit_field() -> LogChange {
+    LogChange::SetField { shard: ShardId(0), field: StateField::Committed, record: Bytes::new() }
 }
 
 /// A backend that fails its first write and would accept the next one.
@@ -198,18 +198,18 @@ async fn only_votes_wait_for_the_flush() {
     assert_eq!(disk.commits.lock().last(), Some(&(1, true)));
 }
 
-/// A lazy mark is written with the next commit, or alone if there is none. Only the latest value is written.
+/// A lazy field is written with the next commit, or alone if there is none. Only the latest value is written.
 #[tokio::test(start_paused = true)]
-async fn lazy_marks_are_written_with_the_next_commit() {
+async fn lazy_fields_are_written_with_the_next_commit() {
     let disk = Slow::default();
     let store = LogStore::start(Arc::new(disk.clone()), Durability::Fsync);
     for _ in 0..5 {
-        store.write(vec![commit_mark()], WriteMode::Lazy).await.unwrap();
+        store.write(vec![commit_field()], WriteMode::Lazy).await.unwrap();
     }
     assert!(disk.commits.lock().is_empty());
     store.write(append(0), WriteMode::Normal).await.unwrap();
     assert_eq!(*disk.commits.lock(), [(2, true)]);
-    store.write(vec![commit_mark()], WriteMode::Lazy).await.unwrap();
+    store.write(vec![commit_field()], WriteMode::Lazy).await.unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(*disk.commits.lock(), [(2, true), (1, true)]);
 }

@@ -10,14 +10,14 @@ use super::super::ids::{NodeId, ShardId};
 /// second flush may succeed although the first one lost data.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LogError {
-    /// A stored entry or mark is damaged.
+    /// A stored entry or state field is damaged.
     #[error(
         "{shard}, {what}, in {place} is damaged: {why}. The node must rejoin with an empty data directory and a new id"
     )]
     Damaged {
         /// Shard of the log.
         shard: ShardId,
-        /// The damaged entry or mark.
+        /// The damaged entry or state field.
         what: String,
         /// Directory of the log.
         place: String,
@@ -31,7 +31,7 @@ pub enum LogError {
     Newer {
         /// Shard of the log.
         shard: ShardId,
-        /// The entry or mark.
+        /// The entry or state field.
         what: String,
         /// Directory of the log.
         place: String,

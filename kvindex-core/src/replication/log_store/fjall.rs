@@ -1,4 +1,4 @@
-//! Stores logs in fjall: one keyspace per shard for entries, and one for the marks of all shards.
+//! Stores logs in fjall: one keyspace per shard for entries, and one for the fields of all shards.
 
 use bytes::Bytes;
 use fjall::config::{CompressionPolicy, FilterPolicy, FilterPolicyEntry};
@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::super::ids::ShardId;
-use super::backend::{BackendKind, Durability, LogBackend, LogChange, Mark, StoredShard};
+use super::backend::{BackendKind, Durability, LogBackend, LogChange, StateField, StoredShard};
 use super::blocking::blocking;
 use super::commit_counter::CommitCounter;
 use super::data_dir::DataDir;
@@ -36,7 +36,7 @@ pub struct FjallBackend {
 struct FjallInner {
     location: String,
     db: Database,
-    marks: Keyspace,
+    fields: Keyspace,
     commits: Mutex<CommitCounter>,
     logs: Mutex<BTreeMap<ShardId, Keyspace>>,
     /// Declared last, so that the directory stays locked until the database is dropped.
@@ -73,11 +73,11 @@ impl FjallBackend {
             .worker_threads(2)
             .open()
             .map_err(engine_failed)?;
-        let marks = db.keyspace("marks", options).map_err(engine_failed)?;
+        let fields = db.keyspace("marks", options).map_err(engine_failed)?;
         let commits = if dir.is_fresh() {
             CommitCounter::create(folder)
         } else {
-            let stored = marks.get(CommitCounter::KEY).map_err(engine_failed)?;
+            let stored = fields.get(CommitCounter::KEY).map_err(engine_failed)?;
             CommitCounter::resume(folder, stored.as_deref())
         };
         let commits = Mutex::new(commits.map_err(broken)?);
@@ -87,7 +87,7 @@ impl FjallBackend {
             location: folder.display().to_string(),
             dir: Mutex::new(dir),
             db,
-            marks,
+            fields,
             commits,
             logs: Mutex::default(),
         };
@@ -137,7 +137,7 @@ impl FjallInner {
         let mode = if durable { PersistMode::SyncData } else { PersistMode::Buffer };
         let mut batch = self.db.batch().durability(Some(mode));
         let number = commits.next().map_err(|error| self.failed("writing the log", &error))?;
-        batch.insert(&self.marks, CommitCounter::KEY, number);
+        batch.insert(&self.fields, CommitCounter::KEY, number);
         for change in changes {
             match change {
                 LogChange::Append { shard, index, record } => {
@@ -147,8 +147,8 @@ impl FjallInner {
                     let log = self.log(shard)?;
                     (first..=last).for_each(|index| batch.remove(&log, index.to_be_bytes()));
                 }
-                LogChange::Mark { shard, mark, record } => {
-                    batch.insert(&self.marks, keys::mark(shard, mark), record.as_ref());
+                LogChange::SetField { shard, field, record } => {
+                    batch.insert(&self.fields, keys::field(shard, field), record.as_ref());
                 }
             }
         }
@@ -196,9 +196,9 @@ impl FjallInner {
             last: index(log.last_key_value())?,
             ..StoredShard::default()
         };
-        for mark in Mark::ALL {
-            let value = self.marks.get(keys::mark(shard, mark)).map_err(failed)?;
-            *stored.mark_mut(mark) = value.map(|value| Bytes::copy_from_slice(&value));
+        for field in StateField::ALL {
+            let value = self.fields.get(keys::field(shard, field)).map_err(failed)?;
+            *stored.field_mut(field) = value.map(|value| Bytes::copy_from_slice(&value));
         }
         Ok(stored)
     }

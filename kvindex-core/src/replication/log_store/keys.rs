@@ -1,9 +1,10 @@
-//! Keys of entries and marks in an ordered store. A shard's marks come first, followed by its entries in log order.
+//! Keys of entries and state fields in an ordered store. A shard's fields come first, followed by its entries in log
+//! order.
 
 use super::super::ids::ShardId;
-use super::backend::Mark;
+use super::backend::StateField;
 
-const MARK: u8 = 0;
+const FIELD: u8 = 0;
 const ENTRY: u8 = 1;
 
 /// Returns the key of an entry. Big-endian, so that keys sort in log order.
@@ -14,10 +15,10 @@ pub(super) fn entry(shard: ShardId, index: u64) -> [u8; 11] {
     key
 }
 
-/// Returns the key of a mark.
-pub(super) fn mark(shard: ShardId, mark: Mark) -> [u8; 4] {
+/// Returns the key of a field.
+pub(super) fn field(shard: ShardId, field: StateField) -> [u8; 4] {
     let [high, low] = shard.0.to_be_bytes();
-    [high, low, MARK, mark.byte()]
+    [high, low, FIELD, field.byte()]
 }
 
 /// Returns the index in an entry's key, or `None` for other keys.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::super::ids::ShardId;
-use super::backend::{LogBackend, LogChange, Mark, StoredShard};
+use super::backend::{LogBackend, LogChange, StateField, StoredShard};
 use super::error::LogError;
 
 /// Stores logs in memory. Clones share their content, so that a test can reopen the log.
@@ -20,7 +20,7 @@ pub struct MemoryBackend {
 #[derive(Debug, Default)]
 struct MemoryLog {
     entries: BTreeMap<(ShardId, u64), Bytes>,
-    marks: BTreeMap<(ShardId, Mark), Bytes>,
+    fields: BTreeMap<(ShardId, StateField), Bytes>,
 }
 
 impl MemoryLog {
@@ -39,8 +39,8 @@ impl MemoryLog {
                     self.entries.remove(&key);
                 }
             }
-            LogChange::Mark { shard, mark, record } => {
-                self.marks.insert((shard, mark), record);
+            LogChange::SetField { shard, field, record } => {
+                self.fields.insert((shard, field), record);
             }
         }
     }
@@ -80,8 +80,8 @@ impl LogBackend for MemoryBackend {
         let mut entries = log.entries.range((shard, 0)..=(shard, u64::MAX)).map(|((_, index), _)| *index);
         let first = entries.next();
         let mut stored = StoredShard { first, last: entries.next_back().or(first), ..StoredShard::default() };
-        for mark in Mark::ALL {
-            *stored.mark_mut(mark) = log.marks.get(&(shard, mark)).cloned();
+        for field in StateField::ALL {
+            *stored.field_mut(field) = log.fields.get(&(shard, field)).cloned();
         }
         ready(Ok(stored)).boxed()
     }

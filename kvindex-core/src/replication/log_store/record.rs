@@ -1,15 +1,15 @@
-//! Byte format of stored entries and marks.
+//! Byte format of stored entries and state fields.
 //!
 //! ```text
 //! entry: version 1 | kind | term u64 | position u64 | payload ...            | checksum u64
-//! mark:  version 1 | a u64 | b u64 | c u64                                   | checksum u64
+//! field: version 1 | a u64 | b u64 | c u64                                   | checksum u64
 //! ```
 //! Numbers are little-endian. Kinds: 0 blank, 1 commands, 2 membership (voters and nodes as msgpack). `position` is the
 //! total size in bytes of the entries before this one, removed ones included, so that the size of a log is the
 //! difference of two positions.
 //!
-//! The numbers of a mark: vote = term, node, 1 if a quorum granted it; committed = term, index, 0; purged = term,
-//! index, position of the next entry. The checksum is XXH3-64 over the shard, the index (or the mark's byte) and all
+//! The numbers of a field: vote = term, node, 1 if a quorum granted it; committed = term, index, 0; purged = term,
+//! index, position of the next entry. The checksum is XXH3-64 over the shard, the index (or the field's byte) and all
 //! bytes before it, so that it also detects a record stored under the wrong key. openraft's own serialization is not
 //! used, because it changes between releases.
 
@@ -21,13 +21,13 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::super::ids::{NodeAddress, NodeId, ShardId};
 use super::super::raft::{LogEntry, LogId, Payload, Vote};
-use super::backend::Mark;
+use super::backend::StateField;
 use super::error::LogError;
 
 const VERSION: u8 = 1;
 const CHECKSUM_BYTES: usize = 8;
 const ENTRY_HEADER_BYTES: usize = 18;
-const MARK_BYTES: usize = 25 + CHECKSUM_BYTES;
+const FIELD_BYTES: usize = 25 + CHECKSUM_BYTES;
 
 const BLANK: u8 = 0;
 const COMMANDS: u8 = 1;
@@ -45,14 +45,14 @@ pub(super) struct RecordContext<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RecordKey {
     Entry(u64),
-    Mark(Mark),
+    Field(StateField),
 }
 
 impl RecordContext<'_> {
     fn describe(&self) -> String {
         match self.key {
             RecordKey::Entry(index) => format!("entry {index}"),
-            RecordKey::Mark(mark) => format!("mark {mark:?}").to_lowercase(),
+            RecordKey::Field(field) => format!("field {field:?}").to_lowercase(),
         }
     }
 
@@ -70,13 +70,13 @@ impl RecordContext<'_> {
         hasher.update(&self.shard.0.to_le_bytes());
         match self.key {
             RecordKey::Entry(index) => hasher.update(&index.to_le_bytes()),
-            RecordKey::Mark(mark) => hasher.update(&[mark.byte()]),
+            RecordKey::Field(field) => hasher.update(&[field.byte()]),
         }
         hasher.update(bytes);
         hasher.digest()
     }
 
-    fn seal(&self, mut bytes: BytesMut) -> Bytes {
+    fn add_checksum(&self, mut bytes: BytesMut) -> Bytes {
         let sum = self.checksum(&bytes);
         bytes.put_u64_le(sum);
         bytes.freeze()
@@ -144,7 +144,7 @@ pub(super) fn encode_entry(shard: ShardId, entry: &LogEntry, position: u64) -> R
     bytes.put_u64_le(entry.log_id.leader_id.term);
     bytes.put_u64_le(position);
     bytes.put_slice(&payload);
-    Ok(at.seal(bytes))
+    Ok(at.add_checksum(bytes))
 }
 
 /// Decodes the record of the entry at `index`.
@@ -173,43 +173,48 @@ pub(super) fn decode_entry(
     Ok(StoredEntry { entry: LogEntry { log_id, payload }, position: read_u64(&body, 10) })
 }
 
-fn encode_mark(shard: ShardId, mark: Mark, numbers: [u64; 3]) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(MARK_BYTES);
+fn encode_field(shard: ShardId, field: StateField, numbers: [u64; 3]) -> Bytes {
+    let mut bytes = BytesMut::with_capacity(FIELD_BYTES);
     bytes.put_u8(VERSION);
     numbers.iter().for_each(|number| bytes.put_u64_le(*number));
-    RecordContext { shard, key: RecordKey::Mark(mark), place: "memory" }.seal(bytes)
+    RecordContext { shard, key: RecordKey::Field(field), place: "memory" }.add_checksum(bytes)
 }
 
-fn decode_mark(shard: ShardId, mark: Mark, record: &Bytes, place: &str) -> Result<[u64; 3], LogError> {
-    let body = RecordContext { shard, key: RecordKey::Mark(mark), place }
-        .open(record, MARK_BYTES - CHECKSUM_BYTES)?;
+fn decode_field(
+    shard: ShardId,
+    field: StateField,
+    record: &Bytes,
+    place: &str,
+) -> Result<[u64; 3], LogError> {
+    let body = RecordContext { shard, key: RecordKey::Field(field), place }
+        .open(record, FIELD_BYTES - CHECKSUM_BYTES)?;
     Ok([read_u64(&body, 1), read_u64(&body, 9), read_u64(&body, 17)])
 }
 
-/// Encodes a vote as a mark.
+/// Encodes a vote as a field.
 pub(super) fn encode_vote(shard: ShardId, vote: &Vote) -> Bytes {
     let numbers = [vote.leader_id.term, vote.leader_id.voted_for.0, u64::from(vote.committed)];
-    encode_mark(shard, Mark::Vote, numbers)
+    encode_field(shard, StateField::Vote, numbers)
 }
 
-/// Decodes a vote from a mark.
+/// Decodes a vote from a field.
 pub(super) fn decode_vote(shard: ShardId, record: &Bytes, place: &str) -> Result<Vote, LogError> {
-    let [term, node, committed] = decode_mark(shard, Mark::Vote, record, place)?;
+    let [term, node, committed] = decode_field(shard, StateField::Vote, record, place)?;
     Ok(if committed == 0 { Vote::new(term, NodeId(node)) } else { Vote::new_committed(term, NodeId(node)) })
 }
 
-/// Encodes a log id and a byte position as a mark.
-pub(super) fn encode_log_id(shard: ShardId, mark: Mark, id: &LogId, position: u64) -> Bytes {
-    encode_mark(shard, mark, [id.leader_id.term, id.index, position])
+/// Encodes a log id and a byte position as a field.
+pub(super) fn encode_log_id(shard: ShardId, field: StateField, id: &LogId, position: u64) -> Bytes {
+    encode_field(shard, field, [id.leader_id.term, id.index, position])
 }
 
-/// Decodes a log id and a byte position from a mark.
+/// Decodes a log id and a byte position from a field.
 pub(super) fn decode_log_id(
     shard: ShardId,
-    mark: Mark,
+    field: StateField,
     record: &Bytes,
     place: &str,
 ) -> Result<(LogId, u64), LogError> {
-    let [term, index, position] = decode_mark(shard, mark, record, place)?;
+    let [term, index, position] = decode_field(shard, field, record, place)?;
     Ok((LogId::new_term_index(term, index), position))
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::ids::{NodeAddress, NodeId, ShardId};
 use super::super::raft::{LogEntry, LogId, Payload, Vote};
-use super::backend::Mark;
+use super::backend::StateField;
 use super::error::LogError;
 use super::record::{decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote};
 
@@ -32,20 +32,20 @@ fn entries() -> Vec<LogEntry> {
     ]
 }
 
-fn marks() -> [Bytes; 4] {
+fn fields() -> [Bytes; 4] {
     let at = LogId::new_term_index(4, 77);
     [
         encode_vote(SHARD, &Vote::new(5, NodeId(9))),
         encode_vote(SHARD, &Vote::new_committed(6, NodeId(8))),
-        encode_log_id(SHARD, Mark::Committed, &at, 0),
-        encode_log_id(SHARD, Mark::Purged, &at, 123_456),
+        encode_log_id(SHARD, StateField::Committed, &at, 0),
+        encode_log_id(SHARD, StateField::Purged, &at, 123_456),
     ]
 }
 
 fn written() -> Vec<Bytes> {
     let entries = entries();
     let records = entries.iter().zip(0..).map(|(entry, at)| encode_entry(SHARD, entry, 1000 * at).unwrap());
-    records.chain(marks()).collect()
+    records.chain(fields()).collect()
 }
 
 fn golden() -> Vec<Bytes> {
@@ -83,27 +83,30 @@ fn golden_records_are_decoded() {
     assert_eq!(decode_vote(SHARD, &granted, "here"), Ok(Vote::new(5, NodeId(9))));
     assert_eq!(decode_vote(SHARD, &quorum, "here"), Ok(Vote::new_committed(6, NodeId(8))));
     let at = LogId::new_term_index(4, 77);
-    assert_eq!(decode_log_id(SHARD, Mark::Committed, &committed, "here"), Ok((at, 0)));
-    assert_eq!(decode_log_id(SHARD, Mark::Purged, &purged, "here"), Ok((at, 123_456)));
+    assert_eq!(decode_log_id(SHARD, StateField::Committed, &committed, "here"), Ok((at, 0)));
+    assert_eq!(decode_log_id(SHARD, StateField::Purged, &purged, "here"), Ok((at, 123_456)));
 }
 
 #[test]
-fn changed_and_misplaced_marks_are_refused() {
-    let record = marks()[3].clone();
-    let read = |shard, mark, record: Vec<u8>| decode_log_id(shard, mark, &record.into(), "here");
+fn changed_and_misplaced_fields_are_refused() {
+    let record = fields()[3].clone();
+    let read = |shard, field, record: Vec<u8>| decode_log_id(shard, field, &record.into(), "here");
     for bit in 0..record.len() * 8 {
         let mut record = record.to_vec();
         record[bit / 8] ^= 1 << (bit % 8);
-        assert!(matches!(read(SHARD, Mark::Purged, record), Err(LogError::Damaged { .. })), "bit {bit}");
+        assert!(
+            matches!(read(SHARD, StateField::Purged, record), Err(LogError::Damaged { .. })),
+            "bit {bit}"
+        );
     }
-    assert!(read(SHARD, Mark::Committed, record.to_vec()).is_err());
-    assert!(read(ShardId(0), Mark::Purged, record.to_vec()).is_err());
+    assert!(read(SHARD, StateField::Committed, record.to_vec()).is_err());
+    assert!(read(ShardId(0), StateField::Purged, record.to_vec()).is_err());
 }
 
 /// A record of a newer version is not reported as damaged, because the position of the checksum never changes.
 #[test]
 fn newer_version_asks_for_an_upgrade() {
-    let mut record = marks()[2].to_vec();
+    let mut record = fields()[2].to_vec();
     record[0] = 2;
     let body = record.len() - 8;
     let mut hasher = xxhash_rust::xxh3::Xxh3::new();
@@ -111,9 +114,9 @@ fn newer_version_asks_for_an_upgrade() {
     hasher.update(b"c");
     hasher.update(&record[..body]);
     record[body..].copy_from_slice(&hasher.digest().to_le_bytes());
-    let error = decode_log_id(SHARD, Mark::Committed, &record.into(), "/data/log").unwrap_err();
+    let error = decode_log_id(SHARD, StateField::Committed, &record.into(), "/data/log").unwrap_err();
     assert_eq!(
         error.to_string(),
-        "shard 258, mark committed, in /data/log has version 2, this program reads up to 1: upgrade this node"
+        "shard 258, field committed, in /data/log has version 2, this program reads up to 1: upgrade this node"
     );
 }

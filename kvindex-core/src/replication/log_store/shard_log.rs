@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::super::ids::{NodeId, ShardId};
 use super::super::raft::{LogEntry, LogId, Raft, Vote};
-use super::backend::{LogChange, Mark};
+use super::backend::{LogChange, StateField};
 use super::committer::{LogStore, WriteMode, WriteRequest};
 use super::error::LogError;
 use super::record::{self, StoredEntry};
@@ -66,10 +66,11 @@ impl ShardLog {
     async fn open(store: LogStore, shard: ShardId) -> Result<Self, LogError> {
         let place = store.backend().location();
         let stored = store.backend().shard(shard).await?;
-        let read = |bytes, mark| record::decode_log_id(shard, mark, bytes, &place);
+        let read = |bytes, field| record::decode_log_id(shard, field, bytes, &place);
         let vote = stored.vote.as_ref().map(|bytes| record::decode_vote(shard, bytes, &place)).transpose()?;
-        let committed = stored.committed.as_ref().map(|bytes| read(bytes, Mark::Committed)).transpose()?;
-        let purged = stored.purged.as_ref().map(|bytes| read(bytes, Mark::Purged)).transpose()?;
+        let committed =
+            stored.committed.as_ref().map(|bytes| read(bytes, StateField::Committed)).transpose()?;
+        let purged = stored.purged.as_ref().map(|bytes| read(bytes, StateField::Purged)).transpose()?;
         let mut state = ShardLogState {
             vote,
             committed: committed.map(|(id, _)| id),
@@ -354,9 +355,11 @@ impl ShardLog {
             }
             (first, last.map(|last| last.index.min(upto.index)))
         };
-        // The mark is written first. If the removal is interrupted, the remaining entries are already marked as purged.
-        let record = record::encode_log_id(shard, Mark::Purged, &upto, position);
-        self.queue(vec![LogChange::Mark { shard, mark: Mark::Purged, record }], WriteMode::Normal).await?;
+        // The field is written first. If the removal is interrupted, the remaining entries are already marked as
+        // purged.
+        let record = record::encode_log_id(shard, StateField::Purged, &upto, position);
+        self.queue(vec![LogChange::SetField { shard, field: StateField::Purged, record }], WriteMode::Normal)
+            .await?;
         match last {
             Some(last) if first <= last => self.remove_in_steps(first, last).await,
             _ => Ok(()),
@@ -367,7 +370,7 @@ impl ShardLog {
     pub(super) async fn vote(&self, vote: &Vote) -> Result<(), LogError> {
         let shard = self.shard;
         let record = record::encode_vote(shard, vote);
-        let change = LogChange::Mark { shard, mark: Mark::Vote, record };
+        let change = LogChange::SetField { shard, field: StateField::Vote, record };
         self.store.write(vec![change], WriteMode::Flushed).await?;
         self.state.lock().vote = Some(*vote);
         Ok(())
@@ -380,7 +383,8 @@ impl ShardLog {
             return Ok(());
         };
         self.state.lock().committed = committed;
-        let record = record::encode_log_id(shard, Mark::Committed, &id, 0);
-        self.queue(vec![LogChange::Mark { shard, mark: Mark::Committed, record }], WriteMode::Lazy).await
+        let record = record::encode_log_id(shard, StateField::Committed, &id, 0);
+        self.queue(vec![LogChange::SetField { shard, field: StateField::Committed, record }], WriteMode::Lazy)
+            .await
     }
 }

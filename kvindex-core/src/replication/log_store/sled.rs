@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::ids::ShardId;
-use super::backend::{BackendKind, Durability, LogBackend, LogChange, Mark, StoredShard};
+use super::backend::{BackendKind, Durability, LogBackend, LogChange, StateField, StoredShard};
 use super::blocking::blocking;
 use super::commit_counter::CommitCounter;
 use super::data_dir::DataDir;
@@ -173,8 +173,8 @@ impl SledInner {
                     db.remove(keys::entry(shard, index))?;
                 }
             }
-            LogChange::Mark { shard, mark, record } => {
-                db.insert(keys::mark(shard, mark), record.as_ref())?;
+            LogChange::SetField { shard, field, record } => {
+                db.insert(keys::field(shard, field), record.as_ref())?;
             }
         }
         Ok(())
@@ -214,9 +214,9 @@ impl SledInner {
         let first = index(entries.next())?;
         let last = index(entries.next_back())?.or(first);
         let mut stored = StoredShard { first, last, ..StoredShard::default() };
-        for mark in Mark::ALL {
-            let value = self.db()?.get(keys::mark(shard, mark)).map_err(failed)?;
-            *stored.mark_mut(mark) = value.map(|value| Bytes::copy_from_slice(&value));
+        for field in StateField::ALL {
+            let value = self.db()?.get(keys::field(shard, field)).map_err(failed)?;
+            *stored.field_mut(field) = value.map(|value| Bytes::copy_from_slice(&value));
         }
         Ok(stored)
     }

@@ -25,7 +25,7 @@ const MAX_RATIO: usize = 255;
 
 /// Why a snapshot cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReadError {
+pub(crate) enum SnapshotFileError {
     #[error("not a snapshot of a shard")]
     NotASnapshot,
     #[error("it has format version {0}, this program reads up to {VERSION}: upgrade this node first")]
@@ -60,8 +60,8 @@ impl Frame {
         }
     }
 
-    pub(crate) fn decode(block: &[u8]) -> Result<Self, ReadError> {
-        let invalid = || ReadError::Damaged("a frame cannot be decoded");
+    pub(crate) fn decode(block: &[u8]) -> Result<Self, SnapshotFileError> {
+        let invalid = || SnapshotFileError::Damaged("a frame cannot be decoded");
         let (size, packed) = lz4_flex::block::uncompressed_size(block).map_err(|_| invalid())?;
         if size / MAX_RATIO > packed.len() {
             return Err(invalid());
@@ -107,28 +107,28 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) async fn start(shard: ShardId, file: &'a dyn SnapshotFile) -> Result<Self, ReadError> {
+    pub(crate) async fn start(shard: ShardId, file: &'a dyn SnapshotFile) -> Result<Self, SnapshotFileError> {
         let mut reader = Self { file, offset: 0, checksum: shard.0.into() };
         let mut header = reader.take(HEADER_BYTES).await?;
         if header.split_to(MAGIC.len()) != MAGIC[..] {
-            return Err(ReadError::NotASnapshot);
+            return Err(SnapshotFileError::NotASnapshot);
         }
         match (header.get_u16_le(), ShardId(header.get_u16_le())) {
             (VERSION, found) if found == shard => Ok(reader),
-            (VERSION, found) => Err(ReadError::OtherShard(found)),
-            (version, _) => Err(ReadError::Version(version)),
+            (VERSION, found) => Err(SnapshotFileError::OtherShard(found)),
+            (version, _) => Err(SnapshotFileError::Version(version)),
         }
     }
 
     /// Returns the next frame for [`Frame::decode`], with its checksum verified.
-    pub(crate) async fn next_block(&mut self) -> Result<Bytes, ReadError> {
+    pub(crate) async fn next_block(&mut self) -> Result<Bytes, SnapshotFileError> {
         let mut header = self.take(FRAME_HEADER_BYTES).await?;
         let block = self.take(header.get_u32_le() as usize).await?;
         self.checksum = xxh3_64_with_seed(&block, self.checksum);
         if self.checksum == header.get_u64_le() {
             Ok(block)
         } else {
-            Err(ReadError::Damaged("wrong checksum"))
+            Err(SnapshotFileError::Damaged("wrong checksum"))
         }
     }
 
@@ -136,9 +136,9 @@ impl<'a> Reader<'a> {
         self.offset == self.file.size()
     }
 
-    async fn take(&mut self, len: usize) -> Result<Bytes, ReadError> {
+    async fn take(&mut self, len: usize) -> Result<Bytes, SnapshotFileError> {
         if len as u64 > self.file.size() - self.offset {
-            return Err(ReadError::Damaged("truncated"));
+            return Err(SnapshotFileError::Damaged("truncated"));
         }
         let bytes = self.file.read(self.offset, len).await?;
         self.offset += len as u64;
@@ -147,12 +147,15 @@ impl<'a> Reader<'a> {
 }
 
 /// Verifies all checksums and returns the snapshot's position and membership. Decodes only the last frame.
-pub(crate) async fn verify(shard: ShardId, file: &dyn SnapshotFile) -> Result<SnapshotMeta, ReadError> {
+pub(crate) async fn verify(
+    shard: ShardId,
+    file: &dyn SnapshotFile,
+) -> Result<SnapshotMeta, SnapshotFileError> {
     let mut reader = Reader::start(shard, file).await?;
     let mut block = reader.next_block().await?;
     while !reader.is_done() {
         block = reader.next_block().await?;
     }
     let frame = run_blocking(|| Frame::decode(&block))?;
-    if frame.last.is_some() { Err(ReadError::Damaged("truncated")) } else { Ok(frame.meta()) }
+    if frame.last.is_some() { Err(SnapshotFileError::Damaged("truncated")) } else { Ok(frame.meta()) }
 }

@@ -25,7 +25,7 @@ use super::state::{position, run_blocking};
 use super::wire::WirePosition;
 use super::{NodeAddress, NodeId, ShardId, codec};
 use crate::ids::WorkerId;
-use format::{Frame, ReadError, Reader, Writer};
+use format::{Frame, Reader, SnapshotFileError, Writer};
 
 pub(crate) type ShardSnapshot = Snapshot<
     openraft::type_config::alias::CommittedLeaderIdOf<Raft>,
@@ -191,7 +191,7 @@ impl Snapshots {
     }
 
     /// Imports the stored snapshot, if there is one, and returns its position.
-    pub(crate) async fn load(&self) -> Result<SnapshotMeta, ReadError> {
+    pub(crate) async fn load(&self) -> Result<SnapshotMeta, SnapshotFileError> {
         let Some(file) = self.store.load(self.shard).await? else { return Ok(SnapshotMeta::default()) };
         let meta = format::verify(self.shard, &*file).await?;
         self.import(&meta, &*file).await?;
@@ -200,7 +200,11 @@ impl Snapshots {
     }
 
     /// Imports a snapshot that has passed [`format::verify`]. Cancels a build.
-    pub(crate) async fn import(&self, meta: &SnapshotMeta, file: &dyn SnapshotFile) -> Result<(), ReadError> {
+    pub(crate) async fn import(
+        &self,
+        meta: &SnapshotMeta,
+        file: &dyn SnapshotFile,
+    ) -> Result<(), SnapshotFileError> {
         let mut applied = self.applied.lock().await;
         applied.build = Build::Idle;
         let mut reader = Reader::start(self.shard, file).await?;
@@ -210,7 +214,8 @@ impl Snapshots {
             run_blocking(|| {
                 let frame = Frame::decode(&block)?;
                 workers = WorkerRange { after: workers.last.take(), last: frame.last.clone() };
-                self.import_frame(&frame, &workers, applied.meta.last_log_id).map_err(ReadError::Rejected)
+                self.import_frame(&frame, &workers, applied.meta.last_log_id)
+                    .map_err(SnapshotFileError::Rejected)
             })?;
         }
         self.machine.imported(self.shard, meta.last_log_id.map(position).unwrap_or_default());

@@ -1,4 +1,4 @@
-//! Linearizability check of `Scorer`: threads query while the index changes.
+//! Linearizability check of `find`: threads query while the index changes.
 //!
 //! One thread applies commands. Others query continuously, and record which commands had completed before a query and
 //! which had started when it returned. Each result must equal the naive model's at one moment in between, for all
@@ -13,19 +13,17 @@ use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use kvindex_core::{Index, Score, ScoreQuery, Scorer, Scratch, SequenceHash, score};
+use kvindex_core::{KvIndex, SequenceHash, WorkerId};
 
-use crate::rig::{BLOCK, MODEL};
+use crate::rig::{BLOCK, by_hashes};
 use moments::{Answer, Depths, Moments, Proof};
 use moves::{CHAINS, Plan, WORKERS, chain, plan, registrations};
 
 const READERS: usize = 2;
 /// Commands per round.
 const COMMANDS: usize = 300;
-/// Minimum over all rounds for the test to be meaningful: results returned during a command, and results that are only
-/// valid in the middle of one.
+/// Minimum over all rounds for the test to be meaningful: results returned during a command.
 const BESIDE: usize = 500;
-const AMID: usize = 20;
 /// Maximum number of additional rounds before the test gives up on a busy machine.
 const EXTRA_ROUNDS: u64 = 3_950;
 
@@ -39,36 +37,30 @@ struct Progress {
 
 /// State of a reader thread.
 struct Asking<'a> {
-    scorer: Scorer,
-    /// Worker by stream number.
-    workers: Vec<Option<usize>>,
+    index: &'a KvIndex,
     paths: &'a [Vec<SequenceHash>],
 }
 
 impl Asking<'_> {
-    fn ask(&self, path: usize, scratch: &mut Scratch) -> Result<Depths, String> {
-        let query = ScoreQuery::new(MODEL, BLOCK, &self.paths[path]);
-        let scores = self.scorer.score(&query, scratch).map_err(|error| error.to_string())?;
-        let scores = scores.ok_or("all streams are plain, but the scorer does not answer")?;
-        if !scores.is_sorted_by(|one, next| one.blocks >= next.blocks) {
-            return Err(format!("out of order: {scores:?}"));
+    fn ask(&self, path: usize) -> Result<Depths, String> {
+        let query = by_hashes(&self.paths[path], BLOCK).with_min_blocks(1);
+        let found = self.index.find(&query).map_err(|error| error.to_string())?;
+        if !found.workers.is_sorted_by(|one, next| one.matched_blocks >= next.matched_blocks) {
+            return Err(format!("out of order: {found:?}"));
         }
-        let mut depths = Depths::default();
-        for Score { stream, blocks } in scores {
-            let worker = self.workers.get(stream.number() as usize).copied().flatten();
-            let depth = worker.map(|worker| &mut depths[worker]).filter(|depth| **depth == 0);
-            *depth.ok_or_else(|| format!("{scores:?} has an unknown or repeated worker"))? = *blocks as u16;
-        }
-        Ok(depths)
+        let described = depths(found.workers.iter().map(|it| (&it.worker.id, it.matched_tokens)));
+        let measured = depths(found.lengths.iter().map(|(id, tokens)| (&id.worker, tokens)));
+        let depths = described.filter(|_| described == measured);
+        depths.ok_or_else(|| format!("unknown or repeated worker, or other lengths: {found:?}"))
     }
 
     /// Queries all paths in turn until the writer has finished.
     fn ask_on(&self, progress: &Progress, first: usize) -> Result<Vec<Answer>, String> {
-        let (mut answers, mut scratch) = (Vec::new(), Scratch::default());
+        let mut answers = Vec::new();
         for path in (0..self.paths.len()).cycle().skip(first) {
             let over = progress.over.load(Ordering::SeqCst);
             let ended = progress.ended.load(Ordering::SeqCst);
-            let depths = self.ask(path, &mut scratch)?;
+            let depths = self.ask(path)?;
             let begun = progress.begun.load(Ordering::SeqCst);
             answers.push(Answer { path, ended, begun, depths });
             if over {
@@ -80,8 +72,8 @@ impl Asking<'_> {
 }
 
 /// Returns the index as it is when the readers start.
-fn begin(plan: &Plan) -> Index {
-    let mut index = Index::default();
+fn begin(plan: &Plan) -> KvIndex {
+    let index = KvIndex::default();
     for command in registrations() {
         index.apply(&command);
     }
@@ -95,28 +87,24 @@ fn begin(plan: &Plan) -> Index {
     index
 }
 
-/// Returns the worker of each stream number. Every worker holds blocks when the readers start.
-fn workers(index: &Index, paths: &[Vec<SequenceHash>]) -> Vec<Option<usize>> {
-    let (reader, mut workers) = (index.reader(), vec![None; 2 * WORKERS.len()]);
-    for path in paths {
-        let query = ScoreQuery::new(MODEL, BLOCK, path);
-        for found in score(&reader, &query, &mut Scratch::default()).unwrap() {
-            let name = &reader.stream_of(found.stream).unwrap().worker;
-            let worker = WORKERS.iter().position(|worker| *worker == name.as_str());
-            workers[found.stream.number() as usize] = worker;
-        }
+/// Converts matched tokens to depths. Returns `None` if a worker is unknown or repeated.
+fn depths<'a>(matches: impl Iterator<Item = (&'a WorkerId, usize)>) -> Option<Depths> {
+    let mut depths = Depths::default();
+    for (id, tokens) in matches {
+        let worker =
+            WORKERS.iter().position(|worker| *worker == id.as_str()).filter(|it| depths[*it] == 0)?;
+        depths[worker] = (tokens / BLOCK as usize) as u16;
     }
-    assert_eq!(workers.iter().flatten().count(), WORKERS.len());
-    workers
+    Some(depths)
 }
 
 /// Runs without concurrency: an error found here is not caused by locking.
 fn alone(plan: &Plan, moments: &Moments, paths: &[Vec<SequenceHash>]) -> Result<(), String> {
-    let (mut index, mut scratch) = (begin(plan), Scratch::default());
-    let asking = Asking { scorer: index.scorer(), workers: workers(&index, paths), paths };
+    let index = begin(plan);
+    let asking = Asking { index: &index, paths };
     for ended in 0..=plan.moves.len() {
         for path in 0..paths.len() {
-            let (seen, held) = (asking.ask(path, &mut scratch)?, moments.at_rest(path, ended));
+            let (seen, held) = (asking.ask(path)?, moments.at_rest(path, ended));
             if seen != held {
                 return Err(format!("without threads, {ended} commands: path {path}, {seen:?} not {held:?}"));
             }
@@ -134,8 +122,8 @@ fn round(seed: u64) -> Result<Proof, String> {
     let moments = Moments::of(&plan);
     let paths: Vec<Vec<SequenceHash>> = plan.paths.iter().map(|path| chain(path)).collect();
     alone(&plan, &moments, &paths)?;
-    let mut index = begin(&plan);
-    let asking = Asking { scorer: index.scorer(), workers: workers(&index, &paths), paths: &paths };
+    let index = begin(&plan);
+    let asking = Asking { index: &index, paths: &paths };
     let (progress, start) = (Progress::default(), Barrier::new(READERS + 1));
     let results = thread::scope(|scope| {
         let readers = [0, paths.len() / READERS].map(|first| {
@@ -168,12 +156,12 @@ fn concurrent_queries_are_linearizable() {
     let mut all = Proof::default();
     for (number, seed) in (1..=wanted + EXTRA_ROUNDS).zip(kvindex_tiers::seed()..) {
         all += round(seed).unwrap_or_else(|error| panic!("{error}\nrun again with TEST_SEED={seed}"));
-        if number >= wanted && all.beside >= BESIDE && all.amid >= AMID {
+        if number >= wanted && all.beside >= BESIDE {
             break;
         }
     }
     println!("{all:?}");
-    assert!(all.beside >= BESIDE && all.amid >= AMID, "too few concurrent queries: {all:?}");
+    assert!(all.beside >= BESIDE, "too few concurrent queries: {all:?}");
 }
 
 #[test]

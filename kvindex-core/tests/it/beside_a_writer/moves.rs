@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use kvindex_core::{
-    Batch, BatchSeq, BlockHasher, BlockRemoved, BlockStored, Command, EngineBlockHash, EngineProfile,
-    EventBatch, Generation, KvEvent, Registration, SequenceHash, StreamEvents,
-};
+use kvindex_core::command::{Batch, StreamEvents};
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::{BatchSeq, BlockRemoved, Command, EngineBlockHash, EventBatch, KvEvent, SequenceHash};
 
 use crate::history::Dice;
 use crate::rig::{engine_hash, spec, stored, stream, tokens};
@@ -183,13 +184,13 @@ impl Generator {
         let mut batches = Batches::default();
         fill(self, &mut batches);
         let engine = self.engine(worker);
-        let mut seal = |events| {
+        let mut hash = |events| {
             engine.next += 1;
-            let changes = EventBatch { events, ..EventBatch::default() };
-            let changes = changes.seal(&EngineProfile::default(), &mut BlockHasher::new());
+            let changes = EventBatch::new(events);
+            let changes = changes.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
             Batch { seq: BatchSeq(engine.next - 1), changes }
         };
-        let sealed = batches.events.into_iter().map(&mut seal).collect();
+        let hashed = batches.events.into_iter().map(&mut hash).collect();
         let (stream, generation) = (stream(WORKERS[worker]), Generation(engine.generation));
         let command = Command::Events(StreamEvents {
             stream,
@@ -197,7 +198,7 @@ impl Generator {
             at_ms: 5,
             payload_digest: None,
             registration: Registration::default(),
-            batches: sealed,
+            batches: hashed,
         });
         Move { worker, command, steps: batches.steps }
     }
@@ -223,7 +224,7 @@ impl Generator {
         let gaps = missing.chunk_by(|end, next| end + 1 == *next);
         let events = gaps.map(|gap| {
             let (from, end) = (gap[0] - 1, gap[gap.len() - 1]);
-            KvEvent::BlockStored(BlockStored { carries_extra_keys: true, ..stored(salt, &path[..end], from) })
+            KvEvent::BlockStored(stored(salt, &path[..end], from).with_carries_extra_keys(true))
         });
         let events: Vec<KvEvent> = events.collect();
         if self.dice.chance(50) {
@@ -250,8 +251,6 @@ impl Generator {
         let name = |block: &Block| engine_hash(SALTS[worker], block);
         let block_hashes: Vec<EngineBlockHash> = gone.iter().map(name).collect();
         batches.steps.extend(gone.into_iter().map(Step::Removed));
-        batches
-            .events
-            .push(vec![KvEvent::BlockRemoved(BlockRemoved { block_hashes, ..BlockRemoved::default() })]);
+        batches.events.push(vec![KvEvent::BlockRemoved(BlockRemoved::new(block_hashes))]);
     }
 }

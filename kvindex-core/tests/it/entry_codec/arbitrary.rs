@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvindex_core::command::{Batch, Change, EvictedBlocks, GapPolicy, StoredChain, StreamEvents};
+use kvindex_core::engine::{ClearPolicy, GroupKind, GroupSpec, HiddenIdentity};
+use kvindex_core::hash::{HashScheme, ItemForm, LocalBlockHash};
+use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::replication::ShardCommand;
+use kvindex_core::worker::{CopyPolicy, PodRef};
 use kvindex_core::{
-    Batch, BatchSeq, Change, ClearPolicy, Command, CopyPolicy, DpRank, EngineBlockHash, EngineKind,
-    ForgottenBlocks, GapPolicy, Generation, Group, GroupKind, GroupSpec, HashScheme, HiddenIdentity,
-    ItemForm, LocalBlockHash, PodRef, Registration, StoredRun, StreamEvents, StreamId, Tier, WorkerId,
-    WorkerSpec,
+    BatchSeq, Command, DpRank, EngineBlockHash, EngineKind, StreamId, Tier, WorkerId, WorkerSpec,
 };
 use proptest::prelude::*;
 
@@ -67,10 +69,10 @@ fn scheme() -> impl Strategy<Value = HashScheme> {
 }
 
 /// Columns of matching lengths, and others.
-fn columns(stride: u32) -> impl Strategy<Value = (Vec<u64>, Vec<u64>)> {
+fn columns(hashes_per_block: u32) -> impl Strategy<Value = (Vec<u64>, Vec<u64>)> {
     let hashes = || prop::collection::vec(hash(), 0..9);
     let fitting = hashes().prop_map(move |engine| {
-        let locals = (0..engine.len() as u64 * u64::from(stride.min(5))).map(|i| i * 7);
+        let locals = (0..engine.len() as u64 * u64::from(hashes_per_block.min(5))).map(|i| i * 7);
         let locals = locals.collect();
         (engine, locals)
     });
@@ -89,25 +91,27 @@ fn stored() -> impl Strategy<Value = Change> {
         prop::option::of(small()),
     );
     let shape =
-        shape.prop_map(|(lora, block_size, stride, scheme, tier, group, kind, sliding_window)| StoredRun {
-            lora: lora.map(Arc::from),
-            block_size,
-            stride,
-            scheme,
-            tier,
-            group,
-            kind,
-            sliding_window,
-            parent: None,
-            engine_hashes: Vec::new().into(),
-            local_hashes: Vec::new().into(),
+        shape.prop_map(|(lora, block_size, hashes_per_block, scheme, tier, group, kind, sliding_window)| {
+            StoredChain {
+                lora: lora.map(Arc::from),
+                block_size,
+                hashes_per_block,
+                scheme,
+                tier,
+                group,
+                kind,
+                sliding_window,
+                parent: None,
+                engine_hashes: Vec::new().into(),
+                local_hashes: Vec::new().into(),
+            }
         });
     let with_columns = shape.prop_flat_map(|run| {
-        let columns = columns(run.stride);
+        let columns = columns(run.hashes_per_block);
         (Just(run), prop::option::of(hash()), columns)
     });
     with_columns.prop_map(|(run, parent, (engine, local))| {
-        Change::Stored(StoredRun {
+        Change::Stored(StoredChain {
             parent: parent.map(EngineBlockHash),
             engine_hashes: engine.into_iter().map(EngineBlockHash).collect(),
             local_hashes: local.into_iter().map(LocalBlockHash).collect(),
@@ -160,10 +164,10 @@ pub(super) fn command() -> impl Strategy<Value = ShardCommand> {
             registration,
         },
     );
-    let forget = (streams(), number(), tier(), group(), prop::collection::vec(hash(), 0..5), number())
+    let evict = (streams(), number(), tier(), group(), prop::collection::vec(hash(), 0..5), number())
         .prop_map(|(stream, generation, tier, group, hashes, at_ms)| {
             let hashes = hashes.into_iter().map(EngineBlockHash).collect();
-            Command::Forget(ForgottenBlocks {
+            Command::Evict(EvictedBlocks {
                 stream,
                 generation: Generation(generation),
                 tier,
@@ -178,7 +182,7 @@ pub(super) fn command() -> impl Strategy<Value = ShardCommand> {
         8 => events_of_any_kind().prop_map(ShardCommand::Index),
         1 => new_generation.prop_map(ShardCommand::Index),
         1 => gap.prop_map(ShardCommand::Index),
-        1 => forget.prop_map(ShardCommand::Index),
+        1 => evict.prop_map(ShardCommand::Index),
         1 => Just(ShardCommand::Index(Command::register(described("a")))),
         1 => Just(ShardCommand::Index(Command::Unregister { worker: worker("b") })),
         1 => (streams(), number()).prop_map(|(stream, at_ms)| Command::Clear { stream, at_ms }.into()),
@@ -189,36 +193,34 @@ pub(super) fn command() -> impl Strategy<Value = ShardCommand> {
 /// Returns a worker with all fields set.
 fn described(name: &str) -> WorkerSpec {
     let text = |text: &str| Some(text.to_owned());
-    WorkerSpec {
-        tenant: "t".into(),
-        engine: EngineKind::Sglang,
-        engine_version: text("0.5.23"),
-        address: text("[::1]:8000"),
-        pod: Some(PodRef { namespace: "n".into(), name: "p-0".into(), uid: "u-1".into() }),
-        service: text("s"),
-        role: text("decode"),
-        pd_group: text("g"),
-        labels: [("zone".to_owned(), "z".to_owned())].into(),
-        copies: CopyPolicy::Set,
-        groups: vec![GroupSpec {
+    WorkerSpec::new(worker(name), "m")
+        .with_tenant("t".into())
+        .with_engine(EngineKind::Sglang)
+        .with_engine_version(text("0.5.23"))
+        .with_address(text("[::1]:8000"))
+        .with_pod(Some(PodRef { namespace: "n".into(), name: "p-0".into(), uid: "u-1".into() }))
+        .with_service(text("s"))
+        .with_role(text("decode"))
+        .with_pd_group(text("g"))
+        .with_labels([("zone".to_owned(), "z".to_owned())].into())
+        .with_copies(CopyPolicy::Set)
+        .with_groups(vec![GroupSpec {
             group: Group(1),
             kind: GroupKind::SlidingWindow,
             block_size: 16,
             sliding_window: Some(128),
-        }],
-        cleared: ClearPolicy::AllTiers,
-        hidden_identity: HiddenIdentity::Unused,
-        offload_chunk: Some(4),
-        ..WorkerSpec::new(worker(name), "m")
-    }
+        }])
+        .with_cleared(ClearPolicy::AllTiers)
+        .with_hidden_identity(HiddenIdentity::Unused)
+        .with_offload_chunk(Some(4))
 }
 
 /// Returns an ordinary run of `blocks` blocks after block 1.
-pub(super) fn run(blocks: u64) -> StoredRun {
-    StoredRun {
+pub(super) fn run(blocks: u64) -> StoredChain {
+    StoredChain {
         lora: None,
         block_size: 16,
-        stride: 1,
+        hashes_per_block: 1,
         scheme: HashScheme::default(),
         tier: Tier::Device,
         group: Group(0),
@@ -250,12 +252,12 @@ pub(super) fn removed(hashes: Vec<u64>) -> ShardCommand {
 
 /// Returns commands that cover every branch of the format.
 pub(super) fn every_form() -> Vec<ShardCommand> {
-    let below = |parent: u64, run: StoredRun| StoredRun { parent: Some(EngineBlockHash(parent)), ..run };
+    let below = |parent: u64, run: StoredChain| StoredChain { parent: Some(EngineBlockHash(parent)), ..run };
     let full = run(5);
-    let odd = StoredRun {
+    let odd = StoredChain {
         lora: Some(Arc::from("adapter")),
         block_size: 64,
-        stride: 2,
+        hashes_per_block: 2,
         scheme: HashScheme { salt: true, items: ItemForm::WithOffset, lookahead: 3, content_only: true },
         tier: Tier::Other("tape".into()),
         group: Group(300),
@@ -266,11 +268,11 @@ pub(super) fn every_form() -> Vec<ShardCommand> {
         engine_hashes: vec![EngineBlockHash(77)].into(),
     };
     let empty =
-        StoredRun { engine_hashes: Vec::new().into(), local_hashes: Vec::new().into(), ..odd.clone() };
+        StoredChain { engine_hashes: Vec::new().into(), local_hashes: Vec::new().into(), ..odd.clone() };
     let changes = vec![
         Change::Stored(full.clone()),
         Change::Stored(below(1004, run(1))),
-        Change::Stored(below(1002, StoredRun { tier: Tier::Host, ..full })),
+        Change::Stored(below(1002, StoredChain { tier: Tier::Host, ..full })),
         Change::Stored(odd),
         Change::Stored(empty),
         removal([9]),
@@ -320,7 +322,7 @@ pub(super) fn every_form() -> Vec<ShardCommand> {
         .into(),
         gap(GapPolicy::Purge).into(),
         gap(GapPolicy::KeepAsSuspect).into(),
-        Command::Forget(ForgottenBlocks {
+        Command::Evict(EvictedBlocks {
             stream: b,
             generation: Generation(1),
             tier: Tier::Host,

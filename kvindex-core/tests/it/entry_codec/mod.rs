@@ -3,8 +3,9 @@
 
 mod arbitrary;
 
+use kvindex_core::command::Change;
 use kvindex_core::replication::{CodecError, EntryEncoder, ShardCommand, decode, encode};
-use kvindex_core::{Change, Command, Index, Tier};
+use kvindex_core::{Command, KvIndex, Tier};
 use proptest::prelude::*;
 
 use crate::formats::golden;
@@ -161,7 +162,7 @@ fn index_rebuilt_from_log_entries_is_identical() {
     let odd = Plan { adapters: true, content: true, reregistered: true, repeated: true, ..some };
     for plan in [some, odd, Plan { hostile: true, ..odd }] {
         for seed in 1..60 {
-            let (mut index, mut commands) = (Index::default(), Vec::new());
+            let (index, mut commands) = (KvIndex::default(), Vec::new());
             commands.extend(WORKERS.map(registration));
             for command in &commands {
                 index.apply(command);
@@ -172,12 +173,12 @@ fn index_rebuilt_from_log_entries_is_identical() {
                 commands.push(command);
             }
             let mut dice = Dice::new(seed);
-            let mut replica = Index::default();
+            let replica = KvIndex::default();
             let mut rest: Vec<ShardCommand> = commands.into_iter().map(ShardCommand::from).collect();
             while !rest.is_empty() {
                 let later = rest.split_off(rest.len().min(1 + dice.below(9)));
                 for command in decode(&encode(&rest).unwrap()).unwrap() {
-                    apply(&mut replica, &command);
+                    apply(&replica, &command);
                 }
                 rest = later;
             }
@@ -186,7 +187,7 @@ fn index_rebuilt_from_log_entries_is_identical() {
     }
 }
 
-fn apply(index: &mut Index, command: &ShardCommand) {
+fn apply(index: &KvIndex, command: &ShardCommand) {
     match command {
         ShardCommand::Index(command) => {
             index.apply(command);

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use kvindex_core::{DpRank, EngineBlockHash, Namespace, SequenceHash, StreamId, Tier, WorkerId};
+use kvindex_core::worker::Namespace;
+use kvindex_core::{DpRank, EngineBlockHash, SequenceHash, StreamId, Tier, WorkerId};
 
 use super::compare::hold;
 use super::{Naive, Name, Place};

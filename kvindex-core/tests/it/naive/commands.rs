@@ -1,8 +1,8 @@
 //! Converts the steps of a history to commands.
 
-use kvindex_core::{
-    Batch, BatchSeq, Change, Command, GapPolicy, Generation, Registration, StreamEvents, StreamId,
-};
+use kvindex_core::command::{Batch, Change, GapPolicy, StreamEvents};
+use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::{BatchSeq, Command, StreamId};
 
 use super::fleet::Fleet;
 use super::history::Step;

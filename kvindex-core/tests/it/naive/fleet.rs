@@ -1,6 +1,7 @@
 //! The fleet of a random history: a few workers with their streams, and how each stream hashes its blocks.
 
-use kvindex_core::{CopyPolicy, DEFAULT_TENANT, DpRank, EngineBlockHash, EngineKind, StreamId, WorkerSpec};
+use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT};
+use kvindex_core::{DpRank, EngineBlockHash, EngineKind, StreamId, WorkerSpec};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::history::Dice;

@@ -8,9 +8,10 @@
 
 use std::sync::Arc;
 
-use kvindex_core::{
-    Change, Column, EngineBlockHash, Group, HashScheme, StoredRun, Tier, WorkerId, WorkerSpec,
-};
+use kvindex_core::command::{Change, Column, StoredChain};
+use kvindex_core::hash::HashScheme;
+use kvindex_core::ids::Group;
+use kvindex_core::{EngineBlockHash, Tier, WorkerId, WorkerSpec};
 
 use super::fleet::{ADAPTER, Fleet, Naming, assign};
 use crate::history::{Dice, local};
@@ -188,7 +189,7 @@ impl Generator {
                     batches.push(Vec::new());
                     from_start.clear();
                 }
-                if let Change::Stored(StoredRun { parent: None, engine_hashes, .. }) = &change {
+                if let Change::Stored(StoredChain { parent: None, engine_hashes, .. }) = &change {
                     from_start.extend(engine_hashes.last());
                 }
                 batches.last_mut().unwrap().push(change);
@@ -337,12 +338,12 @@ impl Generator {
 
 impl Kept {
     /// Returns the blocks `from..to` of a path, with this entry's hash method and tier.
-    fn run(&self, path: &[u8], from: usize, to: usize) -> StoredRun {
+    fn run(&self, path: &[u8], from: usize, to: usize) -> StoredChain {
         let names = self.naming.names(path);
-        StoredRun {
+        StoredChain {
             lora: self.lora.clone(),
             block_size: BLOCK,
-            stride: 1,
+            hashes_per_block: 1,
             scheme: self.scheme,
             tier: self.tier.clone(),
             group: Group(0),

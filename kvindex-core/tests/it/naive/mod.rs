@@ -14,9 +14,12 @@ mod placing;
 
 use std::collections::BTreeMap;
 
+use kvindex_core::command::{EvictedBlocks, GapPolicy, StreamEvents};
+use kvindex_core::hash::LocalBlockHash;
+use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::worker::Namespace;
 use kvindex_core::{
-    BatchSeq, Command, DpRank, EngineBlockHash, ForgottenBlocks, GapPolicy, Generation, LocalBlockHash,
-    Namespace, Outcome, Registration, SequenceHash, StreamEvents, StreamId, Tier, WorkerId, WorkerSpec,
+    BatchSeq, Command, DpRank, EngineBlockHash, Outcome, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec,
 };
 
 pub(crate) use answers::{Followed, View};
@@ -118,7 +121,7 @@ impl Naive {
                     stream.clear(None, &mut outcome);
                 }
             }
-            Command::Forget(blocks) => self.forget(blocks, &mut outcome),
+            Command::Evict(blocks) => self.evict(blocks, &mut outcome),
         }
         outcome
     }
@@ -170,7 +173,7 @@ impl Naive {
         self.spaces = spaces;
     }
 
-    fn forget(&mut self, blocks: &ForgottenBlocks, outcome: &mut Outcome) {
+    fn evict(&mut self, blocks: &EvictedBlocks, outcome: &mut Outcome) {
         let worker = self.workers.get_mut(&blocks.stream.worker);
         let stream = worker.and_then(|worker| {
             let stream = worker.streams.get_mut(&blocks.stream.dp_rank)?;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use kvindex_core::{
-    Change, CopyPolicy, EngineBlockHash, LocalBlockHash, Namespace, Outcome, SequenceHash, StoredRun, Tier,
-    WorkerSpec,
-};
+use kvindex_core::command::{Change, StoredChain};
+use kvindex_core::hash::LocalBlockHash;
+use kvindex_core::worker::{CopyPolicy, Namespace};
+use kvindex_core::{EngineBlockHash, Outcome, SequenceHash, Tier, WorkerSpec};
 
 use super::{Held, Name, Place, Stream, Waiting};
 
@@ -41,7 +41,7 @@ impl Applying<'_> {
         }
     }
 
-    fn store(&mut self, run: &StoredRun) {
+    fn store(&mut self, run: &StoredChain) {
         self.stream.size_known |= run.block_size > 0;
         if run.engine_hashes.is_empty() {
             return;
@@ -108,7 +108,7 @@ impl Applying<'_> {
         self.stream.tiers.keys().cloned().collect()
     }
 
-    fn space_of(&mut self, run: &StoredRun) -> usize {
+    fn space_of(&mut self, run: &StoredChain) -> usize {
         let (tenant, model) = (self.spec.tenant.as_str(), self.spec.model.as_str());
         let is_it = |space: &Namespace| {
             let family = *space.tenant == *tenant && *space.model == *model && space.lora == run.lora;
@@ -214,7 +214,7 @@ impl Applying<'_> {
 
     /// Stores a run with an unknown parent. From the first block on whose position the stream knows from another tier,
     /// the run is placed below that block. Each earlier block waits for the previous one.
-    fn orphan(&mut self, space: usize, run: &StoredRun) {
+    fn orphan(&mut self, space: usize, run: &StoredChain) {
         let (tier, engine, local) = (&run.tier, &run.engine_hashes, &run.local_hashes);
         let mut parent = run.parent;
         for (i, name) in engine.iter().enumerate() {

@@ -1,6 +1,9 @@
 //! Converts answers to protocol messages.
 
-use kvindex_core::{GroupKind, Namespace, NoMatch, Reason, TierMatch, WorkerMatch, WorkerSpec};
+use kvindex_core::engine::GroupKind;
+use kvindex_core::query::{NoMatch, Reason, TierMatch};
+use kvindex_core::worker::Namespace;
+use kvindex_core::{WorkerMatch, WorkerSpec};
 use kvindex_proto::{Encoded, v1};
 use prost::Message;
 
@@ -28,9 +31,9 @@ pub(crate) struct MatchAnswer {
 }
 
 impl MatchAnswer {
-    pub(crate) fn message(&self) -> v1::MatchResponse {
+    pub(crate) fn message(mut self) -> v1::MatchResponse {
         let workers = self.found.workers.iter().map(|worker| self.worker(worker)).collect();
-        v1::MatchResponse { workers, ..self.without_workers() }
+        v1::MatchResponse { workers, ..self.take_all_but_workers() }
     }
 
     fn worker(&self, found: &TrustedMatch) -> v1::WorkerMatch {
@@ -42,13 +45,13 @@ impl MatchAnswer {
 
     /// Returns the encoded message. Takes half as long as encoding [`Self::message`], because the workers' descriptions
     /// are cached.
-    pub(crate) fn encode(&self, descriptions: &DescriptionCache) -> Encoded {
+    pub(crate) fn encode(mut self, descriptions: &DescriptionCache) -> Encoded {
         if self.pool.is_some() || self.sample_id != 0 {
             return Encoded(self.message().encode_to_vec().into());
         }
+        let mut bytes = Vec::with_capacity(128 * (1 + self.found.workers.len()));
+        self.take_all_but_workers().encode_raw(&mut bytes);
         let (tokens, workers) = (self.found.prompt_tokens, &self.found.workers);
-        let mut bytes = Vec::with_capacity(128 * (1 + workers.len()));
-        self.without_workers().encode_raw(&mut bytes);
         let (mut response, mut describe) = (FieldWriter(&mut bytes), descriptions.writer());
         for worker in workers {
             // Fields may have any order, and concatenated messages are merged into one.
@@ -60,7 +63,8 @@ impl MatchAnswer {
         Encoded(bytes.into())
     }
 
-    fn without_workers(&self) -> v1::MatchResponse {
+    fn take_all_but_workers(&mut self) -> v1::MatchResponse {
+        let lengths = std::mem::take(&mut self.found.lengths);
         let (found, decode_us) = (&self.found, self.decode_us);
         let group = |group: &GroupBest| {
             let worker = |best: &Option<TrustedMatch>| Some(self.worker(best.as_ref()?));
@@ -73,11 +77,12 @@ impl MatchAnswer {
         v1::MatchResponse {
             freshness: self.freshness.clone(),
             workers: Vec::new(),
+            lengths,
             pool: self.pool.as_deref().map(pool_match),
             no_match: found.no_match.as_ref().map(no_match),
             prompt_tokens: found.prompt_tokens as u64,
             groups: found.groups.iter().map(group).collect(),
-            timing: Some(v1::Timing { decode_us, hash_us: found.hash_us, walk_us: found.walk_us }),
+            timing: Some(v1::Timing { decode_us, hash_us: found.hash_us, search_us: found.search_us }),
         }
     }
 }
@@ -88,9 +93,9 @@ pub(crate) fn explain_response(
     pool: Option<&PoolAnswer>,
     decode_us: u64,
 ) -> v1::ExplainResponse {
-    let timing = v1::Timing { decode_us, hash_us: explained.hash_us, walk_us: explained.walk_us };
+    let timing = v1::Timing { decode_us, hash_us: explained.hash_us, search_us: explained.search_us };
     let tokens = explained.prompt_tokens;
-    let worker = |(worker, trust): (kvindex_core::WorkerExplanation, Trust)| {
+    let worker = |(worker, trust): (kvindex_core::query::WorkerExplanation, Trust)| {
         let (at_ms, seq, tier) = reason_details(&worker.reason);
         v1::WorkerExplanation {
             prompt_blocks: worker.prompt_blocks as u64,
@@ -296,7 +301,7 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
     worker.number(20, found.trust.drained.into());
 }
 
-fn pod(pod: &kvindex_core::PodRef) -> v1::Pod {
+fn pod(pod: &kvindex_core::worker::PodRef) -> v1::Pod {
     v1::Pod { namespace: pod.namespace.clone(), name: pod.name.clone(), uid: pod.uid.clone() }
 }
 
@@ -310,7 +315,7 @@ fn trust(trust: &Trust) -> v1::Trust {
     }
 }
 
-fn group(group: &kvindex_core::GroupSpec) -> v1::KvCacheGroup {
+fn group(group: &kvindex_core::engine::GroupSpec) -> v1::KvCacheGroup {
     let kind = match group.kind {
         GroupKind::Full => "full_attention",
         GroupKind::SlidingWindow => "sliding_window",
@@ -346,24 +351,24 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         worker_id: spec.id.as_str().to_owned(),
         engine: spec.engine.name().into(),
         copies: match spec.copies {
-            kvindex_core::CopyPolicy::Count => "count",
-            kvindex_core::CopyPolicy::Set => "set",
+            kvindex_core::worker::CopyPolicy::Count => "count",
+            kvindex_core::worker::CopyPolicy::Set => "set",
         }
         .into(),
         gap_policy: match gap_policy {
-            kvindex_core::GapPolicy::Purge => "purge",
-            kvindex_core::GapPolicy::KeepAsSuspect => "keep_as_suspect",
+            kvindex_core::command::GapPolicy::Purge => "purge",
+            kvindex_core::command::GapPolicy::KeepAsSuspect => "keep_as_suspect",
         }
         .into(),
         groups: spec.groups.iter().map(group).collect(),
         cleared: match spec.cleared {
-            kvindex_core::ClearPolicy::Device => "device",
-            kvindex_core::ClearPolicy::AllTiers => "all_tiers",
+            kvindex_core::engine::ClearPolicy::Device => "device",
+            kvindex_core::engine::ClearPolicy::AllTiers => "all_tiers",
         }
         .into(),
         hidden_identity: match spec.hidden_identity {
-            kvindex_core::HiddenIdentity::Possible => "possible",
-            kvindex_core::HiddenIdentity::Unused => "unused",
+            kvindex_core::engine::HiddenIdentity::Possible => "possible",
+            kvindex_core::engine::HiddenIdentity::Unused => "unused",
         }
         .into(),
         offload_chunk: spec.offload_chunk.unwrap_or(0),
@@ -426,7 +431,9 @@ pub(crate) fn watch_event(event: &FeedEvent) -> v1::WatchEvent {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use kvindex_core::{BatchSeq, Coverage, Doubt, DpRank, Generation, PodRef, StreamStamp, Tier, WorkerId};
+    use kvindex_core::ids::Generation;
+    use kvindex_core::worker::PodRef;
+    use kvindex_core::{BatchSeq, Command, Doubt, DpRank, KvIndex, Query, Tier, WorkerId};
 
     use crate::node::TrustState;
 
@@ -435,19 +442,14 @@ mod tests {
         worker.address = (blocks > 1).then(|| "10.0.0.1:8000".to_owned());
         worker.pod = Some(PodRef { namespace: "n".into(), name: name.into(), uid: String::new() });
         worker.labels = [("zone".to_owned(), "a".to_owned())].into();
-        let stream = StreamStamp { coverage: Coverage::Complete, ..StreamStamp::default() };
+        let index = KvIndex::default();
+        index.apply(&Command::register(worker));
+        let mut matched = index.find(&Query::tokens("llama", &[])).unwrap().workers.remove(0);
+        (matched.dp_rank, matched.block_size) = (DpRank(blocks as u32), 16);
+        (matched.matched_blocks, matched.matched_tokens) = (blocks, 16 * blocks);
         let tiers = [Tier::Device, Tier::Host].into_iter().take(blocks);
-        let tiers = tiers.map(|tier| TierMatch { tier, blocks, prefix_blocks: blocks }).collect();
-        let matched = WorkerMatch {
-            worker: worker.into(),
-            dp_rank: DpRank(blocks as u32),
-            block_size: 16,
-            matched_blocks: blocks,
-            matched_tokens: 16 * blocks,
-            tiers,
-            stream,
-            doubts: [Doubt::SilentClear, Doubt::GuessedChunk].into_iter().take(blocks).collect(),
-        };
+        matched.tiers = tiers.map(|tier| TierMatch { tier, blocks, prefix_blocks: blocks }).collect();
+        matched.doubts = [Doubt::SilentClear, Doubt::GuessedChunk].into_iter().take(blocks).collect();
         let (generation, applied) = (Generation(3), Some(BatchSeq(0)));
         let trust = Trust {
             state: TrustState::Live,
@@ -460,25 +462,29 @@ mod tests {
         TrustedMatch { matched, trust }
     }
 
-    #[test]
-    fn encoded_answer_decodes_to_its_message() {
+    fn answer() -> MatchAnswer {
         let workers = vec![found("a", 2), found("b", 1), found("c", 0)];
         let best = GroupBest { pd_group: "g".into(), prefill: Some(workers[0].clone()), decode: None };
         let found = FindResult {
             prompt_tokens: 40,
             workers,
+            lengths: vec![v1::MatchLength { worker_ids: vec!["a".into()], ..Default::default() }],
             groups: vec![best],
             sample: None,
             no_match: Some(NoMatch::FilteredOut),
             hash_us: 1,
-            walk_us: 2,
+            search_us: 2,
         };
         let freshness = Some(v1::Freshness { age_ms: Some(1), ..Default::default() });
-        let answer = MatchAnswer { found, pool: None, freshness, decode_us: 3, sample_id: 0 };
+        MatchAnswer { found, pool: None, freshness, decode_us: 3, sample_id: 0 }
+    }
+
+    #[test]
+    fn encoded_answer_decodes_to_its_message() {
         let descriptions = DescriptionCache::default();
         for _ in 0..2 {
-            let Encoded(bytes) = answer.encode(&descriptions);
-            assert_eq!(v1::MatchResponse::decode(bytes).unwrap(), answer.message());
+            let Encoded(bytes) = answer().encode(&descriptions);
+            assert_eq!(v1::MatchResponse::decode(bytes).unwrap(), answer().message());
         }
     }
 }

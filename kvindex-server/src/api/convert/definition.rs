@@ -1,6 +1,6 @@
 //! Converts register requests.
 
-use kvindex_core::PodRef;
+use kvindex_core::worker::PodRef;
 use kvindex_proto::v1;
 
 use crate::workers::{RankRouting, RawGroup, RawHashProfile};

@@ -1,11 +1,14 @@
 //! Converts publish requests.
 
+use kvindex_core::engine::GroupKind;
+use kvindex_core::hash::ExtraKey;
+use kvindex_core::ids::{Generation, Group};
 use kvindex_core::limits::{
     MAX_BLOCK_SIZE, MAX_BLOCKS_PER_EVENT, MAX_DP_RANKS, MAX_NAME_BYTES, MAX_SALT_BYTES,
 };
 use kvindex_core::{
-    BatchSeq, BlockRemoved, BlockStored, DpRank, EngineBlockHash, EventBatch, ExtraKey, Generation, Group,
-    GroupKind, KvEvent, StreamId, Tier, WorkerId,
+    BatchSeq, BlockRemoved, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamId, Tier,
+    WorkerId,
 };
 use kvindex_proto::v1;
 
@@ -31,11 +34,11 @@ pub(crate) fn publication(request: v1::PublishRequest) -> Result<PushedBatch, Ap
         (true, _) => {
             let events = request.events.into_iter().enumerate();
             let events = events.map(|(i, e)| event(e).map_err(|error| error.within(&format!("events[{i}]"))));
-            PushedContent::Events(EventBatch {
-                engine_time_ms: 0,
-                dp_rank: Some(DpRank(request.dp_rank)),
-                events: events.collect::<Result<_, _>>()?,
-            })
+            PushedContent::Events(
+                EventBatch::new(events.collect::<Result<_, _>>()?)
+                    .with_engine_time_ms(0)
+                    .with_dp_rank(Some(DpRank(request.dp_rank))),
+            )
         }
     };
     Ok(PushedBatch {
@@ -55,11 +58,11 @@ fn event(event: v1::PublishEvent) -> Result<KvEvent, ApiError> {
         .map_err(|_| ApiError::invalid("group_idx", format!("is {}, the limit is 65535", event.group_idx)))?;
     match event.r#type.as_str() {
         "stored" => stored(event, Group(group)).map(KvEvent::BlockStored),
-        "removed" => Ok(KvEvent::BlockRemoved(BlockRemoved {
-            block_hashes: event.block_hashes.iter().map(|hash| EngineBlockHash(*hash)).collect(),
-            tier: tier(&event.medium),
-            group: Group(group),
-        })),
+        "removed" => Ok(KvEvent::BlockRemoved(
+            BlockRemoved::new(event.block_hashes.iter().map(|hash| EngineBlockHash(*hash)).collect())
+                .with_tier(tier(&event.medium))
+                .with_group(Group(group)),
+        )),
         "cleared" => Ok(KvEvent::AllBlocksCleared),
         other => {
             Err(ApiError::invalid("type", format!("is {other:?}, must be one of stored, removed, cleared")))
@@ -87,25 +90,25 @@ fn stored(event: v1::PublishEvent, group: Group) -> Result<BlockStored, ApiError
         Some(name) if name.len() > limit => Err(ApiError::over_limit(field, "bytes", name.len(), limit)),
         name => Ok(name),
     };
-    Ok(BlockStored {
-        block_hashes: event.block_hashes.iter().map(|hash| EngineBlockHash(*hash)).collect(),
-        parent: event.parent_block_hash.map(EngineBlockHash),
+    Ok(BlockStored::new(
+        event.block_hashes.iter().map(|hash| EngineBlockHash(*hash)).collect(),
         token_ids,
-        block_size: event.block_size,
-        tier: tier(&event.medium),
-        lora_name: name("lora_name", event.lora_name, MAX_NAME_BYTES)?,
-        lora_id: None,
-        // The message has a field for every key, so missing keys are known to be absent.
-        carries_extra_keys: true,
-        extra_keys: event.extra_keys.into_iter().map(extra_keys).collect::<Result<_, _>>()?,
-        cache_salt: name("cache_salt", event.cache_salt, MAX_SALT_BYTES)?,
-        lookahead: Vec::new(),
-        group,
-        kind: Some(event.kv_cache_spec_kind.as_str())
-            .filter(|kind| !kind.is_empty())
-            .map(GroupKind::from_wire),
-        sliding_window: event.kv_cache_spec_sliding_window,
-    })
+        event.block_size,
+    )
+    .with_parent(event.parent_block_hash.map(EngineBlockHash))
+    .with_tier(tier(&event.medium))
+    .with_lora_name(name("lora_name", event.lora_name, MAX_NAME_BYTES)?)
+    .with_lora_id(None)
+    // The message has a field for every key, so missing keys are known to be absent.
+    .with_carries_extra_keys(true)
+    .with_extra_keys(event.extra_keys.into_iter().map(extra_keys).collect::<Result<_, _>>()?)
+    .with_cache_salt(name("cache_salt", event.cache_salt, MAX_SALT_BYTES)?)
+    .with_lookahead(Vec::new())
+    .with_group(group)
+    .with_kind(
+        Some(event.kv_cache_spec_kind.as_str()).filter(|kind| !kind.is_empty()).map(GroupKind::from_wire),
+    )
+    .with_sliding_window(event.kv_cache_spec_sliding_window))
 }
 
 fn tokens(event: &v1::PublishEvent) -> Result<Vec<u32>, ApiError> {

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_NAME_BYTES, MAX_SALT_BYTES};
-use kvindex_core::{EngineBlockHash, Filter, Prompt, PromptItem, Query, SequenceHash, Tokens};
+use kvindex_core::query::{PromptItem, Tokens};
+use kvindex_core::{EngineBlockHash, Filter, Prompt, Query, SequenceHash};
 use kvindex_proto::v1;
 
 use crate::access::{Caller, Right};
@@ -40,6 +41,8 @@ pub(crate) struct ValidatedQuery<'a> {
     pub(crate) min_blocks: usize,
     /// Whether to return the best workers of each prefill-decode group.
     pub(crate) group_rollup: bool,
+    /// Whether to return the matches of all workers in short form.
+    lengths: bool,
 }
 
 #[derive(Debug)]
@@ -64,6 +67,7 @@ impl<'a> ValidatedQuery<'a> {
         validated.top_k = count(request.top_k);
         validated.min_blocks = request.min_matched_blocks as usize;
         validated.group_rollup = request.group_rollup;
+        validated.lengths = request.lengths;
         Ok(validated)
     }
 
@@ -113,6 +117,7 @@ impl<'a> ValidatedQuery<'a> {
             top_k: None,
             min_blocks: 0,
             group_rollup: false,
+            lengths: false,
         })
     }
 
@@ -129,22 +134,20 @@ impl<'a> ValidatedQuery<'a> {
             PromptForm::Sequence(hashes) => Prompt::SequenceHashes(hashes),
             PromptForm::Engine(hashes) => Prompt::EngineHashes(hashes),
         };
-        Query {
-            tenant: self.tenant,
-            model: self.first_name.as_deref().unwrap_or(&self.prompt.model),
-            lora: not_empty(self.prompt.lora_name.as_deref()),
-            prompt,
-            block_size: (self.prompt.block_size > 0).then_some(self.prompt.block_size),
-            filter: Filter {
+        Query::new(self.first_name.as_deref().unwrap_or(&self.prompt.model), prompt)
+            .with_tenant(self.tenant)
+            .with_lora(not_empty(self.prompt.lora_name.as_deref()))
+            .with_block_size((self.prompt.block_size > 0).then_some(self.prompt.block_size))
+            .with_filter(Filter {
                 candidates: &self.candidates,
                 role: self.role,
                 pd_group: self.pd_group,
                 labels: &self.labels,
                 tier: self.tier,
-            },
-            top_k: self.top_k,
-            min_blocks: self.min_blocks,
-        }
+            })
+            .with_top_k(self.top_k)
+            .with_min_blocks(self.min_blocks)
+            .with_stamp_lengths(self.lengths)
     }
 
     fn tokens<'b>(&'b self, tokens: Tokens<'b>) -> Prompt<'b> {

@@ -1,8 +1,9 @@
 //! Malformed, unusual and hostile payloads: each loses only the affected data, and none causes a panic.
 #![allow(clippy::unwrap_used)]
 
+use kvindex_core::hash::ExtraKey;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_BLOCKS_PER_EVENT, MAX_NAME_BYTES, MAX_SALT_BYTES};
-use kvindex_core::{BlockStored, EngineBlockHash, ExtraKey, KvEvent, Tier};
+use kvindex_core::{BlockStored, EngineBlockHash, KvEvent, Tier};
 use proptest::prelude::*;
 use rmp::encode::{
     write_array_len, write_bin, write_f64, write_map_len, write_nil, write_sint, write_str, write_u64,
@@ -92,7 +93,7 @@ fn between(event: V) -> DecodedBatch {
 
 fn removed_event(hash: u64) -> KvEvent {
     let block_hashes = vec![EngineBlockHash(hash)];
-    KvEvent::BlockRemoved(kvindex_core::BlockRemoved { block_hashes, ..Default::default() })
+    KvEvent::BlockRemoved(kvindex_core::BlockRemoved::new(block_hashes))
 }
 
 fn only_stored(decoded: &DecodedBatch) -> &BlockStored {

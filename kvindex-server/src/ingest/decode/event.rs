@@ -1,8 +1,11 @@
 //! Decodes one event, a positional array or a map. The array has all fields of its version in a fixed order, the map
 //! has them by name. Both fill the same struct, so the meaning of a field is defined once.
 
+use kvindex_core::engine::GroupKind;
+use kvindex_core::hash::ExtraKey;
+use kvindex_core::ids::Group;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_NAME_BYTES, MAX_SALT_BYTES};
-use kvindex_core::{BlockRemoved, BlockStored, EngineBlockHash, ExtraKey, Group, GroupKind, KvEvent, Tier};
+use kvindex_core::{BlockRemoved, BlockStored, EngineBlockHash, KvEvent, Tier};
 
 use super::error::DecodeError;
 use super::hashes::{hash_list, optional_hash};
@@ -266,33 +269,35 @@ impl EventFields {
                 return Err(DecodeError::WrongKind { field, expected, found: "another" });
             }
             EventType::Cleared => KvEvent::AllBlocksCleared,
-            EventType::Removed => KvEvent::BlockRemoved(BlockRemoved {
-                block_hashes: required(self.block_hashes.or(self.seq_hashes))?,
-                tier: self.tier,
-                group: self.group,
-            }),
+            EventType::Removed => KvEvent::BlockRemoved(
+                BlockRemoved::new(required(self.block_hashes.or(self.seq_hashes))?)
+                    .with_tier(self.tier)
+                    .with_group(self.group),
+            ),
             EventType::Stored => self.build_stored()?,
         };
         Ok(DecodedEvent { event: Some(event), name, tokens_known })
     }
 
     fn build_stored(self) -> Result<KvEvent, DecodeError> {
-        Ok(KvEvent::BlockStored(BlockStored {
-            block_hashes: required(self.block_hashes.or(self.seq_hashes))?,
-            parent: self.parent,
-            token_ids: if self.tokens_unknown { Vec::new() } else { self.token_ids },
-            block_size: self.block_size,
-            tier: self.tier,
-            lora_name: self.lora_name,
-            lora_id: self.lora_id,
-            carries_extra_keys: self.carries_extra_keys,
-            extra_keys: self.extra_keys,
-            cache_salt: self.cache_salt,
-            lookahead: self.lookahead,
-            group: self.group,
-            kind: self.kind,
-            sliding_window: self.sliding_window,
-        }))
+        Ok(KvEvent::BlockStored(
+            BlockStored::new(
+                required(self.block_hashes.or(self.seq_hashes))?,
+                if self.tokens_unknown { Vec::new() } else { self.token_ids },
+                self.block_size,
+            )
+            .with_parent(self.parent)
+            .with_tier(self.tier)
+            .with_lora_name(self.lora_name)
+            .with_lora_id(self.lora_id)
+            .with_carries_extra_keys(self.carries_extra_keys)
+            .with_extra_keys(self.extra_keys)
+            .with_cache_salt(self.cache_salt)
+            .with_lookahead(self.lookahead)
+            .with_group(self.group)
+            .with_kind(self.kind)
+            .with_sliding_window(self.sliding_window),
+        ))
     }
 }
 

@@ -2,7 +2,7 @@
 //! unsupported form, the event keeps its engine hashes but loses its tokens, because a guessed identity would match the
 //! wrong prompts.
 
-use kvindex_core::ExtraKey;
+use kvindex_core::hash::ExtraKey;
 use kvindex_core::limits::MAX_BLOCKS_PER_EVENT;
 
 use super::error::DecodeError;

@@ -15,7 +15,10 @@ mod mooncake_test;
 #[cfg(test)]
 mod vectors_test;
 
-use kvindex_core::{BlockHasher, Change, Changes, DpRank, EngineProfile, EventBatch, KvEvent};
+use kvindex_core::command::{Change, Changes};
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::{DpRank, EventBatch, KvEvent};
 
 pub use error::{DecodeError, SkipReason};
 use event::DecodedEvent;
@@ -56,8 +59,8 @@ impl DecodedBatch {
     /// Hashes the batch's blocks and returns the changes for the index. Adds [`Change::Unreadable`] if an event was
     /// skipped, because its effect is unknown and answers must be marked as uncertain.
     #[must_use]
-    pub fn seal(&self, engine: &EngineProfile, hasher: &mut BlockHasher) -> Changes {
-        let mut changes = self.batch.seal(engine, hasher);
+    pub fn hash_tokens(&self, engine: &EngineProfile, hasher: &mut BlockHasher) -> Changes {
+        let mut changes = self.batch.hash_tokens(engine, hasher);
         if self.skipped.total() > 0 {
             changes.push(Change::Unreadable);
         }
@@ -188,7 +191,7 @@ pub fn blocks_of(batch: &EventBatch) -> usize {
         .map(|event| match event {
             KvEvent::BlockStored(stored) => stored.block_hashes.len(),
             KvEvent::BlockRemoved(removed) => removed.block_hashes.len(),
-            KvEvent::AllBlocksCleared => 1,
+            _ => 1,
         })
         .sum()
 }

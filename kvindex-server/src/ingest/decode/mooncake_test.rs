@@ -94,17 +94,17 @@ fn batch(events: &[Vec<u8>]) -> DecodedBatch {
 
 /// Returns the event for blocks identified by hash only: tokens, block size and parent are not transmitted.
 fn stored(hashes: &[u64]) -> KvEvent {
-    KvEvent::BlockStored(BlockStored {
-        block_hashes: hashes.iter().copied().map(EngineBlockHash).collect(),
-        tier: Tier::Host,
-        carries_extra_keys: true,
-        ..BlockStored::default()
-    })
+    KvEvent::BlockStored(
+        BlockStored::default()
+            .with_block_hashes(hashes.iter().copied().map(EngineBlockHash).collect())
+            .with_tier(Tier::Host)
+            .with_carries_extra_keys(true),
+    )
 }
 
 fn removed(hashes: &[u64]) -> KvEvent {
     let block_hashes = hashes.iter().copied().map(EngineBlockHash).collect();
-    KvEvent::BlockRemoved(BlockRemoved { block_hashes, tier: Tier::Host, ..BlockRemoved::default() })
+    KvEvent::BlockRemoved(BlockRemoved::new(block_hashes).with_tier(Tier::Host))
 }
 
 #[test]
@@ -141,23 +141,15 @@ fn standard_event_with_parent_and_tokens_is_decoded() {
             ("token_ids", vec![0x96, 1, 2, 3, 4, 5, 6]),
         ])
     };
-    let expected = BlockStored {
-        block_hashes: [11, 12, 13].map(EngineBlockHash).to_vec(),
-        parent: Some(EngineBlockHash(9)),
-        token_ids: vec![1, 2, 3, 4, 5, 6],
-        block_size: 2,
-        carries_extra_keys: true,
-        ..BlockStored::default()
-    };
+    let expected = BlockStored::new([11, 12, 13].map(EngineBlockHash).to_vec(), vec![1, 2, 3, 4, 5, 6], 2)
+        .with_parent(Some(EngineBlockHash(9)))
+        .with_carries_extra_keys(true);
     let decoded = batch(&[standard(vec![0xc0])]);
     assert_eq!(decoded.batch.events, [KvEvent::BlockStored(expected.clone())]);
     assert_eq!(decoded.events_without_tokens, 0);
     // A deployment's salt is part of its hashes, so the tokens alone would identify other blocks.
     let salted = batch(&[standard(vec![0xa2, b'w', b'8'])]);
-    assert_eq!(
-        salted.batch.events,
-        [KvEvent::BlockStored(BlockStored { token_ids: Vec::new(), ..expected })]
-    );
+    assert_eq!(salted.batch.events, [KvEvent::BlockStored(expected.with_token_ids(Vec::new()))]);
     assert_eq!(salted.events_without_tokens, 1);
 }
 

@@ -1,9 +1,10 @@
 //! Payloads from 31 vLLM and 22 SGLang releases, each compared with its expected content.
 #![allow(clippy::unwrap_used)]
 
-use kvindex_core::{
-    BlockRemoved, BlockStored, DpRank, EngineBlockHash, EventBatch, ExtraKey, Group, GroupKind, KvEvent, Tier,
-};
+use kvindex_core::engine::GroupKind;
+use kvindex_core::hash::ExtraKey;
+use kvindex_core::ids::Group;
+use kvindex_core::{BlockRemoved, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, Tier};
 use serde_json::Value;
 
 use super::{DecodedBatch, decode, rank_of};
@@ -87,33 +88,41 @@ fn expected_event(schema: &Value, event: &Value) -> KvEvent {
     let group = Group(u16::try_from(get("group_idx").as_u64().unwrap_or(0)).unwrap());
     match tag {
         "AllBlocksCleared" => KvEvent::AllBlocksCleared,
-        "BlockRemoved" => {
-            KvEvent::BlockRemoved(BlockRemoved { block_hashes: hashes(get("block_hashes")), tier, group })
-        }
+        "BlockRemoved" => KvEvent::BlockRemoved(
+            BlockRemoved::new(hashes(get("block_hashes"))).with_tier(tier).with_group(group),
+        ),
         "BlockStored" => {
             let metadata = event.as_array().and_then(|items| items.get(7)).and_then(|m| m.get("cache_salt"));
             let keys = get("extra_keys").as_array().cloned().unwrap_or_default();
-            KvEvent::BlockStored(BlockStored {
-                block_hashes: hashes(get("block_hashes")),
-                parent: Some(get("parent_block_hash")).filter(|p| !p.is_null()).map(hash),
-                token_ids: u32s(get("token_ids")),
-                block_size: u32::try_from(get("block_size").as_u64().unwrap()).unwrap(),
-                tier,
-                lora_name: text("lora_name"),
-                lora_id: get("lora_id").as_u64(),
-                carries_extra_keys: event.is_object() || names.contains(&"extra_keys"),
-                extra_keys: keys.iter().map(|k| k.as_array().unwrap().iter().map(key).collect()).collect(),
-                cache_salt: metadata.and_then(Value::as_str).map(String::from).or_else(|| text("cache_salt")),
-                lookahead: get("lookahead_token_ids")
-                    .as_array()
-                    .map(|blocks| blocks.iter().map(u32s).collect())
-                    .unwrap_or_default(),
-                group,
-                kind: text("kv_cache_spec_kind").as_deref().map(GroupKind::from_wire),
-                sliding_window: get("kv_cache_spec_sliding_window")
-                    .as_u64()
-                    .map(|window| u32::try_from(window).unwrap()),
-            })
+            KvEvent::BlockStored(
+                BlockStored::new(
+                    hashes(get("block_hashes")),
+                    u32s(get("token_ids")),
+                    u32::try_from(get("block_size").as_u64().unwrap()).unwrap(),
+                )
+                .with_parent(Some(get("parent_block_hash")).filter(|p| !p.is_null()).map(hash))
+                .with_tier(tier)
+                .with_lora_name(text("lora_name"))
+                .with_lora_id(get("lora_id").as_u64())
+                .with_carries_extra_keys(event.is_object() || names.contains(&"extra_keys"))
+                .with_extra_keys(
+                    keys.iter().map(|k| k.as_array().unwrap().iter().map(key).collect()).collect(),
+                )
+                .with_cache_salt(
+                    metadata.and_then(Value::as_str).map(String::from).or_else(|| text("cache_salt")),
+                )
+                .with_lookahead(
+                    get("lookahead_token_ids")
+                        .as_array()
+                        .map(|blocks| blocks.iter().map(u32s).collect())
+                        .unwrap_or_default(),
+                )
+                .with_group(group)
+                .with_kind(text("kv_cache_spec_kind").as_deref().map(GroupKind::from_wire))
+                .with_sliding_window(
+                    get("kv_cache_spec_sliding_window").as_u64().map(|window| u32::try_from(window).unwrap()),
+                ),
+            )
         }
         other => panic!("{other}"),
     }
@@ -164,11 +173,9 @@ fn every_release_decodes_to_the_expected_events() {
             assert_eq!(rank, vector["rank"].as_u64(), "{}", vector["name"]);
             let (encoder, events): (Vec<&Value>, Vec<_>) =
                 content[1].as_array().unwrap().iter().partition(is_of_encoder);
-            let batch = EventBatch {
-                engine_time_ms: (content[0].as_f64().unwrap() * 1000.0) as u64,
-                dp_rank: rank.map(|rank| DpRank(u32::try_from(rank).unwrap())),
-                events: events.iter().map(|event| expected_event(schema, event)).collect(),
-            };
+            let batch = EventBatch::new(events.iter().map(|event| expected_event(schema, event)).collect())
+                .with_engine_time_ms((content[0].as_f64().unwrap() * 1000.0) as u64)
+                .with_dp_rank(rank.map(|rank| DpRank(u32::try_from(rank).unwrap())));
             let expected = DecodedBatch {
                 batch,
                 unknown_events: u32::try_from(encoder.len()).unwrap(),

@@ -1,6 +1,7 @@
 //! Inputs, actions and settings of a sequencer.
 
-use kvindex_core::{BatchSeq, Generation};
+use kvindex_core::BatchSeq;
+use kvindex_core::ids::Generation;
 
 /// One received batch.
 #[derive(Debug, Clone, PartialEq, Eq)]

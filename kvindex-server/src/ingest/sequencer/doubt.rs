@@ -16,7 +16,7 @@ use std::cmp::Ordering;
 
 use super::{Action, Arrival, ReplayCause, Resume, Sequencer};
 use crate::ingest::limits::MAX_DOUBT_MS;
-use kvindex_core::Generation;
+use kvindex_core::ids::Generation;
 
 /// State while it is not verified whether the engine has restarted.
 #[derive(Debug, Clone, Copy, Default)]

@@ -2,7 +2,8 @@
 //! a restart.
 #![allow(clippy::unwrap_used)]
 
-use kvindex_core::{BatchSeq, Generation};
+use kvindex_core::BatchSeq;
+use kvindex_core::ids::Generation;
 
 use super::rules_test::{Story, arrival, live, replayed};
 use super::{Input, Phase, Resume, Sequencer, SequencerConfig, VerifiedPosition};

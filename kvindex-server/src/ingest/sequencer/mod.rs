@@ -34,7 +34,8 @@ mod rules_test;
 #[cfg(test)]
 mod simulation_test;
 
-use kvindex_core::{BatchSeq, Generation};
+use kvindex_core::BatchSeq;
+use kvindex_core::ids::Generation;
 
 pub use contract::{Action, Arrival, Input, Phase, Resume, SequencerConfig};
 use digests::Digests;

@@ -1,7 +1,8 @@
 //! Each rule of the sequencer, as a sequence of inputs and expected actions.
 #![allow(clippy::unwrap_used)]
 
-use kvindex_core::{BatchSeq, Generation};
+use kvindex_core::BatchSeq;
+use kvindex_core::ids::Generation;
 
 use super::{Action, Arrival, Input, Phase, Resume, Sequencer, SequencerConfig};
 

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use kvindex_core::Generation;
+use kvindex_core::ids::Generation;
 use proptest::prelude::*;
 
 use super::{Action, Arrival, Input, Phase, Sequencer, SequencerConfig};

@@ -2,7 +2,8 @@
 //! results.
 #![allow(clippy::unwrap_used)]
 
-use kvindex_core::{BatchSeq, Generation};
+use kvindex_core::BatchSeq;
+use kvindex_core::ids::Generation;
 
 use super::simulated_test::{Content, arrival};
 use super::{Follower, SETTLED_MS};

@@ -16,7 +16,8 @@ mod simulation_test;
 use super::sequencer::{Action, Arrival, Input, Phase, Resume, Sequencer, SequencerConfig};
 use super::status::StreamProgress;
 use backlog::{Backlog, BacklogItem, LinkChange};
-use kvindex_core::{BatchSeq, Generation};
+use kvindex_core::BatchSeq;
+use kvindex_core::ids::Generation;
 use probe::LivenessProbe;
 
 #[cfg(test)]

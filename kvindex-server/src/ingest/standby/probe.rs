@@ -2,7 +2,8 @@
 //! the engine returns the index's last batch (liveness probe), or the log brings new events of the stream while this
 //! node is connected, which the leader has just received.
 
-use kvindex_core::{BatchSeq, Generation};
+use kvindex_core::BatchSeq;
+use kvindex_core::ids::Generation;
 
 use crate::ingest::sequencer::Resume;
 

@@ -1,9 +1,11 @@
 //! Turns sequencer actions into commands: decodes, checks and hashes the batches.
 
+use kvindex_core::command::{Batch, Changes, GapPolicy};
+use kvindex_core::engine::GroupKind;
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::ids::Generation;
 use kvindex_core::limits::MAX_BATCH_BYTES;
-use kvindex_core::{
-    Batch, BatchSeq, BlockHasher, Changes, EventBatch, GapPolicy, Generation, GroupKind, KvEvent, Tier,
-};
+use kvindex_core::{BatchSeq, EventBatch, KvEvent, Tier};
 
 use super::stream::{PollRound, Stream};
 use crate::ingest::decode::{DecodeError, DecodedBatch, decode};
@@ -65,7 +67,7 @@ impl Stream {
         self.check_block_size(&decoded.batch);
         self.check_hashes(&decoded.batch);
         let engine_ms = decoded.batch.engine_time_ms;
-        Ok((decoded.seal(&self.source.profile, round.hasher), engine_ms))
+        Ok((decoded.hash_tokens(&self.source.profile, round.hasher), engine_ms))
     }
 
     /// Logs a warning if events were skipped.
@@ -101,7 +103,7 @@ impl Stream {
         }
     }
 
-    /// Compares the batch's hashes with the hash profile. Needs the tokens, so it runs before the batch is sealed.
+    /// Compares the batch's hashes with the hash profile. Needs the tokens, so it runs before the batch is hashed.
     fn check_hashes(&mut self, batch: &EventBatch) {
         if let Some(update) = self.check.as_mut().and_then(|check| check.check_batch(batch)) {
             self.status.set_hash_check(update.state);

@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use kvindex_core::{BlockHasher, Command, StreamId};
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::{Command, StreamId};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 

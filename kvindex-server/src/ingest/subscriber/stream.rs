@@ -8,7 +8,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvindex_core::{BatchSeq, BlockHasher};
+use kvindex_core::BatchSeq;
+use kvindex_core::hash::BlockHasher;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::connection::LinkFailure;

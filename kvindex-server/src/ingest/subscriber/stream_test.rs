@@ -3,10 +3,10 @@
 
 use std::sync::mpsc::sync_channel;
 
-use kvindex_core::{
-    Batch, BatchSeq, Change, DpRank, EngineBlockHash, EngineProfile, GapPolicy, Generation, Group,
-    Registration, Tier, WorkerId,
-};
+use kvindex_core::command::{Batch, Change, GapPolicy};
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::{BatchSeq, DpRank, EngineBlockHash, Tier, WorkerId};
 
 use super::*;
 use crate::ingest::limits::MAX_ROUND_SIZE;

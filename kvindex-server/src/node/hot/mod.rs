@@ -10,13 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use kvindex_core::{HeldPrefix, Query};
+use kvindex_core::Query;
+use kvindex_core::query::HeldPrefix;
 
 pub use sketch::HotPrefix;
 use sketch::{SampledQuery, Sketch};
 
-/// Maximum number of tenants; each needs up to about 300 KiB. A tenant is only added once a worker holds a prefix of one
-/// of its prompts, so invented tenant names use no memory.
+/// Maximum number of tenants; each needs up to about 300 KiB. A tenant is only added once a worker holds a prefix of
+/// one of its prompts, so invented tenant names use no memory.
 const MAX_TENANTS: usize = 1024;
 
 /// Time without queries after which a tenant may be replaced by another one. Its counts have decayed to nothing by

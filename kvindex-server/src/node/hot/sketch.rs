@@ -5,7 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvindex_core::{HeldPrefix, SequenceHash};
+use kvindex_core::SequenceHash;
+use kvindex_core::query::HeldPrefix;
 
 /// Number of counters per tenant. Every prefix with more than 1/256 of the queries has one.
 const COUNTERS: usize = 256;

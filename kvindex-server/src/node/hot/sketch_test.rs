@@ -4,9 +4,13 @@
 
 use std::time::Duration;
 
+use kvindex_core::command::{Batch, StreamEvents};
+use kvindex_core::engine::EngineProfile;
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::{
-    Batch, BatchSeq, BlockHasher, BlockStored, Command, DpRank, EngineBlockHash, EngineProfile, EventBatch,
-    Generation, Index, KvEvent, PreparedQuery, Query, Registration, Scratch, StreamEvents, StreamId,
+    BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, KvIndex, Query, StreamId,
     WorkerId, WorkerSpec,
 };
 
@@ -16,7 +20,7 @@ const BLOCK: usize = 4;
 
 /// An index whose workers hold the stored prompts, and the sketch of its queries.
 struct Rig {
-    index: Index,
+    index: KvIndex,
     seqs: Vec<u64>,
     sketch: Sketch,
 }
@@ -33,7 +37,7 @@ fn prompt(number: u32, own: usize) -> Vec<u32> {
 
 impl Rig {
     fn new(workers: usize) -> Self {
-        let mut index = Index::default();
+        let index = KvIndex::default();
         for number in 0..workers {
             index.apply(&Command::register(WorkerSpec::new(worker(number), "llama")));
         }
@@ -46,13 +50,9 @@ impl Rig {
             let chain = tokens[..(i + 1) * BLOCK].iter();
             EngineBlockHash(chain.fold(7, |hash, token| hash * 31 % 0xffff_ffff_ffff + u64::from(*token)))
         };
-        let stored = BlockStored {
-            block_hashes: (0..tokens.len() / BLOCK).map(name).collect(),
-            token_ids: tokens.to_vec(),
-            block_size: BLOCK as u32,
-            ..BlockStored::default()
-        };
-        let batch = EventBatch { events: vec![KvEvent::BlockStored(stored)], ..EventBatch::default() };
+        let stored =
+            BlockStored::new((0..tokens.len() / BLOCK).map(name).collect(), tokens.to_vec(), BLOCK as u32);
+        let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
         let seq = BatchSeq(self.seqs[number]);
         self.seqs[number] += 1;
         self.index.apply(&Command::Events(StreamEvents {
@@ -63,18 +63,16 @@ impl Rig {
             registration: Registration::default(),
             batches: vec![Batch {
                 seq,
-                changes: batch.seal(&EngineProfile::default(), &mut BlockHasher::new()),
+                changes: batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new()),
             }]
             .into(),
         }));
     }
 
     fn query(&mut self, seconds: u64, tokens: &[u32]) {
-        let (reader, mut scratch) = (self.index.reader(), Scratch::default());
         let query = Query::tokens("llama", tokens);
-        let mut prepared = PreparedQuery::new(&reader, &query).unwrap();
-        let _ = prepared.find(&reader, &mut scratch);
-        let held = prepared.held_prefix(&reader, &scratch);
+        let mut prepared = PreparedQuery::new(&self.index, &query).unwrap();
+        let held = prepared.held_prefix(&self.index);
         let asked = held.map(|held| SampledQuery { model: "llama", lora: None, held });
         self.sketch.record(at(seconds), 1, asked.as_ref());
     }

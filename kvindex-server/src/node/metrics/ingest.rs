@@ -8,7 +8,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use kvindex_core::DurationCounts;
+use kvindex_core::durations::DurationCounts;
 
 use crate::ingest::{HashCheck, IngestCounters};
 

@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvindex_core::{IndexStats, Outcome, TenantUsage};
+use kvindex_core::Outcome;
+use kvindex_core::state::{IndexStats, TenantUsage};
 use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -208,7 +209,7 @@ impl Metrics {
     }
 
     /// Counts a query that cannot match.
-    pub(crate) fn record_no_match(&self, reason: &kvindex_core::NoMatch) {
+    pub(crate) fn record_no_match(&self, reason: &kvindex_core::query::NoMatch) {
         self.inner.queries.record_no_match(reason);
     }
 
@@ -238,6 +239,7 @@ impl Metrics {
             ("unknown_worker", outcome.unknown_worker),
             ("other_registration", outcome.other_registration),
             ("generation", outcome.generations),
+            ("unannounced_gap", outcome.jumps),
             ("stored", outcome.stored),
             ("copied", outcome.copies),
             ("removed", outcome.removed),

@@ -1,7 +1,7 @@
 //! Metrics of queries: queried and matched tokens, which give the hit ratio, and the trust states of the workers in
 //! answers.
 
-use kvindex_core::NoMatch;
+use kvindex_core::query::NoMatch;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -254,8 +254,12 @@ async fn cancelled_registrations_do_not_exceed_max_workers() {
     let node = node("max_workers = 2", |_| {}).await;
     let (running, (resume, is_resumed)) = (&node.server.running, std::sync::mpsc::sync_channel::<()>(0));
     let (index, (locked, is_locked)) = (running.node().clone(), tokio::sync::oneshot::channel());
-    // Registrations wait while the index is read, as during a snapshot.
-    std::thread::spawn(move || index.with_index(|_| (locked.send(()), is_resumed.recv())));
+    // Registrations wait while the shards have other writers.
+    std::thread::spawn(move || {
+        let index = index.index();
+        let _writers: Vec<_> = (0..index.shard_count()).map(|shard| index.writer(shard)).collect();
+        (locked.send(()), is_resumed.recv())
+    });
     is_locked.await.unwrap();
     let mut connection = connect(&node, 65_535).await;
     let worker = |number: u32| json!({"worker_id": format!("a/{number}"), "model": "m"});

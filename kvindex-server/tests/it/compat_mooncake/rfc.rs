@@ -1,6 +1,7 @@
 //! The JSON format of the documents: counts by medium, answers by tenant.
 
-use kvindex_core::{BlockHasher, SequenceHash};
+use kvindex_core::SequenceHash;
+use kvindex_core::hash::BlockHasher;
 use kvindex_server::config::{Config, MooncakeJson};
 use serde_json::{Value, json};
 

@@ -1,9 +1,7 @@
 //! Runs a recorded query on the index in each supported form, and returns the engine's own result for comparison.
 
-use kvindex_core::{
-    Doubts, EngineBlockHash, Filter, Index, Matches, Prompt, PromptItem, Query, Scratch, StreamId, Tokens,
-    find_matches,
-};
+use kvindex_core::query::{Doubts, PromptItem, Tokens};
+use kvindex_core::{EngineBlockHash, Filter, KvIndex, Matches, Prompt, Query, StreamId};
 use kvindex_recording::{Answer, EngineHeader, EngineKind, Header, Version};
 
 use super::replay::MODEL;
@@ -86,11 +84,10 @@ impl RecordedQuery<'_> {
     pub(super) fn ask(
         &self,
         (way, view): (Way, View),
-        index: &Index,
+        index: &KvIndex,
         stream: &StreamId,
-        scratch: &mut Scratch,
     ) -> Option<IndexResult> {
-        let found = self.matches((way, view), index, stream, scratch)?;
+        let found = self.matches((way, view), index, stream)?;
         let ours = found.workers.iter().find(|w| w.dp_rank == stream.dp_rank);
         let ours = ours.map(|w| IndexResult { tokens: w.matched_tokens, doubts: w.doubts });
         Some(ours.unwrap_or(IndexResult { tokens: 0, doubts: Doubts::default() }))
@@ -100,9 +97,8 @@ impl RecordedQuery<'_> {
     pub(super) fn matches(
         &self,
         (way, view): (Way, View),
-        index: &Index,
+        index: &KvIndex,
         stream: &StreamId,
-        scratch: &mut Scratch,
     ) -> Option<Matches> {
         let item = |m: &kvindex_recording::MmItem| (m.identifier.clone(), m.offset, m.length);
         let items: Vec<_> = self.query.mm.iter().map(item).collect();
@@ -131,8 +127,8 @@ impl RecordedQuery<'_> {
         let tier = view.tier(&self.query.engines[self.engine]);
         let filter = Filter { candidates: &worker, tier, ..Filter::default() };
         let lora = self.lora().filter(|_| way == Way::Tokens);
-        let query = Query { lora, prompt, block_size, filter, ..Query::tokens(MODEL, &[]) };
-        Some(find_matches(&index.reader(), &query, scratch).unwrap())
+        let query = Query::new(MODEL, prompt).with_lora(lora).with_block_size(block_size).with_filter(filter);
+        Some(index.find(&query).unwrap())
     }
 
     /// Returns the adapter's name, if this engine's events contain it.

@@ -1,7 +1,8 @@
 //! Requirements for a case: no wrong answers, no more differences than the reference model, and exactly the pinned
 //! differences.
 
-use kvindex_core::{ClearPolicy, Doubt};
+use kvindex_core::Doubt;
+use kvindex_core::engine::ClearPolicy;
 use kvindex_recording::{Baseline, BaselineCounts};
 
 use super::ask::View;

@@ -11,7 +11,7 @@ mod score;
 
 use std::path::{Path, PathBuf};
 
-use kvindex_core::HiddenIdentity;
+use kvindex_core::engine::HiddenIdentity;
 
 use ask::View;
 use judge::check;

@@ -1,9 +1,11 @@
 //! Recorded engines replayed into an index: the real decoder, the real sealing, the real index.
 
+use kvindex_core::command::{Batch, StreamEvents};
+use kvindex_core::engine::{ClearPolicy, GroupKind, GroupSpec, HiddenIdentity};
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::{
-    Batch, BatchSeq, BlockHasher, ClearPolicy, Command, DpRank, EngineKind, Generation, Group, GroupKind,
-    GroupSpec, HiddenIdentity, Index, IndexLimits, Registration, StreamEvents, StreamId, WorkerId,
-    WorkerSpec,
+    BatchSeq, Command, DpRank, EngineKind, IndexLimits, KvIndex, StreamId, WorkerId, WorkerSpec,
 };
 use kvindex_recording::{GroupHeader, Header, Record};
 use kvindex_server::ingest::decode::decode;
@@ -24,7 +26,7 @@ pub(super) struct Setting {
 
 /// An index, and the state of each recorded engine in it.
 pub(super) struct Replayed {
-    pub(super) index: Index,
+    pub(super) index: KvIndex,
     specs: Vec<WorkerSpec>,
     streams: Vec<StreamId>,
     generations: Vec<u64>,
@@ -35,7 +37,7 @@ pub(super) struct Replayed {
 impl Replayed {
     pub(super) fn new(header: &Header, setting: Setting) -> Self {
         let specs: Vec<WorkerSpec> = (0..header.engines.len()).map(|e| spec_of(header, e, setting)).collect();
-        let mut index = Index::new(IndexLimits::default());
+        let index = KvIndex::new(IndexLimits::default());
         for spec in &specs {
             index.apply(&Command::register(spec.clone()));
         }
@@ -59,7 +61,7 @@ impl Replayed {
         }
         self.next[engine] = record.seq + 1;
         let batch = decode(&record.payload).unwrap().batch;
-        let changes = batch.seal(&self.specs[engine].profile(), &mut self.hasher);
+        let changes = batch.hash_tokens(&self.specs[engine].profile(), &mut self.hasher);
         let events = StreamEvents {
             stream: self.streams[engine].clone(),
             generation: Generation(self.generations[engine]),

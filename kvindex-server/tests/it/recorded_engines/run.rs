@@ -1,6 +1,6 @@
 //! Runs one case from its first message to its last checkpoint, with every query in every form and view.
 
-use kvindex_core::{Index, IndexLimits, Scratch};
+use kvindex_core::{IndexLimits, KvIndex};
 use kvindex_recording::{Checkpoint, Recording, Truth};
 
 use super::ask::{RecordedQuery, View, Way};
@@ -14,7 +14,7 @@ pub(super) fn replay(case: &str, setting: Setting) -> Vec<(View, Row)> {
     let path = cases_dir().join(case);
     let recording = Recording::open(&path).unwrap();
     let mut engines = Replayed::new(&recording.header, setting);
-    let (mut scores, mut pos, mut scratch) = (Vec::new(), 0, Scratch::default());
+    let (mut scores, mut pos) = (Vec::new(), 0);
     for checkpoint in Truth::open(&path).unwrap() {
         let checkpoint = checkpoint.unwrap();
         for record in &recording.records[pos..checkpoint.pos] {
@@ -24,17 +24,17 @@ pub(super) fn replay(case: &str, setting: Setting) -> Vec<(View, Row)> {
         engines.index.check_invariants().unwrap();
         let restored = (checkpoint.checkpoint % 16 == 0).then(|| restored(&engines.index));
         for place in 0..checkpoint.queries.len() {
-            ask_all(&recording, &engines, (&checkpoint, place), restored.as_ref(), &mut scratch, &mut scores);
+            ask_all(&recording, &engines, (&checkpoint, place), restored.as_ref(), &mut scores);
         }
     }
     rows(scores)
 }
 
 /// Returns the index after a snapshot and restore.
-fn restored(index: &Index) -> Index {
-    let restored = Index::restore(&index.snapshot(), IndexLimits::default()).unwrap();
+fn restored(index: &KvIndex) -> KvIndex {
+    let restored = KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap();
     assert_eq!(restored.digest(), index.digest());
-    assert_eq!(restored.reader().layout_digest(), index.reader().layout_digest());
+    assert_eq!(restored.layout_digest(), index.layout_digest());
     restored
 }
 
@@ -45,8 +45,7 @@ fn ask_all(
     recording: &Recording,
     engines: &Replayed,
     (checkpoint, place): (&Checkpoint, usize),
-    restored: Option<&Index>,
-    scratch: &mut Scratch,
+    restored: Option<&KvIndex>,
     scores: &mut Scores,
 ) {
     let (header, query) = (&recording.header, &checkpoint.queries[place]);
@@ -55,10 +54,10 @@ fn ask_all(
         let stream = engines.stream(engine);
         let ways = |view: &View| [(*view, Way::Tokens), (*view, Way::Hashes)];
         for (view, way) in View::of(truth).iter().flat_map(ways) {
-            let Some(ours) = recorded.ask((way, view), &engines.index, stream, scratch) else { continue };
+            let Some(ours) = recorded.ask((way, view), &engines.index, stream) else { continue };
             if let Some(restored) = restored {
-                let before = recorded.matches((way, view), &engines.index, stream, scratch);
-                assert_eq!(recorded.matches((way, view), restored, stream, scratch), before);
+                let before = recorded.matches((way, view), &engines.index, stream);
+                assert_eq!(recorded.matches((way, view), restored, stream), before);
             }
             let theirs = view.expected(truth, &header.engines[engine]);
             let found = scores.iter().position(|(of, _)| *of == (view, way)).unwrap_or_else(|| {

@@ -40,7 +40,7 @@ class PromptItem(_message.Message):
     def __init__(self, identifier: _Optional[str] = ..., offset: _Optional[int] = ..., length: _Optional[int] = ...) -> None: ...
 
 class MatchRequest(_message.Message):
-    __slots__ = ("prompt", "candidates", "role", "pd_group", "labels", "tier", "top_k", "min_matched_blocks", "group_rollup", "consistency", "report_applied", "pool", "will_report", "total_tokens", "skip_hits")
+    __slots__ = ("prompt", "candidates", "role", "pd_group", "labels", "tier", "top_k", "min_matched_blocks", "group_rollup", "consistency", "report_applied", "pool", "will_report", "total_tokens", "skip_hits", "lengths")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -63,6 +63,7 @@ class MatchRequest(_message.Message):
     WILL_REPORT_FIELD_NUMBER: _ClassVar[int]
     TOTAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
     SKIP_HITS_FIELD_NUMBER: _ClassVar[int]
+    LENGTHS_FIELD_NUMBER: _ClassVar[int]
     prompt: Prompt
     candidates: _containers.RepeatedScalarFieldContainer[str]
     role: str
@@ -78,10 +79,11 @@ class MatchRequest(_message.Message):
     will_report: bool
     total_tokens: int
     skip_hits: bool
-    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., min_matched_blocks: _Optional[int] = ..., group_rollup: bool = ..., consistency: _Optional[str] = ..., report_applied: bool = ..., pool: bool = ..., will_report: bool = ..., total_tokens: _Optional[int] = ..., skip_hits: bool = ...) -> None: ...
+    lengths: bool
+    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., min_matched_blocks: _Optional[int] = ..., group_rollup: bool = ..., consistency: _Optional[str] = ..., report_applied: bool = ..., pool: bool = ..., will_report: bool = ..., total_tokens: _Optional[int] = ..., skip_hits: bool = ..., lengths: bool = ...) -> None: ...
 
 class MatchResponse(_message.Message):
-    __slots__ = ("workers", "prompt_tokens", "groups", "timing", "freshness", "no_match", "pool")
+    __slots__ = ("workers", "prompt_tokens", "groups", "timing", "freshness", "no_match", "pool", "lengths")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
@@ -89,6 +91,7 @@ class MatchResponse(_message.Message):
     FRESHNESS_FIELD_NUMBER: _ClassVar[int]
     NO_MATCH_FIELD_NUMBER: _ClassVar[int]
     POOL_FIELD_NUMBER: _ClassVar[int]
+    LENGTHS_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[WorkerMatch]
     prompt_tokens: int
     groups: _containers.RepeatedCompositeFieldContainer[GroupMatch]
@@ -96,7 +99,30 @@ class MatchResponse(_message.Message):
     freshness: Freshness
     no_match: NoMatch
     pool: PoolMatch
-    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerMatch, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupMatch, _Mapping]]] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., no_match: _Optional[_Union[NoMatch, _Mapping]] = ..., pool: _Optional[_Union[PoolMatch, _Mapping]] = ...) -> None: ...
+    lengths: _containers.RepeatedCompositeFieldContainer[MatchLength]
+    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerMatch, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupMatch, _Mapping]]] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., no_match: _Optional[_Union[NoMatch, _Mapping]] = ..., pool: _Optional[_Union[PoolMatch, _Mapping]] = ..., lengths: _Optional[_Iterable[_Union[MatchLength, _Mapping]]] = ...) -> None: ...
+
+class MatchLength(_message.Message):
+    __slots__ = ("matched_tokens", "device_tokens", "block_size", "state", "drained", "worker_ids", "dp_ranks", "generations", "sample_id")
+    MATCHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    DEVICE_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_SIZE_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    DRAINED_FIELD_NUMBER: _ClassVar[int]
+    WORKER_IDS_FIELD_NUMBER: _ClassVar[int]
+    DP_RANKS_FIELD_NUMBER: _ClassVar[int]
+    GENERATIONS_FIELD_NUMBER: _ClassVar[int]
+    SAMPLE_ID_FIELD_NUMBER: _ClassVar[int]
+    matched_tokens: int
+    device_tokens: int
+    block_size: int
+    state: str
+    drained: bool
+    worker_ids: _containers.RepeatedScalarFieldContainer[str]
+    dp_ranks: _containers.RepeatedScalarFieldContainer[int]
+    generations: _containers.RepeatedScalarFieldContainer[int]
+    sample_id: int
+    def __init__(self, matched_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[str] = ..., drained: bool = ..., worker_ids: _Optional[_Iterable[str]] = ..., dp_ranks: _Optional[_Iterable[int]] = ..., generations: _Optional[_Iterable[int]] = ..., sample_id: _Optional[int] = ...) -> None: ...
 
 class PoolMatch(_message.Message):
     __slots__ = ("pool_id", "state", "reason", "matched_tokens", "age_ms", "hosts")
@@ -259,14 +285,14 @@ class GroupMatch(_message.Message):
     def __init__(self, pd_group: _Optional[str] = ..., prefill: _Optional[_Union[WorkerMatch, _Mapping]] = ..., decode: _Optional[_Union[WorkerMatch, _Mapping]] = ...) -> None: ...
 
 class Timing(_message.Message):
-    __slots__ = ("decode_us", "hash_us", "walk_us")
+    __slots__ = ("decode_us", "hash_us", "search_us")
     DECODE_US_FIELD_NUMBER: _ClassVar[int]
     HASH_US_FIELD_NUMBER: _ClassVar[int]
-    WALK_US_FIELD_NUMBER: _ClassVar[int]
+    SEARCH_US_FIELD_NUMBER: _ClassVar[int]
     decode_us: int
     hash_us: int
-    walk_us: int
-    def __init__(self, decode_us: _Optional[int] = ..., hash_us: _Optional[int] = ..., walk_us: _Optional[int] = ...) -> None: ...
+    search_us: int
+    def __init__(self, decode_us: _Optional[int] = ..., hash_us: _Optional[int] = ..., search_us: _Optional[int] = ...) -> None: ...
 
 class MatchBatchRequest(_message.Message):
     __slots__ = ("requests",)

@@ -74,7 +74,7 @@ async fn leave(fault: &mut ActiveFault) {
     fault.log(leaving.process.node, "is removed");
     world.mark_removed(leaving.process.node);
     // Retry until the removal is confirmed. A removal that was started must be finished.
-    while !change(fault, DirectoryChange::Dismiss(node)).await {}
+    while !change(fault, DirectoryChange::Remove(node)).await {}
     world.remove(leaving.process.node);
     fault.wait_until_complete().await;
 }

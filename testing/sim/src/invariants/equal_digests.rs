@@ -35,7 +35,7 @@ impl EqualDigests {
 
 /// Returns a digest of a shard's workers, streams and blocks, and of the directory for shard 0.
 fn replica_digest(replica: &ShardReplica<'_>, shards: u16) -> u64 {
-    let (reader, shard) = (replica.index.reader(), replica.shard);
+    let (index, shard) = (replica.index, replica.shard);
     let registered: Vec<_> = replica
         .workers
         .iter()
@@ -43,24 +43,15 @@ fn replica_digest(replica: &ShardReplica<'_>, shards: u16) -> u64 {
         .collect();
     let directory = (shard == ShardId(0)).then(|| replica.machine.directory());
     let mut bytes = format!("{registered:?} {directory:?}").into_bytes();
-    for worker in reader.workers().filter(|worker| shard_of(&worker.worker.id, shards) == shard) {
+    for worker in index.workers().iter().filter(|worker| shard_of(&worker.worker.id, shards) == shard) {
         bytes.extend_from_slice(format!("{:?}", (&worker.worker, &worker.streams)).as_bytes());
-    }
-    for (stream, tier, group, name, copies) in reader.engine_hashes() {
-        if shard_of(&stream.worker, shards) == shard {
-            bytes.extend_from_slice(stream.worker.as_str().as_bytes());
-            bytes.extend_from_slice(&stream.dp_rank.0.to_le_bytes());
-            bytes.extend_from_slice(tier.name().as_bytes());
-            bytes.extend_from_slice(&group.0.to_le_bytes());
-            bytes.extend_from_slice(&name.0.to_le_bytes());
-            bytes.extend_from_slice(&copies.to_le_bytes());
-        }
-    }
-    for (stream, tier, _, _, hash, copies) in reader.entries() {
-        if shard_of(&stream.worker, shards) == shard {
-            bytes.extend_from_slice(tier.name().as_bytes());
-            bytes.extend_from_slice(&hash.0.to_le_bytes());
-            bytes.extend_from_slice(&copies.to_le_bytes());
+        for held in index.held_blocks_of(&worker.worker.id) {
+            bytes.extend_from_slice(&held.stream.dp_rank.0.to_le_bytes());
+            bytes.extend_from_slice(held.tier.name().as_bytes());
+            bytes.extend_from_slice(&held.group.0.to_le_bytes());
+            bytes.extend_from_slice(&held.engine_hash.0.to_le_bytes());
+            bytes.extend_from_slice(&held.position.map_or(0, |(_, hash)| hash.0).to_le_bytes());
+            bytes.extend_from_slice(&held.copies.to_le_bytes());
         }
     }
     xxh3_64(&bytes)

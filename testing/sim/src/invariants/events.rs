@@ -1,7 +1,8 @@
 //! Events that the checker receives: applied entries, acknowledgements, queries, answers, and register operations.
 
+use kvindex_core::ids::Generation;
 use kvindex_core::replication::{LogPosition, ReadLevel, ShardCommand, ShardId, shard_of};
-use kvindex_core::{BatchSeq, Command, Generation, Index, StreamId};
+use kvindex_core::{BatchSeq, Command, KvIndex, StreamId};
 use kvindex_server::cluster::{HostCommand, NodeStateMachine};
 use kvindex_server::node::RegisteredWorker;
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ pub(crate) struct ShardReplica<'a> {
     /// The node's registered workers, of all shards.
     pub workers: &'a [RegisteredWorker],
     /// The node's index, with the data of all shards.
-    pub index: &'a Index,
+    pub index: &'a KvIndex,
 }
 
 impl ShardReplica<'_> {

@@ -17,12 +17,11 @@ fn check(replica: &ShardReplica<'_>, ledger: &Ledger) -> CheckResult {
     let mut all = held::by_stream(index);
     for (stream, state) in &ledger.stream_states {
         let Some((seq, runs)) = state.applied.zip(state.runs.as_ref()) else { continue };
-        if state.mixed || ledger.shard_of(stream) != shard || index.reader().worker(&stream.worker).is_none()
-        {
+        if state.mixed || ledger.shard_of(stream) != shard || index.worker(&stream.worker).is_none() {
             continue;
         }
         let held = all.remove(stream).unwrap_or_default();
-        let claims = index.reader().stream(stream).is_some_and(|stamp| stamp.coverage == Coverage::Complete);
+        let claims = index.stream(stream).is_some_and(|stamp| stamp.coverage == Coverage::Complete);
         let exact = state.complete || claims;
         let truths = || runs.iter().filter_map(|run| ledger.truth(stream, *run, seq));
         let agrees = |truth: &Truth| match exact {

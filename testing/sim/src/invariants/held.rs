@@ -1,25 +1,24 @@
 //! Blocks that an index holds for a stream, in the form that the invariants compare.
 
-use kvindex_core::{EngineBlockHash, Index, StreamId, Tier};
+use kvindex_core::{EngineBlockHash, KvIndex, StreamId, Tier};
 use std::collections::BTreeMap;
 
 use crate::cache::Truth;
 
 /// Returns the blocks of each stream, by engine hash.
-pub(super) fn by_stream(index: &Index) -> BTreeMap<StreamId, Truth> {
+pub(super) fn by_stream(index: &KvIndex) -> BTreeMap<StreamId, Truth> {
     let mut all: BTreeMap<StreamId, Truth> = BTreeMap::new();
-    for (stream, tier, _, name, copies) in index.reader().engine_hashes() {
-        all.entry(stream.clone()).or_default().insert((tier.clone(), name), copies);
+    for held in index.held_blocks() {
+        all.entry(held.stream).or_default().insert((held.tier, held.engine_hash), held.copies);
     }
     all
 }
 
 /// Returns the blocks of one stream.
 #[must_use]
-pub(crate) fn of(index: &Index, stream: &StreamId) -> Truth {
-    let reader = index.reader();
-    let names = reader.engine_hashes().filter(|(of, ..)| *of == stream);
-    names.map(|(_, tier, _, name, copies)| ((tier.clone(), name), copies)).collect()
+pub(crate) fn of(index: &KvIndex, stream: &StreamId) -> Truth {
+    let blocks = index.held_blocks_of(&stream.worker).into_iter().filter(|held| held.stream == *stream);
+    blocks.map(|held| ((held.tier, held.engine_hash), held.copies)).collect()
 }
 
 /// Returns the first block that is held but not allowed.

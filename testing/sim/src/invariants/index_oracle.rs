@@ -2,7 +2,8 @@
 //! the same answer.
 
 use kvindex_core::replication::ShardId;
-use kvindex_core::{DEFAULT_TENANT, StreamId, Tier};
+use kvindex_core::worker::DEFAULT_TENANT;
+use kvindex_core::{StreamId, Tier};
 use std::collections::BTreeMap;
 
 use super::{Answered, CheckResult, Invariant, Ledger};

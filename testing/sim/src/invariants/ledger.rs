@@ -1,11 +1,11 @@
 //! Reference state of a run, kept outside the nodes: what the engines published, and the shards' logs as recorded when
 //! the first node applied each entry.
 
+use kvindex_core::command::{Batch, Change, StreamEvents};
+use kvindex_core::hash::BlockHasher;
+use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::replication::{LogPosition, ShardCommand, ShardId, encode, shard_of};
-use kvindex_core::{
-    Batch, BatchSeq, BlockHasher, Change, Command, EngineBlockHash, Generation, Registration, StreamEvents,
-    StreamId, Tier, WorkerId,
-};
+use kvindex_core::{BatchSeq, Command, EngineBlockHash, StreamId, Tier, WorkerId};
 use kvindex_server::WorkerDefinition;
 use kvindex_server::cluster::HostCommand;
 use kvindex_server::node::WorkerChange;
@@ -101,7 +101,7 @@ impl Ledger {
         let profile = spec(stream.worker.clone()).profile();
         let batch = Batch {
             seq: BatchSeq(publication.seq),
-            changes: publication.batch.seal(&profile, &mut self.hasher),
+            changes: publication.batch.hash_tokens(&profile, &mut self.hasher),
         };
         let stored = self.stored.entry((stream.clone(), publication.run)).or_default();
         for change in &batch.changes {
@@ -234,7 +234,7 @@ impl Ledger {
                     });
                 }
             }
-            Command::Forget(blocks) => {
+            Command::Evict(blocks) => {
                 let present = self.registered.get(&blocks.stream.worker).map(|(number, _)| *number);
                 if let Some(state) = self.stream_states.get_mut(&blocks.stream)
                     && state.generation == blocks.generation

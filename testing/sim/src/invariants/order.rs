@@ -27,10 +27,10 @@ impl Invariant for WorkerOrder {
             }
         }
         streams(applied.commands).into_iter().try_for_each(|stream| {
-            let stamp = applied.replica.index.reader().stream(stream);
+            let stamp = applied.replica.index.stream(stream);
             let found = stamp.map(|stamp| (stamp.generation, stamp.applied.map(|seq| seq.0)));
             let due = ledger.stream_states.get(stream).map(|state| (state.generation, state.applied));
-            let registered = applied.replica.index.reader().worker(&stream.worker).is_some();
+            let registered = applied.replica.index.worker(&stream.worker).is_some();
             if registered && found != due {
                 return Err(format!("{stream} is at {found:?}, the log gives {due:?}"));
             }

@@ -1,7 +1,8 @@
 //! Within one run of a process, the applied position of a shard or stream never decreases.
 
 use kvindex_core::replication::{LogPosition, ShardId};
-use kvindex_core::{Command, StreamId, StreamStamp};
+use kvindex_core::state::StreamStamp;
+use kvindex_core::{Command, StreamId};
 use std::collections::BTreeMap;
 
 use super::order::streams;
@@ -54,8 +55,8 @@ impl Invariant for Watermark {
             }
         }
         self.shard(process, replica.shard, applied.at.index)?;
-        let reader = replica.index.reader();
-        let mut stamps = streams(applied.commands).into_iter().filter_map(|s| Some((s, reader.stream(s)?)));
+        let mut stamps =
+            streams(applied.commands).into_iter().filter_map(|s| Some((s, replica.index.stream(s)?)));
         stamps.try_for_each(|(stream, stamp)| self.stream(process, stream, position(&stamp)))
     }
 

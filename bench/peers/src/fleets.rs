@@ -1,0 +1,174 @@
+//! kvindex at the size of real fleets, with two tiers: the whole query as a node runs it, and ingest while queries run.
+//! The peers have no tiers, so they are not compared here.
+
+use std::fmt::Write;
+use std::hint::black_box;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use kvindex_core::hash::LocalBlockHash;
+use kvindex_core::{Command, IndexLimits, KvIndex, Matches, Prompt, Query, SequenceHash, Tier, WorkerSpec};
+
+use crate::allocator;
+use crate::indexes::kvindex::{BLOCK_SIZE, MODEL, NODE_SHARDS, command, removed, stored, stream};
+use crate::report::table::number;
+use crate::work::random::mix;
+use crate::work::stream::Block;
+
+/// Blocks of the system prompt that all engines hold, and of each engine's own conversation below it.
+const SYSTEM_BLOCKS: u64 = 32;
+const OWN_BLOCKS: u64 = 96;
+/// Blocks of a prompt of 100,000 tokens.
+const LONG_BLOCKS: u64 = 6250;
+const TOP_K: usize = 16;
+const QUERY_THREADS: usize = 4;
+/// Commands of one log entry, and blocks of one command.
+const COMMANDS_PER_ENTRY: usize = 64;
+const BLOCKS_PER_COMMAND: u64 = 24;
+
+/// An index with the next batch number of each engine.
+struct Fleet {
+    index: KvIndex,
+    next: Vec<u64>,
+}
+
+/// Returns the system prompt and `own` blocks of a conversation.
+fn conversation(number: u64, own: u64) -> Vec<Block> {
+    let of = |i: u64| if i < SYSTEM_BLOCKS { mix(i + 1) } else { mix(mix(number + 1) ^ i) };
+    (0..SYSTEM_BLOCKS + own).map(|i| Block { engine: of(i), local: of(i) }).collect()
+}
+
+fn hashes(blocks: &[Block]) -> Vec<SequenceHash> {
+    let mut before = None;
+    blocks
+        .iter()
+        .map(|block| *before.insert(SequenceHash::chain(before, LocalBlockHash(block.local))))
+        .collect()
+}
+
+impl Fleet {
+    /// Every engine holds the system prompt and a conversation on the device and in host memory. That of engine 0 is
+    /// long.
+    fn new(engines: u32, shards: u16) -> Self {
+        let index = KvIndex::with_shards(shards, IndexLimits::default());
+        for engine in 0..engines {
+            let mut spec = WorkerSpec::new(stream(engine).worker, MODEL);
+            spec.offload_chunk = Some(1);
+            index.apply(&Command::register(spec));
+            let blocks = conversation(engine.into(), if engine == 0 { LONG_BLOCKS } else { OWN_BLOCKS });
+            for (seq, tier) in (0..).zip([Tier::Device, Tier::Host]) {
+                index.apply(&command(&stream(engine), seq, stored(tier, None, &blocks, |hash| hash)));
+            }
+        }
+        Self { index, next: vec![2; engines as usize] }
+    }
+
+    fn find(&self, hashes: &[SequenceHash], top_k: Option<usize>) -> Matches {
+        let mut query = Query::tokens(MODEL, &[]);
+        (query.prompt, query.block_size, query.top_k) =
+            (Prompt::SequenceHashes(hashes), Some(BLOCK_SIZE), top_k);
+        self.index.find(&query).expect("the query is valid")
+    }
+
+    /// Returns the median time of a query in microseconds.
+    fn time(&self, prompts: &[Vec<SequenceHash>], top_k: Option<usize>, duration: Duration) -> f64 {
+        let (started, mut times) = (Instant::now(), Vec::new());
+        for prompt in prompts.iter().cycle() {
+            let began = Instant::now();
+            black_box(self.find(prompt, top_k));
+            times.push(began.elapsed());
+            if started.elapsed() > duration {
+                break;
+            }
+        }
+        times.sort_unstable();
+        times[times.len() / 2].as_secs_f64() * 1e6
+    }
+
+    /// Returns log entries, each for one shard, in which every engine stores blocks and removes them again.
+    fn entries(&mut self, rounds: u64) -> Vec<(u16, Vec<Command>)> {
+        let mut entries: Vec<(u16, Vec<Command>)> = Vec::new();
+        for _ in 0..rounds {
+            let mut by_shard = vec![Vec::new(); self.index.shard_count().into()];
+            for (engine, next) in (0..).zip(&mut self.next) {
+                let blocks = conversation(mix(*next) ^ u64::from(engine), BLOCKS_PER_COMMAND);
+                let (system, own) = blocks.split_at(SYSTEM_BLOCKS as usize);
+                let store = stored(Tier::Device, system.last().map(|last| last.engine), own, |hash| hash);
+                let remove = removed(own.iter().rev().map(|block| block.engine));
+                let id = stream(engine);
+                let commands = [command(&id, *next, store), command(&id, *next + 1, remove)];
+                by_shard[usize::from(self.index.shard_of(&id.worker))].extend(commands);
+                *next += 2;
+            }
+            for (shard, commands) in (0..).zip(by_shard) {
+                entries
+                    .extend(commands.chunks(COMMANDS_PER_ENTRY).map(|commands| (shard, commands.to_vec())));
+            }
+        }
+        entries
+    }
+
+    /// Returns the blocks per second of one writer while other threads call `work` without pause.
+    fn ingest_rate(&mut self, rounds: u64, work: impl Fn(&Self, usize) + Sync) -> f64 {
+        let (entries, is_done, fleet) = (self.entries(rounds), AtomicBool::new(false), &*self);
+        std::thread::scope(|scope| {
+            for _ in 0..QUERY_THREADS {
+                scope.spawn(|| (0..).take_while(|_| !is_done.load(Relaxed)).for_each(|i| work(fleet, i)));
+            }
+            let (started, mut blocks) = (Instant::now(), 0);
+            for (shard, commands) in &entries {
+                let mut writer = fleet.index.writer(*shard);
+                let outcomes = commands.iter().map(|command| writer.apply(command, None));
+                blocks += outcomes.map(|outcome| outcome.stored + outcome.removed).sum::<u64>();
+            }
+            is_done.store(true, Relaxed);
+            blocks as f64 / started.elapsed().as_secs_f64()
+        })
+    }
+}
+
+/// Returns the page. Fails if an answer is wrong.
+pub(crate) fn run(smoke: bool) -> anyhow::Result<String> {
+    let (sizes, millis, commands) =
+        if smoke { (&[64][..], 1, 256) } else { (&[64, 1000, 10_000][..], 500, 200_000) };
+    let duration = Duration::from_millis(millis);
+    let mut page = format!(
+        "# Large fleets with two tiers\n\n\
+         Written by `cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets` on \
+         {}.\n\n\
+         Every engine holds one system prompt of {SYSTEM_BLOCKS} blocks and a conversation of {OWN_BLOCKS}, on the device \
+         and in host memory. A query is `KvIndex::find` by sequence hashes for one of the conversations; times are \
+         medians in µs. *Lengths* are steps 1 and 2, for all engines. *Best {TOP_K}* also describes that many; \
+         *allocations* are those of that query, its answer included. *Long* is the same for a cached prompt of 100,000 \
+         tokens. *Ingest* is the rate of one writer while {QUERY_THREADS} threads query without pause, divided by its \
+         rate while they spin on something else.\n\n\
+         | engines | shards | lengths | best {TOP_K} | allocations | long | all described | ingest |\n\
+         |---|---|---|---|---|---|---|---|\n",
+        crate::machine::describe()
+    );
+    for (engines, shards) in sizes.iter().flat_map(|engines| [(*engines, 1), (*engines, NODE_SHARDS)]) {
+        let mut fleet = Fleet::new(engines, shards);
+        let prompts: Vec<_> = (1..64).map(|number| hashes(&conversation(number, OWN_BLOCKS))).collect();
+        let [lengths, best, all] =
+            [Some(0), Some(TOP_K), None].map(|top_k| fleet.time(&prompts, top_k, duration));
+        let long = fleet.time(&[hashes(&conversation(0, LONG_BLOCKS))], Some(TOP_K), duration);
+        let (found, allocations) = allocator::count_allocations(|| fleet.find(&prompts[4], Some(TOP_K)));
+        let blocks: Vec<_> =
+            found.workers.iter().map(|it| (it.matched_blocks as u64, it.tiers.len())).collect();
+        let expected = [vec![(SYSTEM_BLOCKS + OWN_BLOCKS, 2)], vec![(SYSTEM_BLOCKS, 2); TOP_K - 1]].concat();
+        anyhow::ensure!(
+            blocks == expected && found.workers[0].worker.id == stream(5).worker,
+            "wrong answer: {found:?}"
+        );
+        let rounds = commands / 2 / u64::from(engines);
+        let spinning = fleet.ingest_rate(rounds, |_, i| _ = black_box(mix(i as u64)));
+        let querying =
+            fleet.ingest_rate(rounds, |fleet, i| drop(fleet.find(&prompts[i % prompts.len()], Some(TOP_K))));
+        let [lengths, best, long, all, ingest] = [lengths, best, long, all, querying / spinning].map(number);
+        writeln!(
+            page,
+            "| {engines} | {shards} | {lengths} | {best} | {allocations} | {long} | {all} | {ingest} |"
+        )?;
+    }
+    Ok(page)
+}

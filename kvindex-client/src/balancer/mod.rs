@@ -1,0 +1,190 @@
+//! The endpoints of a client: selection, and budgets for extra calls.
+
+mod breaker;
+mod budget;
+mod endpoint;
+mod latency;
+mod probe;
+mod resolve;
+mod tasks;
+
+pub(crate) use endpoint::{Attempt, CallChannel, Endpoint, Health};
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+
+use budget::Budget;
+use latency::LatencyWindow;
+use tasks::BalancerTasks;
+
+use crate::config::{ClientConfig, ConnectError};
+use crate::error::CallError;
+use crate::speculative::Speculations;
+use crate::stats::ClientStats;
+
+/// Retries per hundred calls, as in gRPC and Finagle clients.
+const RETRY_PERCENT: u64 = 10;
+
+/// Hedged calls per hundred calls. With a delay of the 95th percentile, five are expected.
+const HEDGE_PERCENT: u64 = 5;
+
+/// Minimum delay of a hedged call. Below it, latency differences are noise.
+const MIN_HEDGE_DELAY: Duration = Duration::from_millis(1);
+
+/// The endpoints and the state shared by all calls.
+#[derive(Debug)]
+pub(crate) struct Balancer {
+    endpoints: ArcSwap<Vec<Arc<Endpoint>>>,
+    pub(crate) retries: Budget,
+    pub(crate) hedges: Budget,
+    pub(crate) counts: Counts,
+    pub(crate) speculations: Speculations,
+    recent: Mutex<LatencyWindow>,
+}
+
+/// Counters over all endpoints.
+#[derive(Debug, Default)]
+pub(crate) struct Counts {
+    pub(crate) routing_calls: AtomicU64,
+    pub(crate) unknown: AtomicU64,
+    pub(crate) hedges_won: AtomicU64,
+}
+
+/// A balancer and its background tasks, which end when it is dropped.
+#[derive(Debug)]
+pub(crate) struct BalancerHandle {
+    pub(crate) balancer: Arc<Balancer>,
+    pub(crate) tasks: BalancerTasks,
+}
+
+impl BalancerHandle {
+    pub(crate) fn start(config: &ClientConfig) -> Result<Self, ConnectError> {
+        if config.servers().is_empty() {
+            return Err(ConnectError::NoServer);
+        }
+        let bearer = config.bearer()?;
+        let endpoint = |server: &String| {
+            Ok(Arc::new(Endpoint::new(server, None, config.channel(server, None)?, bearer.clone())))
+        };
+        let endpoints = config.servers().iter().map(endpoint).collect::<Result<Vec<_>, _>>()?;
+        let balancer = Arc::new(Balancer {
+            endpoints: ArcSwap::from_pointee(endpoints),
+            retries: Budget::percent(RETRY_PERCENT),
+            hedges: Budget::percent(HEDGE_PERCENT),
+            counts: Counts::default(),
+            speculations: Speculations::new(config.speculative_ttl),
+            recent: Mutex::default(),
+        });
+        let mut tasks = BalancerTasks::default();
+        tasks.spawn("readiness probes", probe::run(Arc::clone(&balancer), config.probe_interval));
+        if config.every_address {
+            tasks.spawn(
+                "name resolution",
+                resolve::run(Arc::clone(&balancer), config.clone(), bearer.clone()),
+            );
+        }
+        if let Some(path) = config.token_path() {
+            tasks.spawn("token reload", bearer.watch_file(path.to_owned()));
+        }
+        Ok(Self { balancer, tasks })
+    }
+}
+
+impl Balancer {
+    pub(crate) fn endpoints(&self) -> Arc<Vec<Arc<Endpoint>>> {
+        self.endpoints.load_full()
+    }
+
+    fn replace(&self, endpoints: Vec<Arc<Endpoint>>) {
+        self.endpoints.store(Arc::new(endpoints));
+    }
+
+    /// Returns the endpoint for a routing call. Prefers an endpoint that is due for a trial: if the trial fails, the
+    /// call is retried at another one.
+    pub(crate) fn first(&self) -> Option<Arc<Endpoint>> {
+        let now = Instant::now();
+        let due = self
+            .endpoints
+            .load()
+            .iter()
+            .find(|endpoint| endpoint.health(now) == Health::HalfOpen)
+            .map(Arc::clone);
+        due.or_else(|| self.pick(Health::NotReady, &[]))
+    }
+
+    /// Returns an endpoint of the best available health, no worse than `worst` and not in `tried`.
+    ///
+    /// Draws two endpoints and returns the one with the lower cost. If all clients chose the overall best one, they
+    /// would overload it together.
+    pub(crate) fn pick(&self, worst: Health, tried: &[Arc<Endpoint>]) -> Option<Arc<Endpoint>> {
+        let now = Instant::now();
+        let endpoints = self.endpoints.load();
+        let untried = endpoints.iter().filter(|endpoint| !tried.iter().any(|one| Arc::ptr_eq(one, endpoint)));
+        let mut ranked: Vec<(Health, &Arc<Endpoint>)> = untried
+            .map(|endpoint| (endpoint.health(now), endpoint))
+            .filter(|(health, _)| *health <= worst)
+            .collect();
+        let best = ranked.iter().map(|(health, _)| *health).min()?;
+        ranked.retain(|(health, _)| *health == best);
+        let one = fastrand::usize(..ranked.len());
+        // A different index, if there is more than one.
+        let other = (one + 1 + fastrand::usize(..ranked.len().max(2) - 1)) % ranked.len();
+        let (one, other) = (ranked.get(one)?.1, ranked.get(other)?.1);
+        Some(Arc::clone(if other.cost(now) < one.cost(now) { other } else { one }))
+    }
+
+    /// Returns true if `endpoint` is not usable and another one is healthier.
+    pub(crate) fn should_fail_over(&self, endpoint: &Arc<Endpoint>) -> bool {
+        let now = Instant::now();
+        let here = endpoint.health(now);
+        here >= Health::NotReady && self.endpoints.load().iter().any(|other| other.health(now) < here)
+    }
+
+    /// Returns the error for a call without a usable endpoint, with the reason for each endpoint.
+    pub(crate) fn no_usable_endpoint(&self) -> CallError {
+        let now = Instant::now();
+        let why = |endpoint: &Arc<Endpoint>| {
+            format!("{}: {}", endpoint.server, endpoint.exclusion_reason(now).unwrap_or_default())
+        };
+        let reasons: Vec<String> = self.endpoints.load().iter().map(why).collect();
+        CallError::Unreachable { reason: format!("no usable node: {}", reasons.join("; ")) }
+    }
+
+    /// Records the response time of a routing call.
+    pub(crate) fn record_latency(&self, took: Duration) {
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner).observe(took);
+    }
+
+    /// Returns the 95th percentile of recent response times, or `unknown` if there are too few.
+    pub(crate) fn hedge_delay(&self, unknown: Duration) -> Duration {
+        let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        recent.p95().unwrap_or(unknown).max(MIN_HEDGE_DELAY)
+    }
+
+    pub(crate) fn stats(&self) -> ClientStats {
+        let counted = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        ClientStats {
+            endpoints: self.endpoints.load().iter().map(|endpoint| endpoint.stats()).collect(),
+            routing_calls: counted(&self.counts.routing_calls),
+            unknown: counted(&self.counts.unknown),
+            retries: self.retries.spent(),
+            retries_refused: self.retries.refused(),
+            hedges: self.hedges.spent(),
+            hedges_won: counted(&self.counts.hedges_won),
+            hedges_refused: self.hedges.refused(),
+            speculative_prompts: self.speculations.len(),
+        }
+    }
+}
+
+/// Returns true if `endpoint` is this address of this server.
+fn is_same_endpoint(endpoint: &Endpoint, server: &str, address: std::net::SocketAddr) -> bool {
+    endpoint.server == server && endpoint.address == Some(address)
+}
+
+#[cfg(test)]
+#[path = "balancer_test.rs"]
+mod tests;

@@ -1,0 +1,59 @@
+//! Sends readiness probes over the same connection as the calls: the result of another port or a proxy may differ.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tonic::body::Body;
+use tonic::client::GrpcService;
+
+use super::{Balancer, Endpoint};
+use crate::error;
+
+/// Readiness endpoint of the nodes. Needs no token.
+const READY: &str = "/readyz";
+
+/// Timeout of a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Probes until aborted. A single node is only probed while calls to it fail: there is no other node to choose, and
+/// one-off commands should not send extra requests.
+pub(super) async fn run(balancer: Arc<Balancer>, interval: Duration) {
+    loop {
+        let endpoints = balancer.endpoints();
+        let several = endpoints.len() > 1;
+        let mut probes: JoinSet<()> = JoinSet::new();
+        for endpoint in endpoints.iter().filter(|endpoint| several || endpoint.is_failing()) {
+            probes.spawn(probe(Arc::clone(endpoint)));
+        }
+        // Passes on the panic of a probe.
+        probes.join_all().await;
+        tokio::time::sleep(interval).await;
+    }
+}
+
+async fn probe(endpoint: Arc<Endpoint>) {
+    match tokio::time::timeout(PROBE_TIMEOUT, request_readiness(&endpoint)).await {
+        Ok(Ok(readiness)) => endpoint.record_probe(readiness),
+        Ok(Err(reason)) => endpoint.record_probe_failure(reason),
+        Err(_) => {
+            endpoint.record_probe_failure(format!(
+                "no answer to the readiness probe within {} ms",
+                PROBE_TIMEOUT.as_millis()
+            ));
+        }
+    }
+}
+
+/// Returns whether the node reports that it is ready.
+async fn request_readiness(endpoint: &Endpoint) -> Result<Result<(), String>, String> {
+    let mut channel = endpoint.channel.clone();
+    let request = http::Request::get(READY).body(Body::empty()).map_err(|error| error.to_string())?;
+    let broken = |error: tonic::transport::Error| error::root_cause(&error);
+    poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await.map_err(broken)?;
+    let response = GrpcService::<Body>::call(&mut channel, request).await.map_err(broken)?;
+    // Another status may come from a proxy that does not forward this path. It does not exclude the node.
+    let is_not_ready = response.status() == http::StatusCode::SERVICE_UNAVAILABLE;
+    Ok(if is_not_ready { Err("reports that it is not ready".into()) } else { Ok(()) })
+}

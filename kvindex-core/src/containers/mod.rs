@@ -1,0 +1,11 @@
+//! Collections of the index. The large ones grow and shrink in small steps, so that no single change takes long.
+
+pub(crate) mod chunked;
+pub(crate) mod chunked_map;
+pub(crate) mod slab;
+pub(crate) mod table;
+
+/// A hash map for small or short-lived data. Its order is random.
+pub(crate) type Map<K, V> = hashbrown::HashMap<K, V, foldhash::fast::RandomState>;
+/// A hash set for small or short-lived data. Its order is random.
+pub(crate) type Set<K> = hashbrown::HashSet<K, foldhash::fast::RandomState>;

@@ -1,0 +1,510 @@
+//! A hash table that finds numbers below 2^40 by keys that are stored elsewhere. A large table takes 6 to 7 bytes per
+//! number, a fifth more if numbers exceed 32 bits, and more after it has shrunk.
+//!
+//! Each slot has a number and a tag, one byte of its key's hash. A number is in one of two buckets, and either bucket
+//! follows from the other and the tag (partial-key cuckoo hashing, Fan et al., "Cuckoo Filter", 2014). Reading a key is
+//! a cache miss, so the table grows without it where it can: each bucket gets another slot, from four up to eight.
+//!
+//! The table consists of parts of about 4,000 numbers. One part after the other is split (linear hashing), so no change
+//! moves more than two parts. Hashes have a random seed, because engines choose their keys. So nothing may depend on
+//! the order of the table.
+
+use std::hash::{BuildHasher, Hash};
+
+use crate::heap::vec_bytes;
+
+#[cfg(not(feature = "mutations"))]
+type Hasher = foldhash::quality::RandomState;
+/// The table's size depends on the seed, and a simulation must repeat exactly.
+#[cfg(feature = "mutations")]
+type Hasher = foldhash::quality::FixedState;
+
+/// Bits per number.
+pub(crate) const NUMBER_BITS: u32 = 40;
+/// Slots per bucket of a new part.
+const MIN_WIDTH: usize = 4;
+/// Maximum number of slots per bucket. The tags of a bucket are compared as one word.
+const MAX_WIDTH: usize = 8;
+/// Average number of entries per part above which the table gets another part.
+const PART_LEN: usize = 4096;
+/// Number of slots whose keys are read at a time.
+const BATCH: usize = 64;
+/// Tag of an empty slot.
+const EMPTY: u8 = 0;
+const ONES: u64 = 0x0101_0101_0101_0101;
+const LOW_BITS: u64 = 0x7f7f_7f7f_7f7f_7f7f;
+
+#[derive(Debug, Default)]
+pub(crate) struct NumberTable {
+    hasher: Hasher,
+    parts: Vec<Part>,
+    /// The smallest mask of low bits that covers the numbers of all parts.
+    mask: usize,
+    len: usize,
+    /// Bytes of the parts' slots.
+    bytes: usize,
+}
+
+/// A part of the table: the numbers whose hashes agree in some bits. Its slots are stored in columns.
+#[derive(Debug)]
+struct Part {
+    buckets: usize,
+    /// Slots per bucket.
+    width: usize,
+    /// The top bit of each of the first `width` bytes.
+    slot_bits: u64,
+    /// Has [`MAX_WIDTH`] more bytes than there are slots, so that a whole word can be read for the last bucket.
+    tags: Box<[u8]>,
+    /// The lower 32 bits of each number.
+    low: Box<[u32]>,
+    /// The upper 8 bits of each number; empty until a number needs them.
+    high: Box<[u8]>,
+    /// Bytes of the three columns.
+    bytes: usize,
+}
+
+/// Returns the part that contains the numbers of `part` until that part is created.
+fn split_source(part: usize) -> usize {
+    part ^ 1 << part.ilog2()
+}
+
+fn tag(hash: u64) -> u8 {
+    (hash as u8).max(1)
+}
+
+impl Part {
+    fn new(buckets: usize, width: usize) -> Self {
+        let slots = buckets * width;
+        let (tags, low) = (vec![EMPTY; slots + MAX_WIDTH].into(), vec![0; slots].into());
+        let bytes = vec_bytes::<u8>(slots + MAX_WIDTH) + vec_bytes::<u32>(slots);
+        let slot_bits = !LOW_BITS >> (64 - 8 * width);
+        Self { buckets, width, slot_bits, tags, low, high: Box::default(), bytes }
+    }
+
+    /// Creates an empty part for this many numbers. It can take twice as many by widening its buckets.
+    fn with_capacity(numbers: usize) -> Self {
+        // 2.9 numbers in four slots: at this load, filling the part rarely widens it.
+        Self::new(numbers * 10 / 29 + 1, MIN_WIDTH)
+    }
+
+    fn number(&self, slot: usize) -> u64 {
+        u64::from(self.high.get(slot).copied().unwrap_or(0)) << 32 | u64::from(self.low[slot])
+    }
+
+    /// Copies the numbers of [`BATCH`] slots into `buffer`, and returns them.
+    fn numbers_from<'b>(&self, first: usize, buffer: &'b mut [u64; BATCH]) -> &'b [u64] {
+        let mut len = 0;
+        for slot in first..self.low.len().min(first + BATCH) {
+            buffer[len] = self.number(slot);
+            len += usize::from(self.tags[slot] != EMPTY);
+        }
+        &buffer[..len]
+    }
+
+    #[inline(always)]
+    fn put(&mut self, slot: usize, tag: u8, number: u64) {
+        debug_assert!(number >> NUMBER_BITS == 0, "{number}");
+        (self.tags[slot], self.low[slot]) = (tag, number as u32);
+        if number >> 32 != 0 || !self.high.is_empty() {
+            self.put_high(slot, (number >> 32) as u8);
+        }
+    }
+
+    #[inline(never)]
+    fn put_high(&mut self, slot: usize, bits: u8) {
+        if self.high.is_empty() {
+            self.high = vec![0; self.low.len()].into();
+            self.bytes += vec_bytes::<u8>(self.high.len());
+        }
+        self.high[slot] = bits;
+    }
+
+    /// Returns the two buckets for a hash.
+    #[inline]
+    fn buckets_of(&self, hash: u64) -> [usize; 2] {
+        let first = (((hash >> 40) * self.buckets as u64) >> 24) as usize;
+        [first, self.other_bucket(first, tag(hash))]
+    }
+
+    /// Returns the other bucket of a number with this tag. The sum of both depends only on the tag.
+    #[inline]
+    fn other_bucket(&self, bucket: usize, tag: u8) -> usize {
+        let sum =
+            ((u64::from(u32::from(tag).wrapping_mul(0x9e37_79b1)) * self.buckets as u64) >> 32) as usize;
+        sum + std::hint::select_unpredictable(bucket <= sum, 0, self.buckets) - bucket
+    }
+
+    /// Returns a mask with bit `8 * i + 7` set if slot `i` of a bucket has this tag.
+    #[inline]
+    fn match_tag(&self, bucket: usize, tag: u8) -> u64 {
+        let tags = &self.tags[bucket * self.width..bucket * self.width + MAX_WIDTH];
+        let word = tags.try_into().map_or(0, u64::from_le_bytes);
+        let differs = word ^ (ONES * u64::from(tag));
+        !(((differs & LOW_BITS) + LOW_BITS) | differs) & self.slot_bits
+    }
+
+    /// Returns the slots in the buckets of a hash that have its tag. The flag is true for the last such slot.
+    #[inline(always)]
+    fn candidates(&self, hash: u64) -> impl Iterator<Item = (usize, bool)> {
+        let buckets = self.buckets_of(hash);
+        // One mask for both buckets avoids a branch. Even bits belong to the first bucket, odd bits to the second.
+        let mut mask = self.match_tag(buckets[0], tag(hash)) >> 1 | self.match_tag(buckets[1], tag(hash));
+        std::iter::from_fn(move || {
+            let bit = (mask != 0).then(|| mask.trailing_zeros() as usize)?;
+            mask &= mask - 1;
+            Some((buckets[bit & 1] * self.width + bit / 8, mask == 0))
+        })
+    }
+
+    /// Returns a number with this hash for which `is_match` returns true.
+    #[inline(always)]
+    fn find(&self, hash: u64, is_match: impl Fn(u64) -> bool) -> Option<u64> {
+        self.candidates(hash).map(|(slot, _)| self.number(slot)).find(|number| is_match(*number))
+    }
+
+    /// Returns a free slot in the buckets of a hash.
+    #[inline(always)]
+    fn vacancy(&self, hash: u64) -> Option<usize> {
+        let buckets = self.buckets_of(hash);
+        // Buckets fill from their first slot, so the first free slot of both is usually in the emptier one.
+        let free = self.match_tag(buckets[0], EMPTY) >> 1 | self.match_tag(buckets[1], EMPTY);
+        let bit = (free != 0).then(|| free.trailing_zeros() as usize)?;
+        Some(buckets[bit & 1] * self.width + bit / 8)
+    }
+
+    /// Adds a number if that needs neither more memory nor a move of another number. Returns false otherwise.
+    #[inline(always)]
+    fn try_add(&mut self, hash: u64, number: u64) -> bool {
+        let fits = number >> 32 == 0 || !self.high.is_empty();
+        self.vacancy(hash).filter(|_| fits).map(|slot| self.put(slot, tag(hash), number)).is_some()
+    }
+
+    /// Adds a number to one of its buckets. Returns false if the part is full.
+    fn add(&mut self, hash: u64, number: u64) -> bool {
+        let slot = self.vacancy(hash).or_else(|| self.free_slot(self.buckets_of(hash)));
+        slot.map(|slot| self.put(slot, tag(hash), number)).is_some()
+    }
+
+    /// Frees a slot of two full buckets: moves a number to its other bucket, or else widens all buckets. Returns
+    /// `None` if neither is possible.
+    fn free_slot(&mut self, buckets: [usize; 2]) -> Option<usize> {
+        let width = self.width;
+        for bucket in buckets {
+            for slot in bucket * width..(bucket + 1) * width {
+                let other = self.other_bucket(bucket, self.tags[slot]);
+                let free = self.match_tag(other, EMPTY);
+                if free != 0 {
+                    self.put(
+                        other * width + free.trailing_zeros() as usize / 8,
+                        self.tags[slot],
+                        self.number(slot),
+                    );
+                    return Some(slot);
+                }
+            }
+        }
+        (width < MAX_WIDTH).then(|| {
+            self.widen();
+            buckets[0] * self.width + width
+        })
+    }
+
+    /// Appends an empty slot to each bucket.
+    fn widen(&mut self) {
+        fn copy<T: Copy>(from: &[T], to: &mut [T], width: usize) {
+            for (from, to) in from.chunks_exact(width).zip(to.chunks_exact_mut(width + 1)) {
+                // Two overlapping copies of a constant size need no call to `memcpy`.
+                to[..MIN_WIDTH].copy_from_slice(&from[..MIN_WIDTH]);
+                to[width - MIN_WIDTH..width].copy_from_slice(&from[width - MIN_WIDTH..]);
+            }
+        }
+        let mut wider = Self::new(self.buckets, self.width + 1);
+        if !self.high.is_empty() {
+            wider.put_high(0, 0);
+        }
+        copy(&self.tags, &mut wider.tags, self.width);
+        copy(&self.low, &mut wider.low, self.width);
+        copy(&self.high, &mut wider.high, self.width);
+        *self = wider;
+    }
+}
+
+/// `key_of` returns the key of a number. It is called only for numbers in the table.
+impl NumberTable {
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Returns the part for a hash, selected by some of its bits; one bit fewer if that part does not exist yet.
+    fn part_of(&self, hash: u64) -> usize {
+        let part = (hash >> 8) as usize & self.mask;
+        std::hint::select_unpredictable(part < self.parts.len(), part, part & (self.mask >> 1))
+    }
+
+    /// Returns the number with this key.
+    #[inline]
+    pub(crate) fn find<K: Copy + Eq + Hash>(&self, key: K, key_of: impl Fn(u64) -> K) -> Option<u64> {
+        let hash = self.hasher.hash_one(key);
+        let part = self.parts.get(self.part_of(hash))?;
+        part.find(hash, |number| key_of(number) == key)
+    }
+
+    /// Adds a number. Returns false and changes nothing if there is one with the same key.
+    #[inline]
+    pub(crate) fn insert<K: Copy + Eq + Hash>(
+        &mut self,
+        key: K,
+        number: u64,
+        key_of: impl Fn(u64) -> K,
+    ) -> bool {
+        if self.len >= self.parts.len() * PART_LEN {
+            self.split(&key_of);
+        }
+        let hash = self.hasher.hash_one(key);
+        let at = self.part_of(hash);
+        let part = &mut self.parts[at];
+        if part.find(hash, |number| key_of(number) == key).is_some() {
+            return false;
+        }
+        if !part.try_add(hash, number) {
+            self.add_growing(hash, number, &key_of);
+        }
+        self.len += 1;
+        true
+    }
+
+    /// Adds a number, and enlarges its part if necessary.
+    #[inline(never)]
+    fn add_growing<K: Copy + Hash>(&mut self, hash: u64, number: u64, key_of: &impl Fn(u64) -> K) {
+        let at = self.part_of(hash);
+        while !self.change_part(at, |part| part.add(hash, number)) {
+            self.rebuild(at, self.parts[at].low.len(), key_of);
+        }
+    }
+
+    /// Changes a part, and counts its change in size.
+    #[inline]
+    fn change_part<T>(&mut self, at: usize, change: impl FnOnce(&mut Part) -> T) -> T {
+        let part = &mut self.parts[at];
+        let before = part.bytes;
+        let result = change(part);
+        self.bytes = self.bytes + part.bytes - before;
+        result
+    }
+
+    /// Adds the numbers of a part that was taken out of the table.
+    fn add_all<K: Copy + Hash>(&mut self, old: &Part, key_of: &impl Fn(u64) -> K) {
+        for first in (0..old.low.len()).step_by(BATCH) {
+            let mut numbers = [0; BATCH];
+            let numbers = old.numbers_from(first, &mut numbers);
+            let Some(number) = numbers.first() else { continue };
+            // Keys are far apart in memory. In a loop that only reads them, the CPU waits for many at a time.
+            let mut keys = [key_of(*number); BATCH];
+            for (key, number) in keys.iter_mut().zip(numbers) {
+                *key = key_of(*number);
+            }
+            for (key, number) in keys.iter().zip(numbers) {
+                let hash = self.hasher.hash_one(key);
+                let at = self.part_of(hash);
+                if !self.parts[at].try_add(hash, *number) {
+                    self.add_growing(hash, *number, key_of);
+                }
+            }
+        }
+    }
+
+    /// Replaces a part by one for `capacity` numbers.
+    #[cold]
+    fn rebuild<K: Copy + Hash>(&mut self, at: usize, capacity: usize, key_of: &impl Fn(u64) -> K) {
+        let old = self.change_part(at, |part| std::mem::replace(part, Part::with_capacity(capacity)));
+        self.add_all(&old, key_of);
+    }
+
+    /// Adds a part, and moves the numbers that now belong there.
+    #[cold]
+    fn split<K: Copy + Hash>(&mut self, key_of: &impl Fn(u64) -> K) {
+        if self.parts.is_empty() {
+            self.parts = vec![Part::with_capacity(0)];
+            self.bytes = self.parts[0].bytes;
+            return;
+        }
+        let source = split_source(self.parts.len());
+        let half = self.parts[source].tags.iter().filter(|tag| **tag != EMPTY).count() / 2;
+        let new = Part::with_capacity(half);
+        self.bytes += new.bytes;
+        self.parts.push(new);
+        self.mask = self.parts.len().next_power_of_two() - 1;
+        self.rebuild(source, half, key_of);
+    }
+
+    /// Removes the last part, and moves its numbers to the part that it was split from.
+    #[cold]
+    fn merge<K: Copy + Hash>(&mut self, key_of: &impl Fn(u64) -> K) {
+        let Some(last) = self.parts.pop() else { return };
+        self.bytes -= last.bytes;
+        self.mask = self.parts.len().next_power_of_two() - 1;
+        self.add_all(&last, key_of);
+        if self.parts.len() * 4 < self.parts.capacity() {
+            self.parts.shrink_to(self.parts.len() * 2);
+        }
+    }
+
+    /// Returns the part and the slot of a number that is in the table.
+    #[inline]
+    fn slot_of<K: Hash>(&self, key: K, number: u64) -> Option<(usize, usize)> {
+        let hash = self.hasher.hash_one(key);
+        let at = self.part_of(hash);
+        let part = self.parts.get(at)?;
+        // The number is in the table, so the last candidate needs no comparison. That saves a cache miss.
+        let (slot, _) =
+            part.candidates(hash).find(|(slot, is_last)| *is_last || part.number(*slot) == number)?;
+        debug_assert_eq!(part.number(slot), number);
+        Some((at, slot))
+    }
+
+    /// Removes a number, which must be in the table with this key.
+    #[inline]
+    pub(crate) fn remove<K: Copy + Hash>(&mut self, key: K, number: u64, key_of: impl Fn(u64) -> K) {
+        let Some((at, slot)) = self.slot_of(key, number) else { return };
+        self.parts[at].tags[slot] = EMPTY;
+        self.len -= 1;
+        if self.len == 0 {
+            (self.parts, self.mask, self.bytes) = (Vec::new(), 0, 0);
+        } else if self.parts.len() > 1 {
+            if self.len * 2 < (self.parts.len() - 1) * PART_LEN {
+                self.merge(&key_of);
+            }
+        } else if self.len.max(16) * 5 < self.parts[0].low.len() {
+            self.rebuild(0, self.len, &key_of);
+        }
+    }
+
+    /// Replaces a number, which must be in the table with this key.
+    pub(crate) fn renumber<K: Copy + Hash>(&mut self, key: K, from: u64, to: u64) {
+        if let Some((at, slot)) = self.slot_of(key, from) {
+            self.change_part(at, |part| part.put(slot, part.tags[slot], to));
+        }
+    }
+
+    /// Loads the buckets of these keys into the CPU cache. The reads do not depend on each other, so the CPU does many
+    /// at a time.
+    pub(crate) fn prefetch<K: Hash>(&self, keys: impl ExactSizeIterator<Item = K>) {
+        if self.len > 0 && keys.len() > 1 {
+            let tags = keys.map(|key| {
+                let hash = self.hasher.hash_one(key);
+                let part = &self.parts[self.part_of(hash)];
+                let [first, second] = part.buckets_of(hash);
+                part.tags[first * part.width] ^ part.tags[second * part.width]
+            });
+            std::hint::black_box(tags.fold(0, |all, tag| all ^ tag));
+        }
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        vec_bytes::<Part>(self.parts.capacity()) + self.bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+    use std::collections::BTreeMap;
+
+    /// Returns keys that differ only in their high bits or only in their low bits.
+    fn key_of(number: u64) -> u64 {
+        if number.is_multiple_of(2) { number << 20 } else { number }
+    }
+
+    #[test]
+    fn behaves_like_a_map() {
+        let (mut table, mut model) = (NumberTable::default(), BTreeMap::new());
+        let mut x = 3u64;
+        for step in 0..400_000 {
+            x = x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            // Grows first, then shrinks.
+            let number = (x >> 33) % if step < 200_000 { 20_000 } else { 50 } * 3_000_017;
+            let key = key_of(number);
+            assert_eq!(table.find(key, key_of), model.get(&key).copied());
+            if model.remove(&key).is_some() {
+                table.remove(key, number, key_of);
+            } else {
+                assert!(table.insert(key, number, key_of));
+                assert!(!table.insert(key, number, key_of));
+                model.insert(key, number);
+            }
+            assert_eq!(table.len(), model.len());
+        }
+        for (key, number) in model {
+            table.remove(key, number, key_of);
+        }
+        assert_eq!((table.len(), table.heap_bytes()), (0, 0));
+    }
+
+    #[test]
+    fn single_changes_move_few_numbers() {
+        const NUMBERS: u64 = 200_000;
+        let (mut table, asked) = (NumberTable::default(), Cell::new(0));
+        let counted = |number| {
+            asked.set(asked.get() + 1);
+            number
+        };
+        let mut most = 0;
+        let mut all = 0;
+        for number in 0..NUMBERS {
+            table.insert(number, number, counted);
+            most = most.max(asked.get());
+            all += asked.take();
+        }
+        assert!((PART_LEN..5 * PART_LEN).contains(&most), "{most} moved by one of {NUMBERS}");
+        assert!(all < 3 * NUMBERS as usize, "{all} moved by all");
+        for number in 0..NUMBERS {
+            table.remove(number, number, counted);
+            most = most.max(asked.take());
+        }
+        assert!(most < 5 * PART_LEN, "{most} moved by one of {NUMBERS}");
+    }
+
+    /// Regression test: at 4,096 numbers, every other change split or merged the table.
+    #[test]
+    fn table_of_nearly_constant_size_is_not_rebuilt() {
+        let mut table = NumberTable::default();
+        for number in 0..5 * PART_LEN as u64 {
+            table.insert(number, number, |number| number);
+            let (parts, newest) = (table.parts.len(), number.saturating_sub(2)..=number);
+            newest.clone().for_each(|number| table.remove(number, number, |number| number));
+            assert!(number < 3 || table.parts.len() == parts, "merged at {} numbers", table.len());
+            newest.for_each(|number| assert!(table.insert(number, number, |number| number)));
+        }
+    }
+
+    #[test]
+    fn growing_table_takes_less_than_seven_bytes_per_number() {
+        let mut table = NumberTable::default();
+        for number in 0..300_000 {
+            table.insert(key_of(number), number, key_of);
+            let (len, bytes) = (table.len(), table.heap_bytes());
+            assert!(len < 100_000 || bytes < 7 * len, "{bytes} bytes for {len} numbers");
+        }
+        assert_eq!(table.bytes, table.parts.iter().map(|part| part.bytes).sum::<usize>());
+    }
+
+    #[test]
+    fn numbers_can_be_replaced_by_larger_ones() {
+        const LARGE: u64 = 1 << (NUMBER_BITS - 1);
+        let (mut table, key_of) = (NumberTable::default(), |number| number % LARGE);
+        for key in 0..20_000 {
+            table.insert(key, key, key_of);
+            if key % 1000 == 999 {
+                table.renumber(key - 500, key - 500, LARGE + key - 500);
+            }
+        }
+        for key in 0..20_000 {
+            assert_eq!(table.find(key, key_of), Some(if key % 1000 == 499 { LARGE + key } else { key }));
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! What all parts of applying a command share: the stream and batch at hand, follow-up work, and change events.
+
+use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
+use crate::ids::{BatchSeq, Group, Tier};
+use crate::index::Index;
+use crate::index::blocks::ClosedOwner;
+use crate::index::journal::RemovalCause;
+use crate::index::outcome::{ChangeEvent, Outcome};
+use crate::index::workers::stream::{Coverage, Stream};
+use crate::tree::owner_set::{CacheId, OwnerSlot};
+use crate::tree::run::{Position, RunRange};
+
+/// Work in one step: blocks stored, removed or released, or runs visited. Most take less than three microseconds.
+pub(crate) const STEP_BUDGET: usize = 1024;
+
+/// Receives the changes of an index.
+pub(crate) type OnChange<'a> = &'a mut dyn FnMut(ChangeEvent<'_>);
+
+/// The state that lasts from one step to the next.
+#[derive(Debug, Default)]
+pub(crate) struct Backlog {
+    /// Follow-up work, to be done before the next change. The last item is done first.
+    pub(super) tasks: Vec<(Origin, Task)>,
+    pub(crate) outcome: Outcome,
+}
+
+/// The stream and batch that cause a change.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Origin {
+    pub(super) cache: CacheId,
+    pub(super) batch: BatchSeq,
+    pub(super) at_ms: u64,
+}
+
+/// Follow-up work of a change.
+#[derive(Debug)]
+pub(super) enum Task {
+    /// Removes a closed owner from its runs. `serial` is that of its stream, which may be gone.
+    Release { owner: ClosedOwner, tier: Tier, serial: u32, cause: RemovalCause },
+    /// Places the blocks that waited for a block which `owner` now holds at a known position.
+    PlaceWaiting { owner: OwnerSlot, block: EngineBlockHash, at: Position },
+    /// Removes this many copies of each block, last blocks first.
+    UndoCopies { copies: Vec<(Group, EngineBlockHash, u32)> },
+}
+
+/// An index during one step.
+pub(crate) struct Applier<'a> {
+    pub(crate) index: &'a mut Index,
+    pub(super) backlog: &'a mut Backlog,
+    /// Work done since the lock was taken.
+    pub(crate) work_done: &'a mut usize,
+    pub(super) on_change: Option<OnChange<'a>>,
+    pub(super) origin: Origin,
+}
+
+impl<'a> Applier<'a> {
+    pub(crate) fn new(
+        index: &'a mut Index,
+        backlog: &'a mut Backlog,
+        work_done: &'a mut usize,
+        on_change: Option<OnChange<'a>>,
+    ) -> Self {
+        Self { index, backlog, work_done, on_change, origin: Origin::default() }
+    }
+
+    /// Returns true while the step may do more work.
+    pub(crate) fn has_budget(&mut self) -> bool {
+        *self.work_done += self.index.blocks.take_work();
+        *self.work_done < STEP_BUDGET
+    }
+
+    pub(super) fn stream(&self) -> &Stream {
+        &self.index.workers[self.origin.cache]
+    }
+
+    pub(super) fn stream_mut(&mut self) -> &mut Stream {
+        &mut self.index.workers[self.origin.cache]
+    }
+
+    pub(super) fn outcome(&mut self) -> &mut Outcome {
+        &mut self.backlog.outcome
+    }
+
+    /// Queues work to be done before the next change.
+    pub(super) fn defer(&mut self, task: Task) {
+        self.backlog.tasks.push((self.origin, task));
+    }
+
+    pub(super) fn mark_incomplete(&mut self) {
+        let coverage = &mut self.stream_mut().stamp.coverage;
+        if *coverage == Coverage::Complete {
+            *coverage = Coverage::Incomplete;
+        }
+    }
+
+    pub(super) fn notify(&mut self, event: ChangeEvent<'_>) {
+        if let Some(on_change) = &mut self.on_change {
+            on_change(event);
+        }
+    }
+
+    /// Reports that an owner now holds these blocks, which are below `parent`.
+    pub(super) fn notify_stored(&mut self, slot: OwnerSlot, range: RunRange, parent: Option<Position>) {
+        let Some(on_change) = &mut self.on_change else { return };
+        let (stream, blocks) = (&self.index.workers[self.origin.cache], &self.index.blocks);
+        let up_to = |at: Position| blocks.tree().blocks(RunRange::of(at.run, 0..at.offset + 1));
+        let owner = stream.owner(slot);
+        on_change(ChangeEvent::Stored {
+            stream: &stream.id,
+            batch: self.origin.batch,
+            tier: &owner.tier,
+            group: owner.group,
+            namespace: &blocks.namespaces()[blocks.namespace_at(range.start)],
+            blocks: blocks.tree().blocks(range),
+            before: parent.map(up_to).unwrap_or_default(),
+        });
+    }
+
+    /// Returns the sequence hashes of blocks with these local hashes below `parent`.
+    pub(super) fn chain_below<C: FromIterator<SequenceHash>>(
+        &self,
+        parent: Option<Position>,
+        local: &[LocalBlockHash],
+    ) -> C {
+        let mut before = parent.map(|at| self.index.blocks.tree().hash_at(at));
+        local.iter().map(|local| *before.insert(SequenceHash::chain(before, *local))).collect()
+    }
+}

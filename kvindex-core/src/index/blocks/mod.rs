@@ -1,0 +1,449 @@
+//! The blocks of all owners. [`Blocks`] is the only type that changes the tree and the engine hashes, and keeps them,
+//! the namespaces and each owner's digest in step. It knows owners by slot, and nothing of streams or tiers.
+
+mod check;
+pub(crate) mod contents;
+pub(crate) mod orphans;
+mod uses;
+
+use super::checksum::{self, RunningSum};
+use super::engine_hashes::{EngineHashes, HashDomain, HashRemoval, HeldBefore, OwnerHashes};
+use super::namespaces::{Namespaces, WorkerSerial};
+use crate::containers::slab::Slab;
+use crate::hash::{EngineBlockHash, SequenceHash};
+use crate::tree::ancestors::Ancestors;
+use crate::tree::owner_set::OwnerSlot;
+use crate::tree::run::{NamespaceId, Position, RunRange};
+use crate::tree::{Location, PrefixTree};
+use crate::visits;
+use crate::worker::Namespace;
+use contents::Contents;
+use orphans::{Orphan, Orphans};
+use uses::NamespaceUses;
+
+/// Work of freeing a chunk of a closed owner's tables, in blocks.
+const CHUNK_WORK: usize = 256;
+
+/// The blocks of all owners. Methods panic if their owner is not open.
+#[derive(Debug, Default)]
+pub(crate) struct Blocks {
+    tree: PrefixTree,
+    hashes: EngineHashes,
+    namespaces: Namespaces,
+    owners: Slab<OwnerBlocks>,
+    /// Number of (block, owner) entries.
+    entries: usize,
+    /// Work since the last [`take_work`](Self::take_work).
+    work: usize,
+}
+
+/// The blocks of one owner.
+#[derive(Debug)]
+pub(crate) struct OwnerBlocks {
+    pub(crate) hashes: OwnerHashes,
+    pub(crate) orphans: Orphans,
+    pub(crate) contents: Contents,
+    /// Sum over the blocks with their positions, the further copies, the orphans and the contents.
+    digest: RunningSum,
+    uses: NamespaceUses,
+}
+
+/// An owner that holds no blocks any more, but is still among the holders in the tree.
+#[derive(Debug)]
+pub(crate) struct ClosedOwner {
+    pub(crate) slot: OwnerSlot,
+    blocks: Box<OwnerBlocks>,
+}
+
+/// Result of [`Blocks::remove`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Removed {
+    /// The owner does not hold the first block.
+    Unknown,
+    /// One of several copies of the first block was removed.
+    Copy,
+    /// The last copies of this many blocks were removed.
+    Blocks(usize),
+}
+
+fn placed_term(block: EngineBlockHash, namespace: u64, hash: SequenceHash) -> u64 {
+    checksum::of_pair(block.0, hash.0 ^ namespace)
+}
+
+fn unplaced_term(block: EngineBlockHash) -> u64 {
+    checksum::of_pair(block.0, 1)
+}
+
+fn copies_term(block: EngineBlockHash, copies: u32) -> u64 {
+    checksum::of_pair(block.0, 2).wrapping_mul(copies.into())
+}
+
+fn orphan_term(orphan: Orphan, namespaces: &Namespaces) -> u64 {
+    checksum::of_words([orphan.parent.0, orphan.block.0, orphan.local.0, namespaces.digest(orphan.namespace)])
+}
+
+impl OwnerBlocks {
+    /// Returns the number of held blocks.
+    pub(crate) fn len(&self) -> usize {
+        self.hashes.len()
+    }
+
+    /// Returns a digest of all that the owner holds. O(1).
+    pub(crate) fn digest(&self) -> u64 {
+        self.digest.0
+    }
+
+    /// Returns the namespaces in which the owner holds or remembers blocks.
+    pub(crate) fn namespaces(&self) -> impl Iterator<Item = NamespaceId> {
+        self.uses.counts.keys().copied()
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.hashes.heap_bytes()
+            + self.orphans.heap_bytes()
+            + self.contents.heap_bytes()
+            + self.uses.heap_bytes()
+    }
+}
+
+/// Lookups.
+impl Blocks {
+    pub(crate) fn tree(&self) -> &PrefixTree {
+        &self.tree
+    }
+
+    pub(crate) fn engine_hashes(&self) -> &EngineHashes {
+        &self.hashes
+    }
+
+    pub(crate) fn namespaces(&self) -> &Namespaces {
+        &self.namespaces
+    }
+
+    pub(crate) fn owner(&self, slot: OwnerSlot) -> &OwnerBlocks {
+        visits::count();
+        &self.owners[slot.0]
+    }
+
+    pub(crate) fn entry_count(&self) -> usize {
+        self.entries
+    }
+
+    /// Returns true if the owner holds a block, with or without a known position.
+    pub(crate) fn holds(&self, slot: OwnerSlot, block: EngineBlockHash) -> bool {
+        self.hashes.position(&self.tree, &self.owner(slot).hashes, block).is_some()
+    }
+
+    /// Returns the position of a block if the owner holds it at a known one.
+    pub(crate) fn position(&self, slot: OwnerSlot, block: EngineBlockHash) -> Option<Position> {
+        self.hashes.position(&self.tree, &self.owner(slot).hashes, block).flatten()
+    }
+
+    /// Returns the engine hashes of an owner's blocks in the wanted runs; see [`EngineHashes::ranges`].
+    pub(crate) fn ranges<'a>(
+        &'a self,
+        slot: OwnerSlot,
+        is_wanted: impl Fn(u32) -> bool + Copy + 'a,
+    ) -> impl Iterator<Item = (Position, &'a [EngineBlockHash])> + 'a {
+        self.hashes.ranges(&self.tree, &self.owner(slot).hashes, is_wanted)
+    }
+
+    pub(crate) fn namespace_at(&self, at: Position) -> NamespaceId {
+        self.tree.run(at.run).namespace()
+    }
+
+    /// Returns the memory that belongs to one owner, in bytes.
+    pub(crate) fn owner_bytes(&self, slot: OwnerSlot) -> usize {
+        size_of::<OwnerBlocks>() + self.owner(slot).heap_bytes() + self.tree.owner_bytes(slot)
+    }
+
+    /// Returns the memory in bytes. O(owners + namespaces).
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.tree.heap_bytes()
+            + self.hashes.heap_bytes()
+            + self.namespaces.heap_bytes()
+            + self.owners.heap_bytes(OwnerBlocks::heap_bytes)
+    }
+
+    /// Returns the sum of the terms of consecutive blocks.
+    fn range_term(&self, start: Position, blocks: impl ExactSizeIterator<Item = EngineBlockHash>) -> u64 {
+        let run = self.tree.run(start.run);
+        let namespace = self.namespaces.digest(run.namespace());
+        let hashes = &run.blocks()[start.range(blocks.len()).indexes()];
+        blocks.zip(hashes).map(|(block, hash)| placed_term(block, namespace, *hash)).collect::<RunningSum>().0
+    }
+}
+
+/// Owners.
+impl Blocks {
+    pub(crate) fn open(&mut self, slot: OwnerSlot, worker: WorkerSerial, domain: HashDomain) {
+        let owner = OwnerBlocks {
+            hashes: OwnerHashes::new(slot, domain),
+            orphans: Orphans::default(),
+            contents: Contents::default(),
+            digest: RunningSum::default(),
+            uses: NamespaceUses::new(worker),
+        };
+        self.owners.insert(slot.0, owner);
+    }
+
+    /// Drops all blocks of an owner in O(1). Its slot must not be opened again until it is [released](Self::release).
+    pub(crate) fn close(&mut self, slot: OwnerSlot) -> ClosedOwner {
+        let blocks = self.owners.remove(slot.0);
+        self.entries -= blocks.len();
+        self.hashes.on_closed(slot);
+        ClosedOwner { slot, blocks }
+    }
+
+    /// Removes a closed owner from one run, or frees some of its memory. Passes the removed blocks to `on_removed`.
+    /// Returns true when nothing is left.
+    pub(crate) fn release(
+        &mut self,
+        closed: &mut ClosedOwner,
+        mut on_removed: impl FnMut(&[SequenceHash]),
+    ) -> bool {
+        let cleared = self.tree.clear(closed.slot, |blocks| {
+            self.work += 1 + blocks.len() / 8;
+            on_removed(blocks);
+        });
+        let OwnerBlocks { hashes, orphans, contents, uses, .. } = &mut *closed.blocks;
+        if let Some(change) = cleared {
+            self.hashes.on_removed(&self.tree, closed.slot, change);
+        } else if orphans.free_some() || contents.free_some() || hashes.free_some() {
+            self.work += CHUNK_WORK;
+        } else {
+            self.work += uses.remove_some(CHUNK_WORK, &mut self.namespaces);
+            return uses.len() == 0;
+        }
+        false
+    }
+
+    /// Returns the work, in blocks, that changes since the last call did beyond the blocks that they were given.
+    pub(crate) fn take_work(&mut self) -> usize {
+        std::mem::take(&mut self.work) + self.hashes.take_work()
+    }
+}
+
+/// Stores.
+impl Blocks {
+    /// Gives an owner the first blocks of a located chain, as many as can be stored alike, and creates them if they are
+    /// new. Returns their range. Blocks that the owner holds by these engine hashes are left as they are.
+    ///
+    /// Returns `None` and changes nothing if the blocks must be [added](Self::add) and [placed](Self::place) one by
+    /// one.
+    pub(crate) fn store(
+        &mut self,
+        slot: OwnerSlot,
+        location: Location,
+        chain: &[SequenceHash],
+        blocks: &[EngineBlockHash],
+    ) -> Option<(RunRange, HeldBefore)> {
+        let RunRange { start, len } = location.range;
+        let (range, held) =
+            self.hashes.insert(&self.tree, &mut self.owners[slot.0].hashes, start, &blocks[..len])?;
+        self.tree.create(location, chain);
+        self.on_inserted(slot, range, held, blocks);
+        Some((range, held))
+    }
+
+    /// Like [`store`](Self::store), for blocks that are in the tree.
+    pub(crate) fn store_at(
+        &mut self,
+        slot: OwnerSlot,
+        start: Position,
+        blocks: &[EngineBlockHash],
+    ) -> Option<(RunRange, HeldBefore)> {
+        let (range, held) = self.hashes.insert(&self.tree, &mut self.owners[slot.0].hashes, start, blocks)?;
+        self.on_inserted(slot, range, held, blocks);
+        Some((range, held))
+    }
+
+    fn on_inserted(
+        &mut self,
+        slot: OwnerSlot,
+        range: RunRange,
+        held: HeldBefore,
+        blocks: &[EngineBlockHash],
+    ) {
+        if held == HeldBefore::No {
+            self.add_holder(slot, range);
+        }
+        if held != HeldBefore::ByTheseHashes {
+            let term = self.range_term(range.start, blocks[..range.len].iter().copied());
+            self.owners[slot.0].digest.add(term);
+            self.entries += range.len;
+        }
+    }
+
+    /// Gives an owner a block that it does not hold, without a position.
+    pub(crate) fn add(&mut self, slot: OwnerSlot, block: EngineBlockHash) {
+        let owner = &mut self.owners[slot.0];
+        self.hashes.insert_unplaced(&mut owner.hashes, block);
+        owner.digest.add(unplaced_term(block));
+        self.entries += 1;
+    }
+
+    /// Adds copies of a held block.
+    pub(crate) fn add_copies(&mut self, slot: OwnerSlot, block: EngineBlockHash, copies: u32) {
+        let owner = &mut self.owners[slot.0];
+        owner.hashes.add_copies(block, copies);
+        owner.digest.add(copies_term(block, copies));
+    }
+
+    /// Gives a position to a held block that has none. Returns true if the owner is new there.
+    pub(crate) fn place(&mut self, slot: OwnerSlot, block: EngineBlockHash, at: Position) -> bool {
+        self.stop_waiting(slot, block);
+        let term = self.range_term(at, [block].into_iter());
+        let owner = &mut self.owners[slot.0];
+        owner.digest.add(term.wrapping_sub(unplaced_term(block)));
+        let is_new = self.hashes.place(&self.tree, &mut owner.hashes, block, at);
+        if is_new {
+            self.add_holder(slot, at.range(1));
+        }
+        self.tree.set_age(at.run, 0);
+        is_new
+    }
+
+    /// Takes the position `at` from a block, which stays held. Returns true if the owner has left the position.
+    pub(crate) fn unplace(&mut self, slot: OwnerSlot, block: EngineBlockHash, at: Position) -> bool {
+        let term = self.range_term(at, [block].into_iter());
+        let owner = &mut self.owners[slot.0];
+        owner.digest.add(unplaced_term(block).wrapping_sub(term));
+        let has_left = self.hashes.unplace(&mut owner.hashes, block, at);
+        if has_left {
+            self.remove_holder(slot, at.range(1));
+        }
+        has_left
+    }
+
+    /// Lets a held block without a position wait for its parent.
+    pub(crate) fn wait_for_parent(&mut self, slot: OwnerSlot, orphan: Orphan) {
+        self.stop_waiting(slot, orphan.block);
+        let owner = &mut self.owners[slot.0];
+        owner.orphans.insert(orphan);
+        owner.digest.add(orphan_term(orphan, &self.namespaces));
+        owner.uses.add(orphan.namespace, &mut self.namespaces);
+    }
+
+    /// Makes a block no longer wait for a parent, if it does.
+    pub(crate) fn stop_waiting(&mut self, slot: OwnerSlot, block: EngineBlockHash) {
+        let owner = &mut self.owners[slot.0];
+        if let Some(orphan) = owner.orphans.remove(block) {
+            owner.digest.subtract(orphan_term(orphan, &self.namespaces));
+            owner.uses.remove(orphan.namespace, &mut self.namespaces);
+        }
+    }
+
+    fn add_holder(&mut self, slot: OwnerSlot, range: RunRange) {
+        if self.tree.store(range, slot) {
+            let namespace = self.namespace_at(range.start);
+            self.owners[slot.0].uses.add(namespace, &mut self.namespaces);
+        }
+    }
+}
+
+/// Removals.
+impl Blocks {
+    /// Removes a copy of the first of `blocks`, and of as many further ones as can be removed with it. Calls `on_left`
+    /// for each position that the owner leaves, in the order of `blocks`.
+    pub(crate) fn remove(
+        &mut self,
+        slot: OwnerSlot,
+        blocks: &[EngineBlockHash],
+        mut on_left: impl FnMut(&Namespace, SequenceHash),
+    ) -> Removed {
+        let (len, term) = match self.hashes.remove(&self.tree, &mut self.owners[slot.0].hashes, blocks) {
+            HashRemoval::Unknown => return Removed::Unknown,
+            HashRemoval::Copy => {
+                self.owners[slot.0].digest.subtract(copies_term(blocks[0], 1));
+                return Removed::Copy;
+            }
+            HashRemoval::Unplaced => {
+                self.stop_waiting(slot, blocks[0]);
+                (1, unplaced_term(blocks[0]))
+            }
+            HashRemoval::Alias(at) => (1, self.range_term(at, [blocks[0]].into_iter())),
+            HashRemoval::Range { range, backwards } => {
+                let run = self.tree.run(range.start.run);
+                let (namespace, digest) =
+                    (&self.namespaces[run.namespace()], self.namespaces.digest(run.namespace()));
+                let (hashes, mut term) = (&run.blocks()[range.indexes()], RunningSum::default());
+                for (i, block) in blocks[..range.len].iter().enumerate() {
+                    let hash = hashes[if backwards { range.len - 1 - i } else { i }];
+                    term.add(placed_term(*block, digest, hash));
+                    on_left(namespace, hash);
+                }
+                self.remove_holder(slot, range);
+                (range.len, term.0)
+            }
+        };
+        self.entries -= len;
+        let owner = &mut self.owners[slot.0];
+        owner.digest.subtract(term);
+        if !owner.contents.is_empty() {
+            self.work += self.remove_content(slot, blocks[0]);
+        }
+        Removed::Blocks(len)
+    }
+
+    /// Removes all copies of a block except one.
+    pub(crate) fn drop_extra_copies(&mut self, slot: OwnerSlot, block: EngineBlockHash) {
+        let owner = &mut self.owners[slot.0];
+        owner.digest.subtract(copies_term(block, owner.hashes.drop_extra_copies(block)));
+    }
+
+    /// Frees the memory of an owner's removed blocks if it is a significant part.
+    pub(crate) fn compact(&mut self, slot: OwnerSlot) {
+        self.owners[slot.0].hashes.compact();
+    }
+
+    fn remove_holder(&mut self, slot: OwnerSlot, range: RunRange) {
+        let change = self.tree.remove(range, slot);
+        self.hashes.on_removed(&self.tree, slot, change);
+        if change.has_left {
+            self.owners[slot.0].uses.remove(change.namespace, &mut self.namespaces);
+        }
+    }
+}
+
+/// Changes that concern no owner.
+impl Blocks {
+    pub(crate) fn namespaces_mut(&mut self) -> &mut Namespaces {
+        &mut self.namespaces
+    }
+
+    /// Locates the first blocks of a chain, and creates them if they are new. The caller must [trim](Self::trim) their
+    /// run after it has placed blocks there.
+    pub(crate) fn extend_chain(
+        &mut self,
+        namespace: NamespaceId,
+        parent: Option<Position>,
+        chain: &[SequenceHash],
+    ) -> Location {
+        let location = self.tree.locate(namespace, parent, chain);
+        self.tree.create(location, chain);
+        location
+    }
+
+    /// Removes blocks without owner from the end of a run.
+    pub(crate) fn trim(&mut self, run: u32) {
+        if let Some(len) = self.tree.trim(run) {
+            self.hashes.on_trimmed(&self.tree, run, len);
+        }
+    }
+
+    /// Makes all runs one store older.
+    pub(crate) fn tick(&mut self) {
+        self.tree.tick();
+    }
+
+    /// Sets the number of stores since a run was last touched.
+    pub(crate) fn set_age(&mut self, run: u32, age: u32) {
+        self.tree.set_age(run, age);
+    }
+
+    /// Changes the blocks that eviction keeps for as long as a run.
+    pub(crate) fn change_ancestors(&mut self, run: u32, change: impl FnOnce(Ancestors) -> Ancestors) {
+        self.tree.set_ancestors(run, change(self.tree.ancestors(run)));
+    }
+}

@@ -1,0 +1,47 @@
+//! Digests: compare the content of two indexes by eight bytes. A digest covers all that affects queries and later
+//! commands. It does not cover the order of other workers' commands, the division into shards and runs, how engine
+//! hashes are stored, ages of runs, times, or the journal.
+//!
+//! Each owner keeps a running sum of its blocks, so no digest reads a block.
+
+use super::Index;
+use super::checksum::{self, RunningSum};
+use super::workers::Worker;
+use super::workers::stream::{Owner, Stream};
+use crate::ids::WorkerId;
+
+/// Returns the sum of the digests of some workers. O(their owners).
+pub(crate) fn of_workers(index: &Index, keep: impl Fn(&WorkerId) -> bool) -> u64 {
+    let kept = index.workers.iter().filter(|worker| keep(&worker.spec.id));
+    kept.map(|worker| of_worker(index, worker)).collect::<RunningSum>().0
+}
+
+fn of_worker(index: &Index, worker: &Worker) -> u64 {
+    let streams = index.workers.streams_of(worker).map(|stream| of_stream(index, stream));
+    checksum::of_words([worker.spec_digest, worker.registration.0].into_iter().chain(streams))
+}
+
+fn of_stream(index: &Index, stream: &Stream) -> u64 {
+    let Stream { id, stamp, groups, other_tiers, silent_clear, missed_events, panics, .. } = stream;
+    let position = (id.dp_rank, stamp.generation, stamp.applied, stamp.coverage, stamp.payload_digest);
+    let state = checksum::of_record(&(position, other_tiers, silent_clear, missed_events, panics, groups));
+    let owners = stream.owners.iter().map(|owner| of_owner(index, owner));
+    checksum::of_words([state, stream.report_mode.digest()].into_iter().chain(owners))
+}
+
+fn of_owner(index: &Index, Owner { slot, tier, group, chunk, by_tokens, .. }: &Owner) -> u64 {
+    let blocks = index.blocks.owner(*slot);
+    checksum::of_record(&(tier, group, chunk, by_tokens, blocks.len(), blocks.digest()))
+}
+
+/// Returns a digest of the division into runs, and of each run's age and ancestors. Leaves out the order of blocks that
+/// are hashed by content only, which snapshots do not keep. O(runs).
+pub(crate) fn of_layout(index: &Index) -> u64 {
+    let (tree, namespaces) = (index.blocks.tree(), index.blocks.namespaces());
+    let runs = tree.runs().map(|(number, run)| {
+        let (namespace, blocks) = (&namespaces[run.namespace()], run.blocks());
+        let order = (!namespace.scheme.content_only).then(|| (tree.age(number), tree.ancestors(number).0));
+        checksum::of_record(&(namespace, blocks.first(), blocks.last(), blocks.len(), order))
+    });
+    runs.collect::<RunningSum>().0
+}

@@ -1,0 +1,54 @@
+//! Turns a number of entries to evict into commands. The commands list each block, so that replicas stay equal.
+
+mod plan;
+
+use std::collections::BTreeMap;
+
+use super::Index;
+use crate::command::{Command, EvictedBlocks};
+use crate::ids::WorkerId;
+use plan::EvictionPlan;
+
+/// Maximum number of blocks per command: the command fits into a log entry, and is applied in some ten milliseconds.
+const BLOCKS_PER_COMMAND: usize = 16_384;
+
+/// Number of (block, owner) entries to evict, by tenant.
+pub type EvictionBudget = BTreeMap<String, usize>;
+
+/// Returns the number of entries that the selected workers of each tenant hold, if they hold any. O(owners).
+pub(crate) fn evictable_entries(index: &Index, filter: impl Fn(&WorkerId) -> bool) -> EvictionBudget {
+    let mut tenants: BTreeMap<&str, usize> = BTreeMap::new();
+    for stream in index.workers.streams().filter(|stream| filter(&stream.id.worker)) {
+        *tenants.entry(&stream.spec.tenant).or_default() += index.entries_of(stream);
+    }
+    tenants
+        .into_iter()
+        .filter(|(_, entries)| *entries > 0)
+        .map(|(name, entries)| (name.into(), entries))
+        .collect()
+}
+
+/// Returns commands that evict at least the entries in `budget`, as far as the selected workers hold that many.
+/// O(index).
+pub(crate) fn commands(
+    index: &Index,
+    budget: &EvictionBudget,
+    at_ms: u64,
+    filter: impl Fn(&WorkerId) -> bool,
+) -> Vec<Command> {
+    let mut commands = Vec::new();
+    for (stream, owner, hashes) in EvictionPlan::new(index, budget, filter).victims() {
+        commands.extend(hashes.chunks(BLOCKS_PER_COMMAND).map(|hashes| {
+            Command::Evict(EvictedBlocks {
+                stream: stream.id.clone(),
+                generation: stream.stamp.generation,
+                tier: owner.tier.clone(),
+                group: owner.group,
+                hashes: hashes.to_vec(),
+                at_ms,
+                registration: stream.registration,
+            })
+        }));
+    }
+    commands
+}

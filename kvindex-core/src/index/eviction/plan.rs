@@ -1,0 +1,225 @@
+//! Selects the blocks to evict. The selection depends only on the index's content, so replicas select the same
+//! blocks. After a snapshot that was built in pieces, ages may differ by the time that it took to build:
+//!
+//! - The caller decides how many entries each tenant loses.
+//! - Within a tenant, blocks without a known position go first, because only queries by engine hash can find them. The
+//!   others follow in the order of [`eviction_order`]; all owners of the
+//!   tenant lose a block together.
+//! - A block that is hashed by content only is evicted with the last of its positions.
+
+use std::cmp::Reverse;
+use std::ops::Range;
+
+use super::EvictionBudget;
+use crate::containers::{Map, Set};
+use crate::hash::EngineBlockHash;
+use crate::ids::WorkerId;
+use crate::index::Index;
+use crate::index::blocks::Blocks;
+use crate::index::blocks::contents::ContentPosition;
+use crate::index::workers::stream::{Owner, Stream};
+use crate::tree::eviction_order::{EvictedNamespace, eviction_order};
+use crate::tree::owner_set::OwnerSlot;
+use crate::tree::run::{NamespaceId, Position, Run, RunRange};
+
+/// A block to evict. Sorting puts each block before its prefix.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Victim {
+    /// [`Cut::rank`] of its run; 0 for a block without a position.
+    rank: u32,
+    offset: Reverse<u32>,
+    block: EngineBlockHash,
+}
+
+/// The selected end of a run.
+#[derive(Debug, Clone, Copy)]
+struct Cut {
+    /// Offset of the first selected block.
+    offset: u32,
+    /// Position of that block's range in the order of eviction, from 1.
+    rank: u32,
+}
+
+impl Cut {
+    fn victim(self, offset: u32, block: EngineBlockHash) -> Victim {
+        Victim { rank: self.rank, offset: Reverse(offset), block }
+    }
+}
+
+/// An owner that may lose blocks.
+struct EvictedOwner<'a> {
+    stream: &'a Stream,
+    owner: &'a Owner,
+    tenant: usize,
+    victims: Vec<Victim>,
+}
+
+/// Selection of blocks to evict. Tenants are numbered in the order of their names.
+pub(super) struct EvictionPlan<'a> {
+    blocks: &'a Blocks,
+    /// Number of entries that each tenant still has to lose.
+    left: Vec<usize>,
+    /// Ordered by stream id, tier and group.
+    owners: Vec<EvictedOwner<'a>>,
+    /// The place of each of these owners in `owners`.
+    number_of: Map<OwnerSlot, usize>,
+    namespaces: Map<NamespaceId, EvictedNamespace>,
+    /// By run and tenant, the blocks that the tenant's owners lose.
+    cuts: Map<(u32, usize), Cut>,
+    /// For owners with content hashes, the engine hash at each position that is not selected yet.
+    contents: Map<(OwnerSlot, ContentPosition), EngineBlockHash>,
+}
+
+impl<'a> EvictionPlan<'a> {
+    pub(super) fn new(index: &'a Index, budget: &EvictionBudget, filter: impl Fn(&WorkerId) -> bool) -> Self {
+        let (tenants, left): (Vec<&String>, Vec<usize>) =
+            budget.iter().filter(|(_, left)| **left > 0).unzip();
+        let (mut owners, mut with_holes) = (Vec::new(), Set::default());
+        for stream in index.workers.iter().flat_map(|worker| index.workers.streams_of(worker)) {
+            let Ok(tenant) = tenants.binary_search(&&stream.spec.tenant) else { continue };
+            if stream.has_holes() {
+                with_holes
+                    .extend(stream.owners.iter().flat_map(|it| index.blocks.owner(it.slot).namespaces()));
+            }
+            if filter(&stream.id.worker) {
+                let evicted = |owner| EvictedOwner { stream, owner, tenant, victims: Vec::new() };
+                owners.extend(stream.owners.iter().map(evicted));
+            }
+        }
+        let namespaces = index.blocks.namespaces().iter();
+        let mut namespaces: Vec<_> =
+            namespaces.filter(|(_, it)| budget.get(&*it.tenant) > Some(&0)).collect();
+        namespaces.sort_unstable_by_key(|(_, namespace)| *namespace);
+        let evicted = |(rank, (id, _))| (id, EvictedNamespace { rank, has_holes: with_holes.contains(&id) });
+        Self {
+            blocks: &index.blocks,
+            left,
+            number_of: owners.iter().enumerate().map(|(number, it)| (it.owner.slot, number)).collect(),
+            owners,
+            namespaces: namespaces.into_iter().enumerate().map(evicted).collect(),
+            cuts: Map::default(),
+            contents: Map::default(),
+        }
+    }
+
+    /// Returns the blocks to evict by owner, each one before its prefix. So a partly applied plan leaves an owner's
+    /// blocks connected too.
+    pub(super) fn victims(mut self) -> impl Iterator<Item = (&'a Stream, &'a Owner, Vec<EngineBlockHash>)> {
+        self.take_unplaced();
+        if self.has_entries_left() {
+            self.take_runs();
+            self.collect_cut_blocks();
+        }
+        self.owners.into_iter().map(|EvictedOwner { stream, owner, mut victims, .. }| {
+            victims.sort_unstable();
+            (stream, owner, victims.into_iter().map(|victim| victim.block).collect())
+        })
+    }
+
+    fn has_entries_left(&self) -> bool {
+        self.left.iter().any(|left| *left > 0)
+    }
+
+    /// Selects blocks without a position, ordered by engine hash, and records the positions of content hashes.
+    fn take_unplaced(&mut self) {
+        for EvictedOwner { owner, tenant, victims, .. } in &mut self.owners {
+            let held = self.blocks.owner(owner.slot);
+            let mut unplaced: Vec<EngineBlockHash> = held.hashes.unplaced().collect();
+            unplaced.retain(|block| {
+                let positions = held.contents.positions(*block);
+                self.contents.extend(positions.iter().map(|position| ((owner.slot, *position), *block)));
+                positions.is_empty()
+            });
+            unplaced.sort_unstable();
+            unplaced.truncate(self.left[*tenant]);
+            self.left[*tenant] -= unplaced.len();
+            victims.extend(unplaced.into_iter().map(|block| Victim { rank: 0, offset: Reverse(0), block }));
+        }
+    }
+
+    /// Selects blocks of runs, in the order of eviction.
+    fn take_runs(&mut self) {
+        let order = eviction_order(self.blocks.tree(), |id| self.namespaces.get(&id).copied());
+        for (rank, range) in (1..).zip(order) {
+            if !self.has_entries_left() {
+                return;
+            }
+            self.take_range(range, rank);
+        }
+    }
+
+    /// Selects blocks of a range from its end, until its tenants have no entries to lose.
+    fn take_range(&mut self, range: RunRange, rank: u32) {
+        let (run, offsets) = (self.blocks.tree().run(range.start.run), range.offsets());
+        let segments = run.segments();
+        let first = segments.partition_point(|segment| segment.end <= offsets.start);
+        let last = segments.partition_point(|segment| segment.end < offsets.end);
+        for (i, segment) in segments.iter().enumerate().take(last + 1).skip(first).rev() {
+            let start = i.checked_sub(1).map_or(0, |before| segments[before].end);
+            let offsets = start.max(offsets.start)..segment.end.min(offsets.end);
+            let mut numbers: Vec<usize> =
+                segment.owners.iter().filter_map(|it| self.number_of.get(&it).copied()).collect();
+            numbers.sort_unstable();
+            // A run belongs to one tenant.
+            let Some(tenant) = numbers.first().map(|number| self.owners[*number].tenant) else { continue };
+            let mut slots = Vec::new();
+            for number in numbers {
+                let slot = self.owners[number].owner.slot;
+                if self.blocks.owner(slot).contents.is_empty() {
+                    slots.push(slot);
+                } else if self.left[tenant] > 0 {
+                    self.take_content(number, run, rank);
+                }
+            }
+            if !slots.is_empty() {
+                self.take_segment(range.start.run, offsets, tenant, &slots, rank);
+            }
+        }
+    }
+
+    /// Selects blocks of a segment from its end.
+    fn take_segment(&mut self, run: u32, offsets: Range<u32>, tenant: usize, slots: &[OwnerSlot], rank: u32) {
+        let owners = || slots.iter().map(|slot| &self.blocks.owner(*slot).hashes);
+        let (left, mut cut) = (&mut self.left[tenant], offsets.end);
+        if owners().any(|owner| owner.has_aliases()) {
+            while *left > 0 && cut > offsets.start {
+                cut -= 1;
+                let entries: usize =
+                    owners().map(|owner| 1 + owner.aliases_at(Position { run, offset: cut })).sum();
+                *left = left.saturating_sub(entries);
+            }
+        } else {
+            let blocks = left.div_ceil(slots.len()).min(offsets.len());
+            *left = left.saturating_sub(blocks * slots.len());
+            cut -= blocks as u32;
+        }
+        if cut < offsets.end {
+            self.cuts.insert((run, tenant), Cut { offset: cut, rank });
+        }
+    }
+
+    /// Selects a run's only block. The content that an owner holds there is evicted if it has no other position left.
+    fn take_content(&mut self, number: usize, run: &Run, rank: u32) {
+        let EvictedOwner { owner, tenant, victims, .. } = &mut self.owners[number];
+        let Some(block) = self.contents.remove(&(owner.slot, (run.namespace(), run.blocks()[0]))) else {
+            return;
+        };
+        let positions = self.blocks.owner(owner.slot).contents.positions(block);
+        if !positions.iter().any(|position| self.contents.contains_key(&(owner.slot, *position))) {
+            victims.push(Victim { rank, offset: Reverse(0), block });
+            self.left[*tenant] -= 1;
+        }
+    }
+
+    /// Adds the engine hashes of all blocks selected in runs.
+    fn collect_cut_blocks(&mut self) {
+        for EvictedOwner { owner, tenant, victims, .. } in &mut self.owners {
+            let (cuts, tenant) = (&self.cuts, *tenant);
+            for (start, hashes) in self.blocks.ranges(owner.slot, |run| cuts.contains_key(&(run, tenant))) {
+                let cut = cuts[&(start.run, tenant)];
+                let selected = (start.offset..).zip(hashes).filter(|(offset, _)| *offset >= cut.offset);
+                victims.extend(selected.map(|(offset, block)| cut.victim(offset, *block)));
+            }
+        }
+    }
+}

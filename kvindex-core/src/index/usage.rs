@@ -1,0 +1,97 @@
+//! Counts and memory use of an index. O(workers + owners + namespaces): the sizes of runs and engine hashes are updated
+//! with every change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Index;
+use super::engine_hashes::{EngineHashes, HashDomain};
+use crate::heap::allocated;
+
+/// Counts and memory use of an index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct IndexStats {
+    /// Registered workers.
+    pub workers: usize,
+    /// Event streams of these workers.
+    pub streams: usize,
+    /// (Block, owner) entries.
+    pub entries: usize,
+    /// Blocks at known positions. A block counts once in each shard that has it.
+    pub blocks: usize,
+    /// Runs that contain these blocks.
+    pub runs: usize,
+    /// Blocks that wait for an unknown parent.
+    pub orphans: usize,
+    /// Namespaces in use.
+    pub namespaces: usize,
+    /// Memory in bytes, accurate to a few per cent; see [`KvIndex::usage`](crate::KvIndex::usage).
+    pub bytes: usize,
+}
+
+/// Memory use of an index; see [`KvIndex::usage`](crate::KvIndex::usage).
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Usage {
+    /// Total memory in bytes; the same as [`IndexStats::bytes`]. The sum of `overhead` and
+    /// the tenants' bytes.
+    pub bytes: usize,
+    /// Bytes that belong to no tenant: the journal, and unused capacity of tables.
+    pub overhead: usize,
+    /// Memory use by tenant, ordered by name.
+    pub tenants: Vec<TenantUsage>,
+}
+
+/// Memory use of one tenant.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TenantUsage {
+    /// Name of the tenant.
+    pub tenant: String,
+    /// (Block, owner) entries of its workers.
+    pub entries: usize,
+    /// Bytes of the runs in its namespaces, and of its workers' data.
+    pub bytes: usize,
+}
+
+/// Adds the counts of a shard to `stats`, except its namespaces, which other shards may have too.
+pub(crate) fn add_stats(index: &Index, stats: &mut IndexStats) {
+    let (runs, blocks) = index.blocks.tree().counts();
+    let owners = index.workers.streams().flat_map(|stream| &stream.owners);
+    stats.workers += index.workers.iter().len();
+    stats.streams += index.workers.streams().count();
+    stats.entries += index.blocks.entry_count();
+    stats.blocks += blocks;
+    stats.runs += runs;
+    stats.orphans += owners.map(|owner| index.blocks.owner(owner.slot).orphans.len()).sum::<usize>();
+    stats.bytes += bytes(index);
+}
+
+/// Returns the memory of a shard, in bytes.
+pub(crate) fn bytes(index: &Index) -> usize {
+    size_of::<Index>()
+        + index.blocks.heap_bytes()
+        + index.workers.heap_bytes()
+        + allocated(index.journal.heap_bytes())
+}
+
+/// Returns the entries and the bytes of each tenant of a shard.
+pub(crate) fn of_tenants(index: &Index) -> BTreeMap<&str, (usize, usize)> {
+    let Index { workers, blocks, .. } = index;
+    let (mut tenants, mut domains) = (BTreeMap::<&str, (usize, usize)>::new(), BTreeSet::new());
+    for (id, namespace) in blocks.namespaces().iter() {
+        let (runs, bytes) = blocks.tree().namespace_size(id);
+        tenants.entry(&namespace.tenant).or_default().1 += bytes + runs * EngineHashes::RUN_BYTES;
+        domains.insert((&*namespace.tenant, &*namespace.model));
+    }
+    for (tenant, model) in domains {
+        tenants.entry(tenant).or_default().1 +=
+            blocks.engine_hashes().domain_bytes(HashDomain::of(tenant, model));
+    }
+    for worker in workers.iter() {
+        let (entries, bytes) = tenants.entry(&worker.spec.tenant).or_default();
+        *bytes += worker.heap_bytes();
+        for owner in workers.streams_of(worker).flat_map(|stream| &stream.owners) {
+            *entries += blocks.owner(owner.slot).len();
+            *bytes += blocks.owner_bytes(owner.slot);
+        }
+    }
+    tenants
+}

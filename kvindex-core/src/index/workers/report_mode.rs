@@ -1,0 +1,245 @@
+//! Distinguishes repeated hits from additional copies.
+//!
+//! In vLLM's report mode `full` (0.26 and later, enabled by a request) a hit is announced like a new copy: as a stored
+//! event without parent whose blocks are all held already. An additional physical copy looks the same. The next event
+//! of the same step reveals the mode: the request continues below the announced hit with new blocks. A request that had
+//! computed the whole prompt again would have announced them in the same event.
+//!
+//! Requests of an ordinary engine produce such a pair of events now and then, so one pair (a sign) proves nothing.
+//! After two signs close together, query results are marked as uncertain. After four, the mode is certain: such events
+//! no longer count as copies, and the copies counted so far are removed. A block that is announced as a hit is held at
+//! that moment, so one copy of it always stays.
+//!
+//! In a hybrid model the other groups repeat the announcement with the same blocks, including window blocks that they
+//! no longer hold. A sign that another group confirms in this way counts twice.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+use crate::hash::EngineBlockHash;
+use crate::ids::{BatchSeq, Group};
+use crate::index::checksum;
+
+/// Weight of one sign. The total weight decreases by 1 with each stored event.
+const SIGN_WEIGHT: u32 = 32;
+/// The mode is certain above this weight: four signs within 32 events.
+const CERTAIN_WEIGHT: u32 = 3 * SIGN_WEIGHT;
+/// Maximum number of blocks whose counted copies are remembered. If there are more, all are forgotten.
+const MAX_REMEMBERED: usize = 65_536;
+
+/// What the events of a stream have revealed about its report mode.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReportModeDetector {
+    weight: u32,
+    suspected: bool,
+    certain: bool,
+    /// The last event that only repeated held blocks: its batch, its group and its last block.
+    last: Option<(BatchSeq, Group, EngineBlockHash)>,
+    /// Whether another group has repeated that event.
+    confirmed: bool,
+    /// Repeated blocks that were counted as copies, and how often. Blocks without a copy left are removed.
+    counted: BTreeMap<(Group, EngineBlockHash), u32>,
+    /// Running sum over `counted`, for the digest.
+    counted_sum: u64,
+}
+
+/// Returns the term of one counted copy in the running sum.
+fn term(group: Group, block: EngineBlockHash) -> u64 {
+    checksum::of_pair(block.0, group.0.into())
+}
+
+impl ReportModeDetector {
+    pub(crate) fn heap_bytes(&self) -> usize {
+        crate::heap::btree_bytes::<(Group, EngineBlockHash), u32>(self.counted.len())
+    }
+
+    /// Returns a digest of its state. O(1).
+    pub(crate) fn digest(&self) -> u64 {
+        let Self { weight, suspected, certain, last, confirmed, counted: _, counted_sum } = self;
+        checksum::of_record(&(weight, suspected, certain, last, confirmed, counted_sum))
+    }
+
+    /// Returns true if the engine may announce hits as copies.
+    pub(crate) fn suspected(&self) -> bool {
+        self.suspected
+    }
+
+    /// Records an event without parent that only repeats held blocks, each with its number of copies. Returns true if
+    /// it must not be counted.
+    pub(crate) fn record_repeat(
+        &mut self,
+        batch: BatchSeq,
+        group: Group,
+        blocks: &[(EngineBlockHash, u32)],
+    ) -> bool {
+        let Some((last, _)) = blocks.last() else { return self.certain };
+        (self.last, self.confirmed) = (Some((batch, group, *last)), false);
+        for (block, copies) in if self.certain { &[] } else { blocks } {
+            // If this is a hit, one of the copies is real.
+            self.count(group, *block, copies.saturating_sub(1));
+        }
+        self.clear_if_over_limit();
+        self.certain
+    }
+
+    /// Records an event without parent if it repeats what another group announced just before, and returns true if it
+    /// must not be counted. Returns `None` for other events. `held` is true if the repeating group holds all blocks.
+    pub(crate) fn record_confirmation(
+        &mut self,
+        batch: BatchSeq,
+        group: Group,
+        blocks: &[EngineBlockHash],
+        held: bool,
+    ) -> Option<bool> {
+        let repeated = self.last.filter(|(at, other, _)| *at == batch && *other != group);
+        if repeated.is_none_or(|(_, _, last)| blocks.last() != Some(&last)) {
+            return None;
+        }
+        self.confirmed = true;
+        if held {
+            self.last = repeated.map(|(batch, _, last)| (batch, group, last));
+        }
+        for block in if self.certain { &[] } else { blocks } {
+            self.count(group, *block, u32::MAX);
+        }
+        self.clear_if_over_limit();
+        Some(self.certain)
+    }
+
+    /// Counts a copy of a block, after reducing those counted before to `max_before`.
+    fn count(&mut self, group: Group, block: EngineBlockHash, max_before: u32) {
+        let times = self.counted.entry((group, block)).or_default();
+        let before = std::mem::replace(times, (*times).min(max_before) + 1);
+        let added = u64::from(*times).wrapping_sub(before.into());
+        self.counted_sum = self.counted_sum.wrapping_add(term(group, block).wrapping_mul(added));
+    }
+
+    fn clear_if_over_limit(&mut self) {
+        if self.counted.len() > MAX_REMEMBERED {
+            (self.counted, self.counted_sum) = Default::default();
+        }
+    }
+
+    /// Returns true if the next event of this group and batch may be a sign.
+    pub(crate) fn expects_continuation(&self, batch: BatchSeq, group: Group) -> bool {
+        self.last.is_some_and(|(at, of, _)| at == batch && of == group)
+    }
+
+    /// Forgets the counted copies of a block whose last copy was removed.
+    pub(crate) fn record_removal(&mut self, group: Group, block: EngineBlockHash) {
+        if let Some(times) = self.counted.remove(&(group, block)) {
+            self.counted_sum = self.counted_sum.wrapping_sub(term(group, block).wrapping_mul(times.into()));
+        }
+    }
+
+    /// Records any other stored event. `new` is true if its first block is new. If it is the sign that makes the mode
+    /// certain, returns the blocks whose copies must be removed, with the number of copies.
+    pub(crate) fn record_store(
+        &mut self,
+        batch: BatchSeq,
+        group: Group,
+        parent: Option<EngineBlockHash>,
+        new: bool,
+    ) -> Vec<(Group, EngineBlockHash, u32)> {
+        let last = self.last;
+        if last.is_some_and(|(at, of, _)| at != batch || of == group) {
+            self.last = None;
+        }
+        if self.certain {
+            return Vec::new();
+        }
+        self.weight = self.weight.saturating_sub(1);
+        if parent.is_none_or(|parent| last != Some((batch, group, parent))) || !new {
+            return Vec::new();
+        }
+        self.suspected |= self.weight > 0;
+        self.weight += if self.confirmed { 2 * SIGN_WEIGHT } else { SIGN_WEIGHT };
+        self.certain = self.weight > CERTAIN_WEIGHT;
+        if !self.certain {
+            return Vec::new();
+        }
+        self.counted_sum = 0;
+        let counted = std::mem::take(&mut self.counted).into_iter();
+        counted.map(|((group, block), times)| (group, block, times)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const G: Group = Group(0);
+
+    fn copies(taken: &[(Group, EngineBlockHash, u32)]) -> u32 {
+        taken.iter().map(|(_, _, times)| times).sum()
+    }
+
+    const X: EngineBlockHash = EngineBlockHash(1);
+    const Y: EngineBlockHash = EngineBlockHash(2);
+
+    /// Announces a hit on blocks with this many copies, then new blocks below it. Returns the number of copies to
+    /// remove.
+    fn pair(reports: &mut ReportModeDetector, batch: u64, copies: u32) -> u32 {
+        reports.record_repeat(BatchSeq(batch), G, &[(X, copies), (Y, copies)]);
+        self::copies(&reports.record_store(BatchSeq(batch), G, Some(Y), true))
+    }
+
+    #[test]
+    fn frequent_signs_detect_the_report_mode() {
+        let mut reports = ReportModeDetector::default();
+        assert_eq!((pair(&mut reports, 1, 1), reports.suspected()), (0, false));
+        assert_eq!((pair(&mut reports, 2, 2), reports.suspected()), (0, true));
+        assert_eq!(pair(&mut reports, 3, 3), 0);
+        assert_eq!(pair(&mut reports, 4, 4), 8, "copies counted twice are removed");
+        assert!(reports.record_repeat(BatchSeq(5), G, &[(X, 1)]), "later repeats are not counted");
+    }
+
+    #[test]
+    fn rare_signs_do_not_detect_the_report_mode() {
+        let mut reports = ReportModeDetector::default();
+        for batch in 0..10 {
+            assert_eq!(pair(&mut reports, batch * 100, 1), 0);
+            for _ in 0..SIGN_WEIGHT {
+                reports.record_store(BatchSeq(batch * 100 + 1), G, None, true);
+            }
+        }
+        assert!(!reports.suspected());
+    }
+
+    /// One counted copy was removed. The next hit shows that the block is still held, so the other copy is real.
+    #[test]
+    fn one_copy_of_a_repeated_block_is_always_kept() {
+        let mut reports = ReportModeDetector::default();
+        reports.record_repeat(BatchSeq(0), G, &[(X, 1), (Y, 1)]);
+        let taken: Vec<u32> = (1..5).map(|batch| pair(&mut reports, batch, batch as u32)).collect();
+        assert_eq!(taken, [0, 0, 0, 8], "one of five copies of each block is kept");
+    }
+
+    #[test]
+    fn copies_counted_by_another_groups_confirmation_are_removed() {
+        let mut reports = ReportModeDetector::default();
+        let mut step = |batch: u64| {
+            reports.record_repeat(BatchSeq(batch), G, &[(X, batch as u32), (Y, batch as u32)]);
+            reports.record_confirmation(BatchSeq(batch), Group(1), &[X, Y], false);
+            copies(&reports.record_store(BatchSeq(batch), G, Some(Y), true))
+        };
+        assert_eq!([step(1), step(2), step(3)], [0, 8, 0], "a confirmation doubles the weight of a sign");
+        assert_eq!(
+            reports.record_confirmation(BatchSeq(3), Group(1), &[X, Y], false),
+            None,
+            "new blocks came between"
+        );
+    }
+
+    #[test]
+    fn only_a_continuation_in_the_same_batch_is_a_sign() {
+        let mut reports = ReportModeDetector::default();
+        for batch in 0..8 {
+            reports.record_repeat(BatchSeq(batch), G, &[(X, 1)]);
+            reports.record_store(BatchSeq(batch + 1), G, Some(X), true);
+            reports.record_repeat(BatchSeq(batch), G, &[(X, 1)]);
+            reports.record_store(BatchSeq(batch), G, Some(EngineBlockHash(9)), true);
+        }
+        assert!(!reports.suspected());
+    }
+}

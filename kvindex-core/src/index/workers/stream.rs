@@ -1,0 +1,261 @@
+//! Event streams, and the owners by which they hold blocks.
+
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::groups::{Groups, Required};
+use super::report_mode::ReportModeDetector;
+use crate::engine::EngineProfile;
+use crate::heap::vec_bytes;
+use crate::ids::{BatchSeq, Generation, Group, Registration, StreamId, Tier};
+use crate::index::journal::Incident;
+use crate::index::namespaces::WorkerSerial;
+use crate::tree::owner_set::{CacheId, OwnerSlot};
+use crate::worker::WorkerSpec;
+
+/// How reliable the index's information about a stream is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Coverage {
+    /// Every batch of this generation up to the last applied one was applied. Matches without doubts are exact as of
+    /// it.
+    #[default]
+    Complete,
+    /// Earlier batches are missing, and their blocks were dropped: results may be too low, never too high.
+    Incomplete,
+    /// Batches are missing, and older blocks were kept: results may be too low or too high.
+    Suspect,
+}
+
+/// State of a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct StreamStamp {
+    /// Current generation of the engine's cache.
+    pub generation: Generation,
+    /// Last applied batch of this generation; `None` before the first.
+    pub applied: Option<BatchSeq>,
+    /// When that batch was received, in milliseconds since the Unix epoch; 0 before the first.
+    pub applied_at_ms: u64,
+    /// How reliable the stream's blocks are.
+    pub coverage: Coverage,
+    /// XXH3-64 of that batch as the engine sent it; `None` if it was not computed, and after a gap.
+    pub payload_digest: Option<u64>,
+}
+
+/// The tier of each level of a cache in the tree.
+pub(crate) const LEVEL_TIERS: [Tier; 4] = [Tier::Device, Tier::Host, Tier::Disk, Tier::External];
+
+#[derive(Debug)]
+pub(crate) struct Stream {
+    pub(crate) id: StreamId,
+    /// Its cache in the tree. The number is reused after the worker is unregistered; `serial` is not.
+    pub(crate) cache: CacheId,
+    pub(crate) serial: u32,
+    pub(crate) worker_serial: WorkerSerial,
+    pub(crate) registration: Registration,
+    /// Description of the worker. `profile` is derived from it.
+    pub(crate) spec: Arc<WorkerSpec>,
+    pub(crate) profile: EngineProfile,
+    pub(crate) stamp: StreamStamp,
+    /// Ordered by tier and group, not by history: if an engine hash has two positions, that of the first owner counts.
+    pub(crate) owners: Vec<Owner>,
+    /// What the masks of its model say about it.
+    pub(super) selection: Selection,
+    pub(crate) incidents: VecDeque<Incident>,
+    /// Whether blocks on other tiers than the device were ever announced. A clear of the device then covers only a
+    /// part.
+    pub(crate) other_tiers: bool,
+    /// Whether the device was cleared while other tiers had blocks. These may be gone as well.
+    pub(crate) silent_clear: bool,
+    /// Whether batches or events were lost or unreadable. Their blocks may be on any tier.
+    pub(crate) missed_events: bool,
+    /// Number of commands of this generation that panicked.
+    pub(crate) panics: u8,
+    pub(crate) groups: Groups,
+    pub(crate) report_mode: ReportModeDetector,
+}
+
+/// A (worker, dp rank, tier, group) that holds blocks.
+#[derive(Debug)]
+pub(crate) struct Owner {
+    /// A level of the stream's cache, unless that is taken by another group or the tier has none.
+    pub(crate) slot: OwnerSlot,
+    pub(crate) tier: Tier,
+    pub(crate) group: Group,
+    /// Blocks per chunk, if this tier stores blocks only in chunks: the greatest common divisor of its events' lengths.
+    /// 0 until the first event.
+    pub(crate) chunk: u32,
+    /// Tokens of its largest block; 0 if its events do not contain block sizes.
+    pub(crate) block_size: u32,
+    /// Whether it ever held two neighbouring blocks. Its engine hashes then stand for single blocks, not for chunks.
+    pub(crate) has_neighbours: bool,
+    /// Whether blocks on another tier than the device were placed by tokens alone. Connectors leave out extra keys
+    /// there.
+    pub(crate) by_tokens: bool,
+}
+
+/// How the tier of an owner groups blocks: a chunk is stored and loaded as a whole.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Chunk {
+    /// Single blocks.
+    Block,
+    /// This many blocks, each listed by its own engine hash.
+    AllListed(u32),
+    /// This many blocks, listed by the engine hash of the last one.
+    LastListed(u32),
+    /// This many tokens, listed by the engine hash at their end.
+    Tokens(u32),
+    /// One or several blocks, listed by the engine hash of the last one. The events do not show how many.
+    Unclear,
+}
+
+impl Chunk {
+    /// Returns true if a block may be held although its own engine hash is not listed. `block_size` is in tokens.
+    pub(crate) fn is_listed_at_end(self, block_size: u32) -> bool {
+        match self {
+            Self::Block | Self::AllListed(_) => false,
+            Self::LastListed(blocks) => blocks > 1,
+            Self::Tokens(tokens) => tokens > block_size,
+            Self::Unclear => true,
+        }
+    }
+}
+
+/// How a query finds the length of a stream's match.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum MatchRule {
+    /// Every block is needed and counts on any tier. The tree measures that.
+    #[default]
+    Blocks,
+    /// The same, but offload tiers count only in whole chunks. The tree's result is right if the device holds all of
+    /// it.
+    WholeChunks,
+    /// Several groups, or chunks of which only the end is listed. Each such stream is matched by itself.
+    Hybrid,
+}
+
+/// All that queries know about a stream before they select it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Selection {
+    pub(crate) rule: MatchRule,
+    /// The bits of its owners in the word of its cache; none for [`MatchRule::Hybrid`].
+    pub(crate) owners: u64,
+    /// Tokens per block; 0 if unknown.
+    pub(crate) block_size: u32,
+}
+
+/// Returns the slot that a tier has in a cache, if it has one.
+pub(super) fn level_of(cache: CacheId, tier: &Tier) -> Option<OwnerSlot> {
+    LEVEL_TIERS.iter().position(|known| known == tier).map(|level| cache.level(level as u32))
+}
+
+impl Stream {
+    #[inline]
+    pub(crate) fn find_owner(&self, tier: &Tier, group: Group) -> Option<&Owner> {
+        self.owners.iter().find(|owner| owner.group == group && owner.tier == *tier)
+    }
+
+    /// Returns one of the stream's owners. Panics for another slot.
+    pub(crate) fn owner(&self, slot: OwnerSlot) -> &Owner {
+        self.owners.iter().find(|owner| owner.slot == slot).expect("the owner belongs to another stream")
+    }
+
+    pub(crate) fn owner_mut(&mut self, slot: OwnerSlot) -> &mut Owner {
+        self.owners.iter_mut().find(|owner| owner.slot == slot).expect("the owner belongs to another stream")
+    }
+
+    /// Returns true unless the model has one group, which needs every block, and one block size.
+    pub(crate) fn is_hybrid(&self) -> bool {
+        self.groups.is_hybrid(&self.spec.groups)
+    }
+
+    /// Returns the greatest common divisor of all block sizes, in tokens; 0 if none is known.
+    pub(crate) fn block_size(&self) -> u32 {
+        self.groups.common_block_size(&self.spec.groups)
+    }
+
+    /// Returns how an owner's tier groups blocks.
+    pub(crate) fn chunk_of(&self, owner: &Owner) -> Chunk {
+        match (self.spec.offload_chunk, owner.block_size) {
+            _ if owner.tier == Tier::Device => Chunk::Block,
+            (Some(0 | 1), 0) => Chunk::Block,
+            (Some(blocks), 0) => Chunk::LastListed(blocks),
+            (None, 0) if owner.has_neighbours || !self.profile.offloads_in_chunks() => Chunk::Block,
+            (None, 0) => Chunk::Unclear,
+            (_, size) if size > self.groups.block_size(owner.group) => Chunk::Tokens(size),
+            (known, _) => match known.unwrap_or(owner.chunk) {
+                0 | 1 => Chunk::Block,
+                blocks => Chunk::AllListed(blocks),
+            },
+        }
+    }
+
+    /// Computes what the masks of its model must say about the stream.
+    pub(super) fn compute_selection(&self) -> Selection {
+        let (rule, block_size) = (self.match_rule(), self.block_size());
+        let owners = self.owners.iter().filter(|_| rule != MatchRule::Hybrid);
+        Selection { rule, owners: owners.fold(0, |bits, owner| bits | owner.slot.word().bits), block_size }
+    }
+
+    fn match_rule(&self) -> MatchRule {
+        let is_level = |owner: &Owner| level_of(self.cache, &owner.tier) == Some(owner.slot);
+        if self.is_hybrid() || !self.owners.iter().all(is_level) {
+            return MatchRule::Hybrid;
+        }
+        if self.owners.iter().all(|owner| owner.tier == Tier::Device) {
+            return MatchRule::Blocks;
+        }
+        let needs_less = self.groups.any(&self.spec.groups, |shape| shape.required != Required::All);
+        if needs_less || !self.groups.has_hash_block_size(self.block_size()) {
+            return MatchRule::Hybrid;
+        }
+        let mut rule = MatchRule::Blocks;
+        for owner in &self.owners {
+            match self.chunk_of(owner) {
+                Chunk::Block => {}
+                Chunk::AllListed(_) => rule = MatchRule::WholeChunks,
+                _ => return MatchRule::Hybrid,
+            }
+        }
+        rule
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        vec_bytes::<Owner>(self.owners.capacity())
+            + vec_bytes::<Incident>(self.incidents.capacity())
+            + self.groups.heap_bytes()
+            + self.report_mode.heap_bytes()
+    }
+
+    /// Returns true if the stream may serve a prefix whose first block it does not hold.
+    pub(crate) fn has_holes(&self) -> bool {
+        let in_chunks = self.other_tiers && self.spec.offload_chunk.is_some_and(|blocks| blocks > 1);
+        in_chunks || self.is_hybrid()
+    }
+
+    /// Returns true if routers may ask the engine to report cache hits, so that the index learns the blocks of missed
+    /// events. Hybrid models are excluded, because they also report window blocks that they no longer hold.
+    pub(crate) fn accepts_reports(&self) -> bool {
+        self.missed_events && self.profile.may_announce_hits() && !self.is_hybrid()
+    }
+
+    /// Starts a new generation, and discards what was learned from the previous one.
+    pub(crate) fn start_generation(&mut self, generation: Generation) {
+        self.stamp = StreamStamp { generation, ..StreamStamp::default() };
+        self.other_tiers = false;
+        self.silent_clear = false;
+        self.missed_events = false;
+        self.panics = 0;
+        self.groups.clear();
+        self.report_mode = ReportModeDetector::default();
+    }
+
+    /// Records an incident. Discards the oldest one if there are `max` already.
+    pub(crate) fn record_incident(&mut self, incident: Incident, max: usize) {
+        if self.incidents.len() >= max {
+            self.incidents.pop_front();
+        }
+        self.incidents.push_back(incident);
+    }
+}

@@ -1,0 +1,185 @@
+//! The answer to a query: the length of every stream's match, and a description of the best ones.
+
+use smallvec::SmallVec;
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use super::doubt::Doubts;
+use crate::ids::{DpRank, StreamId, StreamRef, Tier, WorkerId};
+use crate::index::workers::models::StreamIds;
+use crate::index::workers::stream::{LEVEL_TIERS, StreamStamp};
+use crate::tree::owner_set::{CacheId, FIRST_LEVEL, LAST_LEVEL, Word};
+use crate::worker::WorkerSpec;
+
+/// Result of [`KvIndex::find`](crate::KvIndex::find).
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct Matches {
+    /// Number of tokens in the prompt; with hashes, blocks times block size.
+    pub prompt_tokens: usize,
+    /// The best [`top_k`](crate::Query::top_k) streams. Sorted by matched tokens, most first, then by worker id and
+    /// rank.
+    pub workers: Vec<WorkerMatch>,
+    /// The length of the match of every stream that the query selects.
+    pub lengths: Lengths,
+}
+
+/// The prefix that one stream holds.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct WorkerMatch {
+    /// Registration of the worker.
+    pub worker: Arc<WorkerSpec>,
+    /// Data-parallel rank of the stream.
+    pub dp_rank: DpRank,
+    /// Tokens per block. In hybrid models, a common divisor of all groups' block sizes. 0 if the stream has not
+    /// announced any block yet.
+    pub block_size: u32,
+    /// Length of the longest prefix held without a gap, in blocks.
+    pub matched_blocks: usize,
+    /// Length of the same prefix in tokens.
+    pub matched_tokens: usize,
+    /// The part of the match on each tier, fastest tier first.
+    pub tiers: Vec<TierMatch>,
+    /// Generation, last applied batch and coverage of the stream.
+    pub stream: StreamStamp,
+    /// Properties of the engine's events that make the match uncertain; empty if there are none.
+    pub doubts: Doubts,
+}
+
+/// The part of a match on one tier.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TierMatch {
+    /// Tier that holds the blocks.
+    pub tier: Tier,
+    /// Matched blocks on this tier.
+    pub blocks: usize,
+    /// Length of the longest prefix on this tier and all faster ones together, in blocks.
+    pub prefix_blocks: usize,
+}
+
+/// The lengths of all matches. Streams with equal lengths are stored together, so a system prompt that all engines hold
+/// takes two bytes for each.
+#[derive(Debug, Clone, Default)]
+pub struct Lengths {
+    pub(super) all: Vec<Length>,
+    /// For each shard that has the model: the end of its lengths in `all`, and the ids of its streams.
+    pub(super) shards: SmallVec<[(usize, Arc<StreamIds>); 8]>,
+    pub(super) min_blocks: usize,
+    /// If the query asked for them: one for each stream of [`Self::iter`], in that order.
+    pub(super) stamps: Option<Vec<LengthStamp>>,
+}
+
+/// What a [`StampedLength`] has beyond the length itself.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LengthStamp {
+    pub(super) stamp: StreamStamp,
+    pub(super) block_size: u32,
+    pub(super) device_tokens: u32,
+}
+
+/// The match of one stream in short form. It lacks the doubts, so it does not show whether it is exact.
+#[derive(Debug, Clone, Copy, PartialEq)]
+#[non_exhaustive]
+pub struct StampedLength<'a> {
+    /// The stream.
+    pub id: &'a StreamId,
+    /// Length of the longest prefix held without a gap, in tokens.
+    pub tokens: usize,
+    /// Length of the longest prefix on the device, in tokens.
+    pub device_tokens: usize,
+    /// Tokens per block, as in [`WorkerMatch`].
+    pub block_size: u32,
+    /// Generation, last applied batch and coverage of the stream.
+    pub stamp: StreamStamp,
+}
+
+/// Levels of up to sixteen streams whose prefix, together with the faster levels, has one length. The last level has
+/// the stream's whole match.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Length {
+    pub(super) levels: Word,
+    pub(super) tokens: u32,
+    pub(super) blocks: u32,
+    /// The number of the search that found the prefix; `None` for a stream that was matched by itself.
+    pub(super) search: Option<u32>,
+}
+
+impl Lengths {
+    /// Returns each stream with its matched tokens, in no particular order. Leaves out streams with fewer than
+    /// [`min_blocks`](crate::Query::min_blocks).
+    pub fn iter(&self) -> impl Iterator<Item = (&StreamId, usize)> {
+        self.of_level(LAST_LEVEL, self.min_blocks)
+    }
+
+    /// Returns each stream with the tokens that it can serve from `tier` and the faster tiers, in no particular order.
+    /// Tiers with unknown names count as external.
+    pub fn up_to(&self, tier: &Tier) -> impl Iterator<Item = (&StreamId, usize)> + use<'_> {
+        let level = LEVEL_TIERS.iter().position(|known| known == tier);
+        self.of_level(level.map_or(LAST_LEVEL, |level| FIRST_LEVEL << level), 0)
+    }
+
+    /// Like [`iter`](Self::iter), with the state of each stream at the time of its match. Returns `None` unless the
+    /// query had [`stamp_lengths`](crate::Query::stamp_lengths).
+    #[must_use]
+    pub fn stamped(&self) -> Option<impl Iterator<Item = StampedLength<'_>>> {
+        Some(self.iter().zip(self.stamps.as_ref()?).map(|((id, tokens), stamped)| StampedLength {
+            id,
+            tokens,
+            device_tokens: stamped.device_tokens as usize,
+            block_size: stamped.block_size,
+            stamp: stamped.stamp,
+        }))
+    }
+
+    fn of_level(&self, level: u64, min_blocks: usize) -> impl Iterator<Item = (&StreamId, usize)> {
+        let mut start = 0;
+        self.shards.iter().flat_map(move |(end, ids)| {
+            let lengths = self.all[std::mem::replace(&mut start, *end)..*end].iter();
+            lengths.filter(move |length| length.blocks as usize >= min_blocks).flat_map(move |length| {
+                let id = |cache: CacheId| ids[cache.0 as usize].as_ref().expect("a measured cache has no id");
+                length.levels.caches(level).map(move |cache| (id(cache), length.tokens as usize))
+            })
+        })
+    }
+}
+
+/// Compares the lengths by stream, however they are stored. Ignores stamps.
+impl PartialEq for Lengths {
+    fn eq(&self, other: &Self) -> bool {
+        let sorted = |lengths: &'_ Self, tier| {
+            let mut all: Vec<_> = lengths.up_to(tier).map(|(id, tokens)| (id.clone(), tokens)).collect();
+            all.sort_unstable();
+            all
+        };
+        self.min_blocks == other.min_blocks
+            && LEVEL_TIERS.iter().all(|tier| sorted(self, tier) == sorted(other, tier))
+    }
+}
+
+impl WorkerMatch {
+    /// Returns the id of the stream.
+    #[must_use]
+    pub fn stream_id(&self) -> StreamRef<'_> {
+        StreamRef { worker: &self.worker.id, dp_rank: self.dp_rank }
+    }
+
+    /// Returns the length of the prefix that needs no block on [`Tier::External`], in tokens.
+    #[must_use]
+    pub fn local_tokens(&self) -> usize {
+        match self.tiers.iter().position(|part| part.tier == Tier::External) {
+            None => self.matched_tokens,
+            Some(at) => {
+                self.tiers[..at].last().map_or(0, |part| part.prefix_blocks * self.block_size as usize)
+            }
+        }
+    }
+
+    /// Returns its place in the order of an answer.
+    pub(crate) fn rank(&self) -> Rank<'_> {
+        (Reverse(self.matched_tokens), &self.worker.id, self.dp_rank)
+    }
+}
+
+/// A stream's place in the order of an answer. The best one is the smallest.
+pub(crate) type Rank<'a> = (Reverse<usize>, &'a WorkerId, DpRank);

@@ -1,0 +1,120 @@
+//! A query with the hashes of its prompt. The prompt is hashed once for all shards, and while no lock is held.
+
+use smallvec::SmallVec;
+use std::borrow::Cow;
+
+use super::prompt::{BlockHashing, Prompt, PromptItem, Query, QueryError};
+use crate::hash::SequenceHash;
+use crate::index::Index;
+use crate::limits::MAX_HASHINGS_PER_QUERY;
+use crate::tree::run::NamespaceId;
+
+/// Minimum cost of hashing a block or an item's key, in bytes. Shorter inputs take as long.
+const MIN_HASHED_BYTES: usize = 64;
+
+/// Estimated cost of a query, known before its prompt is hashed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct QueryCost {
+    /// Bytes to hash. The prompt is hashed once for each block size and hash scheme of its model's workers.
+    pub hashed_bytes: usize,
+    /// Number of block hashes that the query computes and keeps in memory.
+    pub blocks: usize,
+    /// Number of streams that are matched or described one by one, at most.
+    pub streams: usize,
+}
+
+/// A query, and its prompt's hashes for each block size and hash scheme.
+#[derive(Debug)]
+pub(crate) struct HashedQuery<'q> {
+    pub(crate) query: &'q Query<'q>,
+    prompts: SmallVec<[HashedPrompt<'q>; 1]>,
+}
+
+#[derive(Debug)]
+struct HashedPrompt<'q> {
+    hashing: BlockHashing,
+    /// Whether the prompt's own namespaces use this hashing, or used it before they were removed.
+    is_own: bool,
+    /// `None` until [`HashedQuery::hash`] is called.
+    hashes: Option<Cow<'q, [SequenceHash]>>,
+}
+
+impl<'q> HashedQuery<'q> {
+    pub(crate) fn new(query: &'q Query<'q>) -> Self {
+        Self { query, prompts: SmallVec::new() }
+    }
+
+    /// Selects the hashing of the namespaces that may hold the prompt in a shard.
+    pub(crate) fn select(&mut self, index: &Index) -> Result<(), QueryError> {
+        for (_, hashing) in namespaces_of(index, self.query) {
+            self.add(hashing, true);
+            if self.prompts.len() > MAX_HASHINGS_PER_QUERY {
+                return Err(QueryError::TooManyHashings);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the cost of hashing. O(items).
+    pub(crate) fn cost(&self) -> QueryCost {
+        let mut cost = QueryCost::default();
+        let Prompt::Tokens { tokens, items, .. } = self.query.prompt else { return cost };
+        // An item's key is hashed with each block that it overlaps.
+        let key_bytes = |item: &PromptItem<'_>| MIN_HASHED_BYTES + item.identifier.len();
+        let covered = |item: &PromptItem<'_>| item.length.min(tokens.len() as u64) as usize;
+        let keys_once: usize = items.iter().map(key_bytes).sum();
+        let keys_per_token: usize = items.iter().map(|item| covered(item) * key_bytes(item)).sum();
+        for prompt in &self.prompts {
+            let size = prompt.hashing.block_size.max(1) as usize;
+            let blocks = tokens.len() / size;
+            cost.blocks += blocks;
+            cost.hashed_bytes +=
+                blocks * (4 * size).max(MIN_HASHED_BYTES) + keys_once + keys_per_token / size;
+        }
+        cost
+    }
+
+    /// Hashes the prompt. O(tokens) per block size and hash scheme.
+    pub(crate) fn hash(&mut self) {
+        for prompt in self.prompts.iter_mut().filter(|prompt| prompt.hashes.is_none()) {
+            prompt.hashes = Some(self.query.sequence_hashes(prompt.hashing));
+        }
+    }
+
+    pub(super) fn add(&mut self, hashing: BlockHashing, is_own: bool) {
+        match self.prompts.iter_mut().find(|prompt| prompt.hashing == hashing) {
+            Some(known) => known.is_own |= is_own,
+            None => self.prompts.push(HashedPrompt { hashing, is_own, hashes: None }),
+        }
+    }
+
+    /// Returns the prompt's hashes for `hashing`; empty if it was not selected.
+    pub(crate) fn hashes(&self, hashing: BlockHashing) -> &[SequenceHash] {
+        if let Prompt::SequenceHashes(hashes) = self.query.prompt {
+            return hashes;
+        }
+        let known = self.prompts.iter().find(|prompt| prompt.hashing == hashing);
+        known.and_then(|prompt| prompt.hashes.as_deref()).unwrap_or_default()
+    }
+
+    /// Returns the hashes of block `at` in the prompt's own namespaces, including removed ones.
+    pub(super) fn own_blocks(&self, at: usize) -> impl Iterator<Item = SequenceHash> {
+        let own = self.prompts.iter().filter(|prompt| prompt.is_own);
+        own.filter_map(move |prompt| prompt.hashes.as_deref()?.get(at).copied())
+    }
+}
+
+/// Returns the namespaces that may hold a query's prompt; none for engine hashes.
+pub(super) fn namespaces_of<'a>(
+    index: &'a Index,
+    query: &Query<'_>,
+) -> impl Iterator<Item = (NamespaceId, BlockHashing)> + use<'a> {
+    let (namespaces, wanted) = (index.blocks.namespaces(), query.block_size);
+    let by_engine_hash = matches!(query.prompt, Prompt::EngineHashes(_));
+    let ids = if by_engine_hash { &[] } else { namespaces.with_key(query.namespace_key()) };
+    ids.iter().filter_map(move |id| {
+        let (block_size, scheme) = (namespaces[*id].block_size, namespaces[*id].scheme);
+        let hashing = BlockHashing { block_size, scheme, without_extras: false };
+        wanted.is_none_or(|wanted| wanted == block_size).then_some((*id, hashing))
+    })
+}

@@ -1,0 +1,90 @@
+//! Step 2 of a query: selects streams by the query's filter, and the best ones by their lengths.
+
+use smallvec::SmallVec;
+
+use super::answer::Length;
+use super::prompt::Filter;
+use crate::index::workers::Workers;
+use crate::index::workers::models::{Attribute, Model, ModelWord};
+use crate::index::workers::stream::LEVEL_TIERS;
+use crate::tree::owner_set::{CacheId, FIRST_LEVEL, LAST_LEVEL, OwnerSet, Word};
+
+/// Cost of sorting a stream by its id, in tests of a stream's bit.
+const SORT_COST: usize = 8;
+
+/// Returns the masks of a model, reduced to the streams and the tier that a filter accepts. O(words × conditions +
+/// candidates).
+pub(crate) fn selected<'a>(
+    model: &'a Model,
+    filter: &Filter<'_>,
+) -> impl Iterator<Item = ModelWord> + use<'a> {
+    let labels = filter.labels.iter().map(|(key, value)| Attribute::Label(*key, *value));
+    let single = [filter.role.map(Attribute::Role), filter.pd_group.map(Attribute::PdGroup)];
+    let (mut words, mut required) = (model.words(), SmallVec::<[&OwnerSet; 4]>::new());
+    single.into_iter().flatten().chain(labels).for_each(|attribute| match model.with(attribute) {
+        Some(streams) => required.push(streams),
+        None => words = &[],
+    });
+    let candidates = (!filter.candidates.is_empty()).then(|| {
+        let named = filter.candidates.iter().filter_map(|name| model.with(Attribute::Name(name)));
+        let mut all = OwnerSet::default();
+        all.extend(named.flat_map(OwnerSet::words).copied());
+        all
+    });
+    let levels = counted_levels(filter);
+    words.iter().filter_map(move |word| {
+        let (index, sets) = (word.streams.index, required.iter().copied().chain(&candidates));
+        let bits = sets.fold(word.streams.bits, |bits, set| bits & set.bits(index));
+        (bits != 0).then_some(ModelWord {
+            streams: Word { index, bits },
+            owners: word.owners & bits & levels,
+            whole_chunks: word.whole_chunks & bits,
+            hybrid: word.hybrid & bits,
+        })
+    })
+}
+
+/// Returns the levels of all caches whose blocks count for a filter.
+pub(super) fn counted_levels(filter: &Filter<'_>) -> u64 {
+    let Some(name) = filter.tier else { return u64::MAX };
+    LEVEL_TIERS.iter().position(|tier| tier.name() == name).map_or(0, |level| FIRST_LEVEL << level)
+}
+
+/// Fills `best` with the best `top_k` streams of a shard, best first, each with its length. `lengths` ascend. Streams
+/// with fewer than `min_tokens` or `min_blocks` are left out. O(words + √(top_k × streams)) on average.
+pub(super) fn best_streams(
+    workers: &Workers,
+    model: &Model,
+    lengths: &[Length],
+    (top_k, min_tokens, min_blocks): (usize, usize, usize),
+    best: &mut Vec<(CacheId, Length)>,
+) {
+    best.clear();
+    let counts = |length: &&Length| length.blocks as usize >= min_blocks;
+    for tied in lengths.chunk_by(|one, next| one.tokens == next.tokens).rev() {
+        let (start, wanted) = (best.len(), top_k - best.len());
+        if wanted == 0 || (tied[0].tokens as usize) < min_tokens {
+            return;
+        }
+        let sizes = tied.iter().filter(counts).map(|length| (length.levels.bits & LAST_LEVEL).count_ones());
+        let count = sizes.sum::<u32>() as usize;
+        let wanted = wanted.min(count);
+        // Ties are ordered by id. Few are sorted. Many, such as all holders of a system prompt, are soon found among
+        // the model's sorted streams.
+        if count * count * SORT_COST <= wanted * model.ordered().len() {
+            let streams = |length: &Length| length.levels.caches(LAST_LEVEL).zip(std::iter::repeat(*length));
+            best.extend(tied.iter().filter(counts).flat_map(streams));
+            best[start..].sort_unstable_by_key(|(cache, _)| workers.id_of(*cache));
+            best.truncate(start + wanted);
+        } else {
+            let with_length = |cache: &CacheId| {
+                let Word { index, bits } = cache.word();
+                let from = tied.partition_point(|length| length.levels.index < index);
+                let mut same_word =
+                    tied[from..].iter().take_while(|it| it.levels.index == index).filter(counts);
+                Some((*cache, *same_word.find(|length| length.levels.bits & bits & LAST_LEVEL != 0)?))
+            };
+            best.extend(model.ordered().iter().filter_map(with_length).take(wanted));
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! The read path: the three steps of a query in each shard, and the merge of their results.
+//!
+//! `shards` yields a guard for one shard after the other, so a query holds one read lock at a time.
+
+use std::cell::RefCell;
+use std::cmp::Reverse;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use super::answer::{Length, Lengths, Matches};
+use super::describe::{Survivor, stamp_lengths};
+use super::explain::{Explanation, explain_matches};
+use super::hashed::HashedQuery;
+use super::held_prefix::{FoundPrefixes, HeldPrefix};
+use super::measure::Measured;
+use super::select::best_streams;
+use crate::index::Index;
+use crate::tree::owner_set::CacheId;
+
+/// Buffers that the queries of a thread reuse.
+#[derive(Default)]
+struct Scratch {
+    measured: Measured,
+    best: Vec<(CacheId, Length)>,
+    /// The lengths of all shards so far.
+    lengths: Vec<Length>,
+    /// The best streams of all shards so far. Sorted if there are `top_k`.
+    survivors: Vec<Survivor>,
+}
+
+thread_local! {
+    static SCRATCH: RefCell<Scratch> = RefCell::default();
+}
+
+impl Scratch {
+    /// Takes the three steps in one shard. Returns false if the shard has no worker of the model.
+    fn search(&mut self, index: &Index, hashed: &mut HashedQuery<'_>) -> bool {
+        let query = hashed.query;
+        let Some(model) = index.workers.models().get(query.tenant, query.model) else { return false };
+        self.measured.measure(index, model, hashed);
+        let top_k = query.top_k.unwrap_or(usize::MAX);
+        let Some(last) = top_k.checked_sub(1) else { return true };
+
+        let to_beat = self.survivors.get(last).map(Survivor::rank);
+        let limits = (top_k, to_beat.map_or(0, |(Reverse(tokens), ..)| tokens), query.min_blocks);
+        best_streams(&index.workers, model, &self.measured.lengths, limits, &mut self.best);
+        let better = self.best.partition_point(|(cache, length)| {
+            let id = index.workers.id_of(*cache);
+            to_beat.is_none_or(|to_beat| (Reverse(length.tokens as usize), &id.worker, id.dp_rank) < to_beat)
+        });
+
+        for selected in &self.best[..better] {
+            self.survivors.push(Survivor::read(index, model, hashed, &mut self.measured, *selected));
+        }
+        true
+    }
+
+    /// Sorts the survivors, and keeps the best `top_k`.
+    fn merge(&mut self, top_k: usize) {
+        self.survivors.sort_by(|one, other| one.rank().cmp(&other.rank()));
+        self.survivors.truncate(top_k);
+    }
+}
+
+/// Returns the lengths of all selected streams, and the description of the best ones.
+pub(crate) fn find(
+    shards: impl Iterator<Item: Deref<Target = Index>>,
+    hashed: &mut HashedQuery<'_>,
+) -> Matches {
+    let (query, top_k) = (hashed.query, hashed.query.top_k.unwrap_or(usize::MAX));
+    SCRATCH.with_borrow_mut(|scratch| {
+        scratch.lengths.clear();
+        scratch.survivors.clear();
+        let stamps = query.stamp_lengths.then(Vec::new);
+        let mut lengths = Lengths { min_blocks: query.min_blocks, stamps, ..Lengths::default() };
+        for index in shards {
+            if !scratch.search(&index, hashed) {
+                continue;
+            }
+            if let Some(stamps) = &mut lengths.stamps {
+                stamp_lengths(&index, &scratch.measured, query.min_blocks, stamps);
+            }
+            let ids = Arc::clone(index.workers.ids());
+            drop(index);
+            scratch.lengths.extend_from_slice(&scratch.measured.lengths);
+            lengths.shards.push((scratch.lengths.len(), ids));
+            if scratch.survivors.len() >= top_k.max(1) {
+                scratch.merge(top_k);
+            }
+        }
+        if scratch.survivors.len() < top_k && lengths.shards.len() > 1 {
+            scratch.merge(top_k);
+        }
+        lengths.all.clone_from(&scratch.lengths);
+        let workers = scratch.survivors.drain(..).map(Survivor::into_match).collect();
+        Matches { prompt_tokens: query.prompt_tokens(), workers, lengths }
+    })
+}
+
+/// Returns where the matches of the best streams end, and why.
+pub(crate) fn explain(
+    shards: impl Iterator<Item: Deref<Target = Index>>,
+    hashed: &mut HashedQuery<'_>,
+) -> Explanation {
+    let mut workers = Vec::new();
+    SCRATCH.with_borrow_mut(|scratch| {
+        scratch.survivors.clear();
+        for index in shards {
+            if scratch.search(&index, hashed) && !scratch.survivors.is_empty() {
+                let matches = scratch.survivors.drain(..).map(Survivor::into_match);
+                workers.extend(explain_matches(&index, hashed, &mut scratch.measured.searches.all, matches));
+            }
+        }
+    });
+    workers.sort_by(|one, other| one.matched.rank().cmp(&other.matched.rank()));
+    workers.truncate(hashed.query.top_k.unwrap_or(usize::MAX));
+    Explanation { prompt_tokens: hashed.query.prompt_tokens(), workers }
+}
+
+/// Returns the longest prefix that a selected stream holds.
+pub(crate) fn held_prefix<'a>(
+    shards: impl Iterator<Item: Deref<Target = Index>>,
+    hashed: &'a mut HashedQuery<'_>,
+) -> Option<HeldPrefix<'a>> {
+    let mut found = FoundPrefixes::default();
+    SCRATCH.with_borrow_mut(|scratch| {
+        for index in shards {
+            if let Some(model) = index.workers.models().get(hashed.query.tenant, hashed.query.model) {
+                scratch.measured.measure(&index, model, hashed);
+                found.add(&scratch.measured);
+            }
+        }
+    });
+    found.into_longest(hashed)
+}
+
+#[cfg(test)]
+#[path = "steps_test.rs"]
+mod tests;

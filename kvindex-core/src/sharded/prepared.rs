@@ -1,0 +1,107 @@
+//! A query in stages: its cost, the hashes of its prompt, and its answer.
+
+use super::KvIndex;
+use super::shard::IndexShard;
+use crate::index::Index;
+use crate::query::explain::select_hashings;
+use crate::query::hashed::HashedQuery;
+use crate::query::no_match::Preconditions;
+use crate::query::{Explanation, HeldPrefix, Matches, NoMatch, Prompt, Query, QueryCost, QueryError, steps};
+use crate::tree::owner_set::LEVELS;
+
+/// Number of stamped lengths that cost as much as one described stream.
+const STAMPS_PER_ROW: usize = 4;
+
+/// A checked query, for a caller that wants its cost before it runs, or the time of hashing apart from that of the
+/// lookup. [`KvIndex::find`] does the same in one call.
+///
+/// ```
+/// use kvindex_core::sharded::PreparedQuery;
+/// use kvindex_core::{KvIndex, Query};
+/// let (index, query) = (KvIndex::default(), Query::tokens("llama", &[1, 2, 3]));
+/// let mut prepared = PreparedQuery::new(&index, &query)?;
+/// assert_eq!(prepared.cost(&index).streams, 0);
+/// prepared.hash();
+/// assert!(prepared.find(&index).workers.is_empty());
+/// # Ok::<(), kvindex_core::QueryError>(())
+/// ```
+#[derive(Debug)]
+pub struct PreparedQuery<'q>(HashedQuery<'q>);
+
+impl<'q> PreparedQuery<'q> {
+    /// Checks a query and selects how its prompt is hashed. O(shards × namespaces of its model and adapter).
+    ///
+    /// # Errors
+    /// Returns an error if the query is invalid, see [`QueryError`].
+    pub fn new(index: &KvIndex, query: &'q Query<'q>) -> Result<Self, QueryError> {
+        query.check()?;
+        let mut hashed = HashedQuery::new(query);
+        if matches!(query.prompt, Prompt::Tokens { .. }) {
+            index.shards.iter().try_for_each(|shard| hashed.select(&shard.read()))?;
+        }
+        Ok(Self(hashed))
+    }
+
+    /// Like [`new`](Self::new), for [`explain`](Self::explain), which also searches other namespaces. O(namespaces).
+    ///
+    /// # Errors
+    /// Returns an error if the query is invalid, see [`QueryError`].
+    pub fn for_explain(index: &KvIndex, query: &'q Query<'q>) -> Result<Self, QueryError> {
+        let Self(mut hashed) = Self::new(index, query)?;
+        index.shards.iter().for_each(|shard| drop(select_hashings(&shard.read(), &mut hashed)));
+        Ok(Self(hashed))
+    }
+
+    /// Returns the cost of hashing and matching. O(items + streams of the model ÷ 16).
+    #[must_use]
+    pub fn cost(&self, index: &KvIndex) -> QueryCost {
+        let streams = index.shards.iter().map(|shard| costly_streams(&shard.read(), self.0.query)).sum();
+        QueryCost { streams, ..self.0.cost() }
+    }
+
+    /// Hashes the prompt, without a lock. O(tokens) per block size and hash scheme.
+    pub fn hash(&mut self) {
+        self.0.hash();
+    }
+
+    /// Returns the matches, like [`KvIndex::find`].
+    #[must_use]
+    pub fn find(&mut self, index: &KvIndex) -> Matches {
+        self.hash();
+        steps::find(index.shards.iter().map(IndexShard::read), &mut self.0)
+    }
+
+    /// Explains the matches, like [`KvIndex::explain`].
+    #[must_use]
+    pub fn explain(&mut self, index: &KvIndex) -> Explanation {
+        self.hash();
+        steps::explain(index.shards.iter().map(IndexShard::read), &mut self.0)
+    }
+
+    /// Returns the longest prefix that a stream holds; `None` if there is none, and for engine hashes.
+    #[must_use]
+    pub fn held_prefix(&mut self, index: &KvIndex) -> Option<HeldPrefix<'_>> {
+        self.hash();
+        steps::held_prefix(index.shards.iter().map(IndexShard::read), &mut self.0)
+    }
+
+    /// Returns why the query cannot match whatever its prompt contains, or `None` if it can.
+    #[must_use]
+    pub fn no_match(&self, index: &KvIndex) -> Option<NoMatch> {
+        let mut found = Preconditions::default();
+        index.shards.iter().for_each(|shard| found.add(&shard.read(), self.0.query));
+        found.no_match(self.0.query)
+    }
+}
+
+/// Returns how many streams of a shard a query may have to match or to describe one by one.
+fn costly_streams(index: &Index, query: &Query<'_>) -> usize {
+    let Some(model) = index.workers.models().get(query.tenant, query.model) else { return 0 };
+    let all = model.ordered().len();
+    let Some(top_k) = query.top_k.filter(|_| !matches!(query.prompt, Prompt::EngineHashes(_))) else {
+        return all;
+    };
+    let hybrid: u32 = model.words().iter().map(|word| word.hybrid.count_ones() / LEVELS).sum();
+    let stamped = if query.stamp_lengths { all / STAMPS_PER_ROW } else { 0 };
+    all.min(top_k.saturating_add(hybrid as usize + stamped))
+}

@@ -1,0 +1,222 @@
+//! One shard: an index, its lock and its one writer.
+//!
+//! A query takes the shard's read lock, and no other lock at the same time. The writer takes the write lock for a
+//! bounded amount of work, about a thousand blocks, across as many commands as fit.
+
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use super::placement::shard_of;
+use crate::command::Command;
+use crate::ids::{Registration, StreamId, WorkerId};
+use crate::index::apply::Progress;
+use crate::index::apply::applier::{OnChange, STEP_BUDGET};
+use crate::index::outcome::{ChangeEvent, Outcome};
+use crate::index::recovery::after_panic;
+use crate::index::snapshot::export::export;
+use crate::index::snapshot::import::Import;
+use crate::index::snapshot::{Snapshot, SnapshotError};
+use crate::index::workers::stream::StreamStamp;
+use crate::index::{Index, WorkerStreams};
+use crate::visits;
+use crate::worker::WorkerSpec;
+
+#[derive(Debug)]
+// Queries write the lock's word, so shards must not share a cache line.
+#[repr(align(128))]
+pub(super) struct IndexShard {
+    index: RwLock<Index>,
+    /// Held by the writer, and during long reads. Other writers wait here and not at `index`, where a waiting writer
+    /// would block later queries.
+    writer: Mutex<()>,
+    /// This shard's number, and the number of shards.
+    number: u16,
+    count: u16,
+}
+
+/// The only writer of a shard. Queries of the shard wait from its first command until [`unlock`](Self::unlock) or its
+/// drop, except after every thousand blocks or so.
+#[derive(Debug)]
+pub struct ShardWriter<'a> {
+    shard: &'a IndexShard,
+    locked: Option<RwLockWriteGuard<'a, Index>>,
+    /// Work since the lock was taken.
+    work_done: usize,
+    _only_writer: MutexGuard<'a, ()>,
+}
+
+/// The blocks that were lost because a command panicked.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Recovery {
+    /// The workers whose blocks were dropped, as they were before.
+    pub lost: Vec<WorkerStreams>,
+    /// Why these are all workers of the shard, and not only that of the command.
+    pub error: Option<String>,
+}
+
+impl IndexShard {
+    pub(super) fn new(index: Index, number: u16, count: u16) -> Self {
+        Self { index: RwLock::new(index), writer: Mutex::default(), number, count }
+    }
+
+    /// Locks the shard for a short read. It may be in the middle of a command.
+    #[inline]
+    pub(super) fn read(&self) -> RwLockReadGuard<'_, Index> {
+        self.index.read()
+    }
+
+    /// Calls `read` between two commands. Meanwhile queries continue and the writer waits.
+    pub(super) fn between_commands<T>(&self, read: impl FnOnce(&Index) -> T) -> T {
+        let _no_writer = self.writer.lock();
+        read(&self.index.read())
+    }
+
+    pub(super) fn writer(&self) -> ShardWriter<'_> {
+        ShardWriter { shard: self, locked: None, work_done: 0, _only_writer: self.writer.lock() }
+    }
+
+    pub(super) fn try_writer(&self) -> Option<ShardWriter<'_>> {
+        Some(ShardWriter { shard: self, locked: None, work_done: 0, _only_writer: self.writer.try_lock()? })
+    }
+}
+
+impl ShardWriter<'_> {
+    /// Applies a command for a worker of this shard, and calls `on_change` for each change, in order. `on_change` must
+    /// not use the index. O(blocks that the command lists, drops or places).
+    ///
+    /// # Panics
+    /// Panics if the command registers a worker of another shard, and otherwise only because of a bug. Catch the panic
+    /// and call [`recover`](Self::recover) before the writer is dropped.
+    pub fn apply(
+        &mut self,
+        command: &Command,
+        mut on_change: Option<&mut dyn FnMut(ChangeEvent<'_>)>,
+    ) -> Outcome {
+        if let Command::Register(spec, _) = command {
+            let shard = shard_of(&spec.id, self.shard.count);
+            assert!(shard == self.shard.number, "worker {} needs the writer of shard {shard}", spec.id);
+        }
+        let mut progress = Progress::new(command);
+        loop {
+            let (index, work_done) = self.next_step();
+            if progress.step(index, work_done, on_change.as_mut().map(|it| &mut **it as OnChange<'_>)) {
+                return progress.outcome();
+            }
+        }
+    }
+
+    /// Lets queries in until the next command.
+    pub fn unlock(&mut self) {
+        if let Some(locked) = self.locked.take() {
+            visits::on_unlock();
+            RwLockWriteGuard::unlock_fair(locked);
+        }
+    }
+
+    /// Returns the description and the registration number of a worker of this shard.
+    #[must_use]
+    pub fn worker(&self, id: &WorkerId) -> Option<(Arc<WorkerSpec>, Registration)> {
+        self.read(|index| index.workers.get(id).map(|worker| (Arc::clone(&worker.spec), worker.registration)))
+    }
+
+    /// Returns the state of a stream of this shard.
+    #[must_use]
+    pub fn stream(&self, id: &StreamId) -> Option<StreamStamp> {
+        self.read(|index| index.workers.find_stream(id).map(|stream| stream.stamp))
+    }
+
+    /// Returns the number of (block, owner) entries of a stream of this shard.
+    #[must_use]
+    pub fn entries_of(&self, id: &StreamId) -> usize {
+        self.read(|index| index.workers.find_stream(id).map_or(0, |stream| index.entries_of(stream)))
+    }
+
+    /// Replaces the shard's index after `failed` has panicked, so that only the blocks of that command's worker are
+    /// lost. Queries continue while the blocks of other workers are copied; their matches are too short then, and
+    /// marked as incomplete. O(shard).
+    ///
+    /// After [`MAX_PANICS_PER_GENERATION`](crate::limits::MAX_PANICS_PER_GENERATION) panics, the blocks of the
+    /// command's stream are refused until its next generation.
+    ///
+    /// # Panics
+    /// Panics if not even the workers and stream positions can be read. The index must not be used then.
+    pub fn recover(&mut self, failed: &Command) -> Recovery {
+        let index = self.locked.get_or_insert_with(|| self.shard.index.write());
+        let mut lost: Vec<WorkerStreams> = index.all_worker_streams().collect();
+        let (replacement, fallback) = (after_panic(index, failed), after_panic(index, failed));
+        let damaged = std::mem::replace(&mut **index, replacement);
+        self.unlock();
+        let others: Vec<&WorkerStreams> = lost.iter().filter(|it| it.worker.id != *failed.worker()).collect();
+        let copied = catch_unwind(AssertUnwindSafe(|| self.copy_blocks(damaged, &others)));
+        let error = copied.unwrap_or_else(|_| Err("copying panicked".to_owned())).err();
+        match error {
+            None => lost.retain(|it| it.worker.id == *failed.worker()),
+            Some(_) => **self.locked.get_or_insert_with(|| self.shard.index.write()) = fallback,
+        }
+        self.unlock();
+        Recovery { lost, error }
+    }
+
+    fn copy_blocks(&mut self, damaged: Index, workers: &[&WorkerStreams]) -> Result<(), String> {
+        let bytes = export(&damaged, workers.iter().map(|it| &it.worker.id));
+        // Freed early, because each of them is about as large as the new index.
+        drop(damaged);
+        let snapshots = Snapshot::read_all(&bytes).map_err(|error| error.to_string())?;
+        drop(bytes);
+        self.import(&snapshots[0], |_| true).map_err(|error| error.to_string())?;
+        // The workers have counted their entries themselves. The export differs if the panic has damaged a shared run.
+        let expected: usize = workers.iter().map(|worker| worker.entries()).sum();
+        let found = self.read(|index| index.blocks.entry_count());
+        if found == expected { Ok(()) } else { Err(format!("copied {found} entries, expected {expected}")) }
+    }
+
+    /// Replaces everything that the shard holds of the selected workers of a snapshot.
+    pub(super) fn import(
+        &mut self,
+        snapshot: &Snapshot,
+        select: impl Fn(&WorkerId) -> bool,
+    ) -> Result<(), SnapshotError> {
+        let mut import = Import::new(snapshot, select);
+        loop {
+            let (index, work_done) = self.next_step();
+            if import.step(index, work_done)? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Adds a bug for mutation tests: repeated batches are applied again.
+    #[cfg(feature = "mutations")]
+    pub fn apply_again(&mut self) {
+        self.next_step().0.applies_again = true;
+    }
+
+    /// Returns the locked index, and the work done under this lock. Lets waiting queries in first if that is enough.
+    #[inline]
+    fn next_step(&mut self) -> (&mut Index, &mut usize) {
+        if self.work_done >= STEP_BUDGET {
+            self.unlock();
+        }
+        let locked = self.locked.get_or_insert_with(|| {
+            self.work_done = 0;
+            visits::on_lock();
+            self.shard.index.write()
+        });
+        (locked, &mut self.work_done)
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&Index) -> T) -> T {
+        match &self.locked {
+            Some(index) => read(index),
+            None => read(&self.shard.read()),
+        }
+    }
+}
+
+impl Drop for ShardWriter<'_> {
+    fn drop(&mut self) {
+        self.unlock();
+    }
+}

@@ -1,0 +1,96 @@
+//! The order in which blocks are evicted: least recently stored first, and never before a block that follows them.
+//!
+//! A block is as young as its youngest descendant. So a system prompt stays for as long as anything is stored below it,
+//! although engines announce it only once. Stores update the age of their own run only; ages are passed on to the
+//! prefixes here, once per eviction.
+
+use super::PrefixTree;
+use super::ancestors::Ancestors;
+use super::run::{NamespaceId, Run, RunRange};
+use super::search::BlockSearch;
+use crate::hash::SequenceHash;
+
+/// A namespace whose blocks may be evicted.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct EvictedNamespace {
+    /// Its place in an order of namespaces that is the same on every replica.
+    pub(crate) rank: usize,
+    /// Whether some of its owners can use blocks after a missing one.
+    pub(crate) has_holes: bool,
+}
+
+/// The first `len` blocks of a run.
+#[derive(Debug, Clone, Copy)]
+struct RunPrefix {
+    run: u32,
+    len: u32,
+}
+
+/// A run with its number and its namespace.
+type NumberedRun<'a> = (u32, &'a Run, EvictedNamespace);
+
+/// Returns all blocks of the namespaces that `select` returns, in the order of eviction. Each range is evicted from its
+/// end. O(runs × log runs + blocks).
+pub(crate) fn eviction_order(
+    tree: &PrefixTree,
+    select: impl Fn(NamespaceId) -> Option<EvictedNamespace>,
+) -> Vec<RunRange> {
+    let runs = tree.runs().filter_map(|(number, run)| Some((number, run, select(run.namespace)?)));
+    let runs: Vec<NumberedRun<'_>> = runs.collect();
+    let parents = find_parents(tree, &runs);
+    // By run, the number of leading blocks that are in `order` already.
+    let mut listed = vec![0; parents.len()];
+    let mut order = Vec::with_capacity(runs.len());
+    for whole in youngest_first(tree, &runs) {
+        let path_start = order.len();
+        let mut next = Some(whole);
+        while let Some(RunPrefix { run, len }) = next.filter(|next| listed[next.run as usize] < next.len) {
+            let start = std::mem::replace(&mut listed[run as usize], len);
+            order.push(RunRange::of(run, start..len));
+            next = parents[run as usize];
+        }
+        order[path_start..].reverse();
+    }
+    // So far every block is listed after its prefix.
+    order.reverse();
+    order
+}
+
+/// Sorts runs by age. Equal ages are ordered by content, because run numbers differ between replicas.
+fn youngest_first(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> impl Iterator<Item = RunPrefix> {
+    let with_key = |(number, run, namespace): &NumberedRun<'_>| {
+        let whole = RunPrefix { run: *number, len: run.blocks.len() as u32 };
+        ((tree.age(*number), run.blocks[0], namespace.rank), whole)
+    };
+    let mut by_age: Vec<_> = runs.iter().map(with_key).collect();
+    by_age.sort_unstable_by_key(|(key, _)| *key);
+    by_age.into_iter().map(|(_, prefix)| prefix)
+}
+
+/// Returns, by run number, the blocks of another run that precede it. If the parent is not in the tree and queries
+/// continue after missing blocks, these are all blocks of the run that contains the next known ancestor.
+fn find_parents(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> Vec<Option<RunPrefix>> {
+    let mut parents = vec![None; tree.run_number_limit() as usize];
+    for level in 0..Ancestors::COUNT {
+        let wanted = |(number, run, namespace): &NumberedRun<'_>| {
+            let is_needed = level == 0 || namespace.has_holes;
+            if !is_needed || parents[*number as usize].is_some() {
+                return None;
+            }
+            Some((*number, run.namespace, tree.ancestors(*number).get(level)?))
+        };
+        let wanted: Vec<(u32, NamespaceId, SequenceHash)> = runs.iter().filter_map(wanted).collect();
+        if wanted.is_empty() {
+            break;
+        }
+        let mut search = BlockSearch::new(wanted.iter().map(|(_, namespace, hash)| (*namespace, *hash)));
+        runs.iter().for_each(|(number, run, _)| search.scan(*number, run));
+        for (number, namespace, hash) in wanted {
+            parents[number as usize] = search.position(namespace, hash).map(|at| {
+                let len = if level == 0 { at.offset + 1 } else { tree.run(at.run).blocks.len() as u32 };
+                RunPrefix { run: at.run, len }
+            });
+        }
+    }
+    parents
+}

@@ -1,0 +1,219 @@
+//! Owners and sets of owners, as bits.
+//!
+//! An owner is one level of one cache. The four levels of a cache are neighbouring bits, fastest first, so a word has
+//! sixteen caches, and a few shifts combine the levels of all of them.
+
+use smallvec::SmallVec;
+
+use crate::heap::vec_bytes;
+
+/// Levels of a cache.
+pub(crate) const LEVELS: u32 = 4;
+/// The bit of level 0 of every cache in a word.
+pub(crate) const FIRST_LEVEL: u64 = 0x1111_1111_1111_1111;
+/// The bit of the last level of every cache in a word.
+pub(crate) const LAST_LEVEL: u64 = FIRST_LEVEL << (LEVELS - 1);
+
+/// Dense number of a cache.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct CacheId(pub(crate) u32);
+
+/// Dense number of an owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct OwnerSlot(pub(crate) u32);
+
+/// Some of the owners 64·`index` to 64·`index`+63.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Word {
+    pub(crate) index: u32,
+    pub(crate) bits: u64,
+}
+
+/// A set of owners: its words that are not zero, ascending. Most blocks belong to one cache, which needs no allocation.
+#[derive(Debug, PartialEq, Eq, Default)]
+pub(crate) struct OwnerSet(SmallVec<[Word; 1]>);
+
+impl CacheId {
+    pub(crate) fn level(self, level: u32) -> OwnerSlot {
+        OwnerSlot(self.0 * LEVELS + level)
+    }
+
+    /// Returns all levels of the cache.
+    pub(crate) fn word(self) -> Word {
+        let Word { index, bits } = self.level(0).word();
+        Word { index, bits: all_levels(bits) }
+    }
+}
+
+impl OwnerSlot {
+    pub(crate) fn cache(self) -> CacheId {
+        CacheId(self.0 / LEVELS)
+    }
+
+    pub(crate) fn word(self) -> Word {
+        Word { index: self.0 / 64, bits: 1 << (self.0 % 64) }
+    }
+}
+
+impl Word {
+    pub(crate) fn owners(self) -> impl Iterator<Item = OwnerSlot> {
+        let mut bits = self.bits;
+        std::iter::from_fn(move || {
+            let bit = (bits != 0).then(|| bits.trailing_zeros())?;
+            bits &= bits - 1;
+            Some(OwnerSlot(self.index * 64 + bit))
+        })
+    }
+
+    /// Returns the caches that have a bit in `level`, which is [`FIRST_LEVEL`] shifted by the level's number.
+    pub(crate) fn caches(self, level: u64) -> impl Iterator<Item = CacheId> {
+        Self { bits: self.bits & level, ..self }.owners().map(OwnerSlot::cache)
+    }
+}
+
+/// Returns all levels of the caches that have any level in `bits`.
+pub(crate) fn all_levels(bits: u64) -> u64 {
+    let pairs = bits | bits >> 2;
+    ((pairs | pairs >> 1) & FIRST_LEVEL) * 0xf
+}
+
+impl Clone for OwnerSet {
+    /// Copies the words at once. `SmallVec` would clone them one by one.
+    fn clone(&self) -> Self {
+        Self(SmallVec::from_slice(&self.0))
+    }
+}
+
+impl OwnerSet {
+    pub(crate) fn of(word: Word) -> Self {
+        Self(SmallVec::from_buf([word]))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn words(&self) -> &[Word] {
+        &self.0
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = OwnerSlot> + '_ {
+        self.0.iter().flat_map(|word| word.owners())
+    }
+
+    /// Returns the place of a word in the list, or where to insert it. O(1) if no word before it is zero.
+    #[inline]
+    fn search(&self, index: u32) -> Result<usize, usize> {
+        let words = self.words();
+        let Some(dense) = words.first().and_then(|first| index.checked_sub(first.index)) else {
+            return Err(0);
+        };
+        match words.get(dense as usize) {
+            Some(word) if word.index == index => Ok(dense as usize),
+            _ => words.binary_search_by_key(&index, |word| word.index),
+        }
+    }
+
+    /// Returns the members 64·`index` to 64·`index`+63.
+    #[inline]
+    pub(crate) fn bits(&self, index: u32) -> u64 {
+        self.search(index).map_or(0, |at| self.0[at].bits)
+    }
+
+    #[inline]
+    pub(crate) fn intersects(&self, word: Word) -> bool {
+        self.bits(word.index) & word.bits != 0
+    }
+
+    #[inline]
+    pub(crate) fn contains(&self, owner: OwnerSlot) -> bool {
+        self.intersects(owner.word())
+    }
+
+    /// Returns true if this set consists of `other` and `owner`, and `owner` is not in `other`.
+    pub(crate) fn is_union_of(&self, other: &Self, owner: OwnerSlot) -> bool {
+        let added = owner.word();
+        let without = self.0.iter().filter_map(|word| {
+            let bits = if word.index == added.index { word.bits & !added.bits } else { word.bits };
+            (bits != 0).then_some(Word { bits, ..*word })
+        });
+        self.contains(owner) && without.eq(other.0.iter().copied())
+    }
+
+    /// Adds owners. Returns true if one of them is new.
+    pub(crate) fn insert(&mut self, word: Word) -> bool {
+        match self.search(word.index) {
+            Ok(at) => {
+                let before = self.0[at].bits;
+                self.0[at].bits |= word.bits;
+                word.bits & !before != 0
+            }
+            Err(_) if word.bits == 0 => false,
+            Err(at) => {
+                self.0.insert(at, word);
+                true
+            }
+        }
+    }
+
+    /// Removes owners. Returns true if one of them was a member.
+    pub(crate) fn remove(&mut self, word: Word) -> bool {
+        let Ok(at) = self.search(word.index) else { return false };
+        let before = self.0[at].bits;
+        self.0[at].bits &= !word.bits;
+        if self.0[at].bits == 0 {
+            self.0.remove(at);
+            if self.0.len() <= self.0.capacity() / 4 || self.0.len() == 1 {
+                self.0.shrink_to_fit();
+            }
+        }
+        before & word.bits != 0
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        if self.0.spilled() { vec_bytes::<Word>(self.0.capacity()) } else { 0 }
+    }
+}
+
+impl Extend<Word> for OwnerSet {
+    fn extend<I: IntoIterator<Item = Word>>(&mut self, words: I) {
+        for word in words {
+            self.insert(word);
+        }
+    }
+}
+
+impl FromIterator<OwnerSlot> for OwnerSet {
+    fn from_iter<I: IntoIterator<Item = OwnerSlot>>(owners: I) -> Self {
+        let mut set = Self::default();
+        set.extend(owners.into_iter().map(OwnerSlot::word));
+        set
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn behaves_like_a_set_and_stays_canonical() {
+        let (mut set, mut model) = (OwnerSet::default(), BTreeSet::new());
+        let mut x = 7u32;
+        for _ in 0..4000 {
+            x = x.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            let (owner, before) = (OwnerSlot((x >> 16) % 40 * 23), set.clone());
+            if x >> 31 == 0 || (x >> 8).is_multiple_of(4) {
+                let was_member = model.remove(&owner);
+                assert_eq!(
+                    (set.remove(owner.word()), before.is_union_of(&set, owner)),
+                    (was_member, was_member)
+                );
+            } else {
+                assert_eq!(set.insert(owner.word()), model.insert(owner));
+            }
+            assert!(set.iter().eq(model.iter().copied()));
+            assert_eq!(set, model.iter().copied().collect(), "equal sets have equal representations");
+        }
+    }
+}

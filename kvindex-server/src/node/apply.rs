@@ -1,0 +1,128 @@
+//! Applies commands to the index, and passes their changes on to watchers and statistics.
+//!
+//! A panic costs only the blocks of its command's worker. Otherwise it would end every replica, and again whenever one
+//! replays its log. See decision 0033.
+
+use std::sync::Arc;
+
+use kvindex_core::sharded::{Recovery, ShardWriter};
+use kvindex_core::state::{ChangeEvent, WorkerStreams};
+use kvindex_core::{Command, KvIndex, Outcome, StreamId};
+
+use super::feed::FeedCollector;
+use super::{Node, in_place, unix_ms};
+use crate::hits::{BlockChanges, ModelHits};
+use crate::tasks::catch_panic;
+
+/// Commands after which their changes are passed on, at the latest. Bounds the memory of these changes.
+const MAX_PENDING: usize = 256;
+
+/// The writer of one shard. Call [`finish`](Self::finish) after the last command.
+pub(super) struct NodeWriter<'a> {
+    node: &'a Node,
+    pub(super) shard: ShardWriter<'a>,
+    /// Changes that are passed on when the shard is unlocked: their receivers take locks of their own.
+    watched: Vec<FeedCollector>,
+    counted: Vec<(BlockChanges, Arc<ModelHits>)>,
+}
+
+impl<'a> NodeWriter<'a> {
+    /// Waits until the shard has no other writer.
+    pub(super) fn new(node: &'a Node, index: &'a KvIndex, shard: u16) -> Self {
+        let shard = index.try_writer(shard).unwrap_or_else(|| in_place(|| index.writer(shard)));
+        Self { node, shard, watched: Vec::new(), counted: Vec::new() }
+    }
+
+    /// Applies a command for a worker of the shard.
+    pub(super) fn apply(&mut self, command: &Command) -> Outcome {
+        if self.watched.len().max(self.counted.len()) >= MAX_PENDING {
+            self.pass_on();
+        }
+        let Node { feed, hits, metrics, .. } = self.node;
+        let worker = self.shard.worker(command.worker()).map(|(spec, _)| spec);
+        let mut watched = feed.is_watched().then(|| feed.collector(&self.shard, command));
+        let mut counted = worker.clone().and_then(|worker| {
+            let hits = hits.get(&worker.tenant, &worker.model)?;
+            Some((hits.collector(worker), hits))
+        });
+        let mut on_change = |event: ChangeEvent<'_>| {
+            watched.iter_mut().for_each(|changes| changes.record(event));
+            counted.iter_mut().for_each(|(changes, _)| changes.record(event));
+        };
+        let applied = catch_panic(|| self.shard.apply(command, Some(&mut on_change)));
+        self.watched.extend(watched);
+        let outcome = match applied {
+            Ok(outcome) => outcome,
+            Err(panic) => return in_place(|| self.recover(command, &panic)),
+        };
+        if let (Some((changes, _)), Command::Events(events)) = (&mut counted, command) {
+            changes.events_ms = Some(events.at_ms);
+            changes.read_capacity(|| self.shard.entries_of(&events.stream));
+        }
+        self.counted.extend(counted);
+        if outcome.jumps > 0 {
+            tracing::warn!(worker = %command.worker(), "batch numbers jumped without a gap; dropped the stream's blocks");
+        }
+        metrics.record_outcome(&outcome);
+        if let Some(worker) = worker.filter(|_| outcome.evicted > 0) {
+            metrics.record_eviction(&worker.tenant, outcome.evicted);
+        }
+        outcome
+    }
+
+    /// Passes on the remaining changes, and lets the next writer in.
+    pub(super) fn finish(mut self) {
+        self.pass_on();
+    }
+
+    /// Unlocks the shard and passes on the changes so far. No other writer can overtake them.
+    fn pass_on(&mut self) {
+        self.shard.unlock();
+        self.watched.drain(..).for_each(|changes| self.node.feed.send(changes));
+        for (changes, hits) in self.counted.drain(..) {
+            if let Err(panic) = catch_panic(|| hits.apply(&changes, unix_ms())) {
+                self.node.metrics.record_panic();
+                tracing::error!(model = hits.model, panic, "hit statistics panicked; they may be wrong");
+            }
+        }
+    }
+
+    /// Rebuilds the shard in which `failed` has panicked. O(shard).
+    fn recover(&mut self, failed: &Command, panic: &str) -> Outcome {
+        let worker = failed.worker();
+        self.node.metrics.record_panic();
+        tracing::error!(%worker, panic, "applying a command panicked; dropping the worker's blocks; report this bug");
+        let Recovery { lost, error, .. } = catch_panic(|| self.shard.recover(failed)).unwrap_or_else(|panic| {
+            // Without the streams' positions, this node could accept other batches than its peers.
+            tracing::error!(%worker, panic, "recovery of workers and stream positions panicked; aborting the process");
+            std::process::abort()
+        });
+        if let Some(error) = error {
+            tracing::error!(
+                error,
+                "copying the other workers' blocks failed; dropping all blocks of the shard"
+            );
+        }
+        self.pass_on();
+        lost.iter().for_each(|lost| self.report_lost_blocks(lost));
+        let dropped = lost.iter().map(WorkerStreams::entries).sum::<usize>() as u64;
+        let outcome = Outcome { dropped, ..Outcome::default() };
+        self.node.metrics.record_outcome(&outcome);
+        outcome
+    }
+
+    /// Tells watchers and the hit statistics that a worker's blocks are gone.
+    fn report_lost_blocks(&self, lost: &WorkerStreams) {
+        let spec = &lost.worker;
+        if let Some(hits) = self.node.hits.get(&spec.tenant, &spec.model) {
+            hits.reset_worker(&spec.id);
+        }
+        for (dp_rank, _, blocks) in &lost.streams {
+            let stream = StreamId { worker: spec.id.clone(), dp_rank: *dp_rank };
+            let clear = Command::Clear { stream: stream.clone(), at_ms: unix_ms() };
+            let mut changes = self.node.feed.collector(&self.shard, &clear);
+            changes.record(ChangeEvent::Cleared { stream: &stream, tier: None, blocks: *blocks as u64 });
+            self.node.feed.send(changes);
+        }
+    }
+}

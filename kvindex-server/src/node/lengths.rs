@@ -1,0 +1,36 @@
+//! The matches of all streams in short form: streams with equal matches share one entry.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use kvindex_core::ids::StreamRef;
+use kvindex_core::query::StampedLength;
+use kvindex_proto::v1;
+
+use super::trust::{StreamHealth, Trust, TrustState};
+
+/// Returns the lengths, longest first, and the trust state of each stream. O(streams × log entries).
+pub(super) fn group_lengths<'a>(
+    streams: impl Iterator<Item = StampedLength<'a>>,
+    health: impl Fn(StreamRef<'_>) -> StreamHealth,
+) -> (Vec<v1::MatchLength>, Vec<TrustState>) {
+    let (mut entries, mut states) = (BTreeMap::new(), Vec::new());
+    for StampedLength { id, tokens, device_tokens, block_size, stamp, .. } in streams {
+        let health = health(StreamRef { worker: &id.worker, dp_rank: id.dp_rank });
+        let Trust { state, drained, .. } = Trust::evaluate(&stamp, health);
+        let key = (Reverse((tokens, device_tokens)), block_size, state as u8, drained);
+        let entry = entries.entry(key).or_insert_with(|| v1::MatchLength {
+            matched_tokens: tokens as u64,
+            device_tokens: device_tokens as u64,
+            block_size,
+            state: state.name().into(),
+            drained,
+            ..v1::MatchLength::default()
+        });
+        entry.worker_ids.push(id.worker.as_str().to_owned());
+        entry.dp_ranks.push(id.dp_rank.0);
+        entry.generations.push(stamp.generation.0);
+        states.push(state);
+    }
+    (entries.into_values().collect(), states)
+}

@@ -1,0 +1,70 @@
+//! Reads the lengths of an answer stream by stream.
+
+use crate::v1::{MatchLength, TierMatch, Trust, TrustState, WorkerMatch};
+
+/// One stream of a [`MatchLength`].
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct StreamLength<'a> {
+    /// The worker's id.
+    pub worker_id: &'a str,
+    /// The data-parallel rank.
+    pub dp_rank: u32,
+    /// Generation of the engine's cache.
+    pub generation: u64,
+    /// The match, which other streams may share.
+    pub length: &'a MatchLength,
+}
+
+impl MatchLength {
+    /// Returns how reliable the matches are.
+    #[must_use]
+    pub fn trust_state(&self) -> TrustState {
+        TrustState::from_name(&self.state)
+    }
+
+    /// Returns the stream at a position of `worker_ids`.
+    #[must_use]
+    pub fn stream(&self, at: usize) -> Option<StreamLength<'_>> {
+        Some(StreamLength {
+            worker_id: self.worker_ids.get(at)?,
+            dp_rank: *self.dp_ranks.get(at)?,
+            generation: *self.generations.get(at)?,
+            length: self,
+        })
+    }
+
+    /// Returns the streams that have this match.
+    pub fn streams(&self) -> impl Iterator<Item = StreamLength<'_>> {
+        (0..).map_while(|at| self.stream(at))
+    }
+}
+
+impl StreamLength<'_> {
+    /// Returns the match as a row, as the client's `routed` and `served` take it. The row has no description of the
+    /// worker and no doubts, and of the tiers only the prefix on the device.
+    #[must_use]
+    pub fn to_match(&self) -> WorkerMatch {
+        let MatchLength { matched_tokens, device_tokens, block_size, drained, sample_id, .. } = *self.length;
+        let blocks = |tokens: u64| tokens.checked_div(block_size.into()).unwrap_or(0);
+        let device = TierMatch {
+            tier: "device".into(),
+            blocks: blocks(device_tokens),
+            prefix_blocks: blocks(device_tokens),
+            prefix_tokens: device_tokens,
+        };
+        let trust =
+            Trust { state: self.length.state.clone(), generation: self.generation, ..Trust::default() };
+        WorkerMatch {
+            worker_id: self.worker_id.into(),
+            dp_rank: self.dp_rank,
+            block_size,
+            matched_blocks: blocks(matched_tokens),
+            matched_tokens,
+            tiers: vec![device],
+            trust: Some(trust),
+            drained,
+            sample_id,
+            ..WorkerMatch::default()
+        }
+    }
+}
