@@ -41,6 +41,7 @@ bench *args:
     cargo build --profile dist --bin kvindex
     cargo run --profile dist -p kvindex-bench -- replication --out docs/benchmarks/replication.md
     cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- report {{ args }}
+    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets > docs/benchmarks/fleets.md
 
 # Gain of routing with kvindex on published traces (kvcache-ai/Mooncake, FAST25-release/traces): `just routing --trace conversation_trace.jsonl`; writes docs/benchmarks/routing.md.
 routing *args:

@@ -130,7 +130,7 @@ impl Fleet {
 /// Returns the page. Fails if an answer is wrong.
 pub(crate) fn run(smoke: bool) -> anyhow::Result<String> {
     let (sizes, millis, commands) =
-        if smoke { (&[64][..], 1, 256) } else { (&[64, 1000, 10_000][..], 500, 200_000) };
+        if smoke { (&[64][..], 1, 256) } else { (&[64, 1000, 10_000][..], 500, 100_000) };
     let duration = Duration::from_millis(millis);
     let mut page = format!(
         "# Large fleets with two tiers\n\n\
@@ -141,7 +141,7 @@ pub(crate) fn run(smoke: bool) -> anyhow::Result<String> {
          medians in µs. *Lengths* are steps 1 and 2, for all engines. *Best {TOP_K}* also describes that many; \
          *allocations* are those of that query, its answer included. *Long* is the same for a cached prompt of 100,000 \
          tokens. *Ingest* is the rate of one writer while {QUERY_THREADS} threads query without pause, divided by its \
-         rate while they spin on something else.\n\n\
+         rate while they spin on something else; the median of five rounds.\n\n\
          | engines | shards | lengths | best {TOP_K} | allocations | long | all described | ingest |\n\
          |---|---|---|---|---|---|---|---|\n",
         crate::machine::describe()
@@ -161,10 +161,13 @@ pub(crate) fn run(smoke: bool) -> anyhow::Result<String> {
             "wrong answer: {found:?}"
         );
         let rounds = commands / 2 / u64::from(engines);
-        let spinning = fleet.ingest_rate(rounds, |_, i| _ = black_box(mix(i as u64)));
-        let querying =
-            fleet.ingest_rate(rounds, |fleet, i| drop(fleet.find(&prompts[i % prompts.len()], Some(TOP_K))));
-        let [lengths, best, long, all, ingest] = [lengths, best, long, all, querying / spinning].map(number);
+        let mut ratios = [(); 5].map(|()| {
+            let spinning = fleet.ingest_rate(rounds, |_, i| _ = black_box(mix(i as u64)));
+            let query = |fleet: &Fleet, i| drop(fleet.find(&prompts[i % prompts.len()], Some(TOP_K)));
+            fleet.ingest_rate(rounds, query) / spinning
+        });
+        ratios.sort_by(f64::total_cmp);
+        let [lengths, best, long, all, ingest] = [lengths, best, long, all, ratios[2]].map(number);
         writeln!(
             page,
             "| {engines} | {shards} | {lengths} | {best} | {allocations} | {long} | {all} | {ingest} |"

@@ -43,7 +43,7 @@ pub(crate) async fn run(
     page += "\nµs per query, if all engines hold its first 512 tokens.\n\n\
              | engines | tiers | best 16 | best and all lengths | all rows |\n|---:|---:|---:|---:|---:|\n";
     for (engines, tiers) in [64, 1000, 4000].into_iter().flat_map(|engines| [(engines, 1), (engines, 2)]) {
-        page += &fleet_round(&bench, engines, &MEDIA[..tiers], time / 5).await?;
+        page += &fleet_round(&bench, engines, &MEDIA[..tiers], time / 2).await?;
     }
     Ok(page)
 }

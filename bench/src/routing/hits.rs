@@ -8,7 +8,7 @@ use clap::Args;
 use kvindex_core::worker::DEFAULT_TENANT;
 use kvindex_core::{DpRank, Query};
 use kvindex_server::hits::{
-    Bin, HitCounts, ModelHits, QueryContext, RETENTION_MS, RouteReport, StoredPrefix, findings,
+    Bin, FleetMatches, HitCounts, ModelHits, QueryContext, RETENTION_MS, RouteReport, StoredPrefix, findings,
 };
 
 use super::engine::{Engine, EngineEvent, Speed};
@@ -86,7 +86,7 @@ impl HitObserver {
             feed.apply_until(now)?;
             let tokens = prompt_of(request);
             let query = Query::tokens(MODEL, &tokens);
-            let matches = feed.find(&query);
+            let matches = FleetMatches::find(&feed.index, &query)?;
             let context = QueryContext { will_report: true, total_tokens: 0 };
             for (node, sample) in &mut samples {
                 let (hits, now_ms) = (&feed.nodes[*node].hits, feed.nodes[*node].clock_ms(now));

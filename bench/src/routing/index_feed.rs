@@ -28,7 +28,7 @@ const VOCABULARY: u64 = 128_256;
 
 /// A real index that follows simulated engines.
 pub(super) struct IndexFeed {
-    index: KvIndex,
+    pub(super) index: KvIndex,
     workers: Vec<Worker>,
     numbers: HashMap<WorkerId, usize>,
     /// Payloads in transit: time of arrival, engine and content. All have the same delay, so they stay in order.

@@ -41,9 +41,12 @@ pub(super) fn name_hash(name: Option<&str>) -> u64 {
     name.map_or(0, |name| xxh3_64(name.as_bytes()))
 }
 
+/// The role of workers that only decode.
+pub(super) const DECODE_ROLE: &str = "decode";
+
 /// Returns true if the worker receives the blocks of prompts from prefill workers.
 pub(super) fn is_decoder(worker: &WorkerSpec) -> bool {
-    worker.role.as_deref() == Some("decode")
+    worker.role.as_deref() == Some(DECODE_ROLE)
 }
 
 fn tier_number(tier: &Tier) -> usize {

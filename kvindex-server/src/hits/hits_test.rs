@@ -67,7 +67,8 @@ fn miss(hits: &ModelHits, blocks: Range<u64>, now_ms: u64) -> u32 {
 fn miss_of_beginning(hits: &ModelHits, blocks: Range<u64>, total_tokens: u64, now_ms: u64) -> u32 {
     let (hashes, context) = (hashes(blocks), QueryContext { will_report: true, total_tokens });
     let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));
-    hits.record(total_tokens.max(hashes.len() as u64), &query, &[], context, now_ms).unwrap()
+    hits.record(total_tokens.max(hashes.len() as u64), &query, &FleetMatches::default(), context, now_ms)
+        .unwrap()
 }
 
 /// Returns a report that worker `a` has served a sample.
@@ -303,8 +304,9 @@ fn sampled_and_unmatched_requests_add_up_to_the_true_hit_rate() {
         let (total_tokens, prompt, hit) = [(0, 100, 80), (300, 400, 360), (0, 200, 20)][now_ms as usize % 3];
         (tokens, cached) = (tokens + prompt, cached + hit);
         let context = QueryContext { will_report: true, total_tokens };
-        let sample =
-            hits.sample(&query, context).and_then(|weight| hits.record(weight, &query, &[], context, now_ms));
+        let sample = hits
+            .sample(&query, context)
+            .and_then(|weight| hits.record(weight, &query, &FleetMatches::default(), context, now_ms));
         if now_ms % 3 == 2 {
             // The node has answered, but too late for the router.
             unmatched(&hits, "index_unavailable", prompt, Some(hit));

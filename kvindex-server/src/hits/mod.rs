@@ -14,6 +14,7 @@ mod counts;
 mod curve;
 mod engines;
 mod history;
+mod matches;
 mod model;
 mod repeats;
 mod requests;
@@ -29,6 +30,7 @@ pub use advice::{HitFinding, findings, summary};
 pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
 pub use curve::CurvePoint;
 pub use history::BlockChanges;
+pub use matches::FleetMatches;
 pub use model::{ModelHits, QueryContext, RouteReport, StoredPrefix};
 pub(crate) use requests::{QueryScope, UnmatchedRequest};
 

@@ -4,7 +4,7 @@
 use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
 use kvindex_core::ids::StreamRef;
-use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerMatch, WorkerSpec};
+use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
 use kvindex_engines::{EngineAddress, PromptCounters};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,7 @@ use super::engines::KnownEngines;
 use super::history::{
     BlockChanges, BlockHistory, PromptHistory, StreamKey, is_decoder, name_hash, stream_key,
 };
+use super::matches::{FleetMatch, FleetMatches};
 use super::repeats::{RepeatCause, RepeatDetector, SEARCHED_TOKENS};
 use super::requests::{QueryScope, UnmatchedRequest};
 use super::sampler::{QuerySampler, SamplingWindow};
@@ -284,7 +285,7 @@ impl ModelHits {
         &self,
         weight: u64,
         query: &Query<'_>,
-        matches: &[WorkerMatch],
+        matches: &FleetMatches,
         context: QueryContext,
         now_ms: u64,
     ) -> Option<u32> {
@@ -294,7 +295,7 @@ impl ModelHits {
         let state = &mut *self.state.lock();
         let (mut sample, visits) =
             state.analyse(weight, query, context, matches, hashing.zip(hashes), now_ms);
-        let work = visits + sample.hashes.len() + WORK_PER_STREAM * matches.len();
+        let work = visits + sample.hashes.len() + WORK_PER_STREAM * matches.streams.len();
         self.sampler.adapt(&mut state.window, weight, context.request_tokens(query), work, now_ms);
         sample.count(state.timeline.at(now_ms), 1.0);
         if !context.will_report {
@@ -441,13 +442,12 @@ impl ModelState {
         weight: u64,
         query: &Query<'_>,
         context: QueryContext,
-        matches: &[WorkerMatch],
+        matches: &FleetMatches,
         hashed: Option<((u32, HashScheme), Vec<SequenceHash>)>,
         now_ms: u64,
     ) -> (QuerySample, usize) {
         let (hashing, hashes) = hashed.unzip();
-        let announced_size = || matches.iter().map(|found| found.block_size).max().unwrap_or(0);
-        let block_size = hashing.map_or_else(announced_size, |(size, _)| size);
+        let (block_size, matches) = (hashing.map_or(matches.block_size, |(size, _)| size), &matches.streams);
         let size = block_size.max(1) as usize;
         let in_tokens = |blocks: usize| (blocks * size) as f64;
         let (scope, tokens) = (context.scope(query), context.request_tokens(query));
@@ -458,10 +458,9 @@ impl ModelState {
         let mut hashes = hashes.unwrap_or_default();
         hashes.truncate(blocks);
 
-        let matched_blocks =
-            |found: &WorkerMatch| (stream_key(found.stream_id()), blocks.min(found.matched_tokens / size));
-        let only_decoders = matches.iter().all(|found| is_decoder(&found.worker));
-        let candidates = matches.iter().filter(|found| only_decoders || !is_decoder(&found.worker));
+        let matched_blocks = |found: &FleetMatch| (found.key, blocks.min(found.tokens / size));
+        let only_decoders = matches.iter().all(|found| found.is_decoder);
+        let candidates = matches.iter().filter(|found| only_decoders || !found.is_decoder);
         let candidates: HashMap<StreamKey, usize> = candidates.map(matched_blocks).collect();
         let best = candidates.values().copied().max().unwrap_or(0);
         let streams = candidates.len().max(1) as f64;
@@ -476,7 +475,7 @@ impl ModelState {
         let evicted = self.evicted_surplus.exchange(scale * found.evicted, missing, limit);
         let cleared = self.cleared_surplus.exchange(scale * found.cleared, missing - evicted, limit);
 
-        let matches = matches.iter().filter(|found| found.matched_tokens > 0).map(matched_blocks);
+        let matches = matches.iter().filter(|found| found.tokens > 0).map(matched_blocks);
         let sample = QuerySample {
             at_ms: now_ms,
             queries,

@@ -1,6 +1,6 @@
 //! Connects the hit statistics to the node's index, workers and metrics.
 
-use kvindex_core::{Filter, Query, WorkerId, WorkerMatch, WorkerSpec};
+use kvindex_core::{Query, WorkerId, WorkerSpec};
 use kvindex_engines::{EngineAddress, PromptCounters};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use super::metrics::escape_label;
 use super::{Node, RegisteredWorker, Trust, TrustState, unix_ms};
-use crate::hits::{Bin, ModelHits, ModelTimeline, QueryContext, RouteReport, StoredPrefix, UnmatchedRequest};
+use crate::hits::{
+    Bin, FleetMatches, ModelHits, ModelTimeline, QueryContext, RouteReport, StoredPrefix, UnmatchedRequest,
+};
 
 impl Node {
     /// Starts to count for a worker's model.
@@ -61,26 +63,11 @@ impl Node {
     }
 
     /// Counts an answered query. Returns the id of its sample if it is sampled and a report will follow.
-    pub(super) fn count_query(
-        &self,
-        query: &Query<'_>,
-        matches: &[WorkerMatch],
-        context: QueryContext,
-    ) -> Option<u32> {
+    pub(super) fn count_query(&self, query: &Query<'_>, context: QueryContext) -> Option<u32> {
         let hits = self.hits.get(query.tenant, query.model)?;
         let weight = hits.sample(query, context)?;
-        if query.filter == Filter::default() && query.top_k.is_none() && query.min_blocks == 0 {
-            return hits.record(weight, query, matches, context, unix_ms());
-        }
-        // The bins compare the chosen worker with all others, also with those that the router left out.
-        let query = query
-            .clone()
-            .with_filter(Filter::default())
-            .with_top_k(None)
-            .with_min_blocks(0)
-            .with_stamp_lengths(false);
-        let all = self.index.load().find(&query).ok()?;
-        hits.record(weight, &query, &all.workers, context, unix_ms())
+        let matches = FleetMatches::find(&self.index.load(), query).ok()?;
+        hits.record(weight, query, &matches, context, unix_ms())
     }
 
     /// Records a router's report about a query that this node has sampled.

@@ -138,7 +138,7 @@ impl Node {
         if let Some(sample) = self.hot.sample(query.tenant) {
             self.hot.record(sample, query, prepared.held_prefix(&index));
         }
-        let sample = counted.and_then(|context| self.count_query(effective, &matches.workers, context));
+        let sample = counted.and_then(|context| self.count_query(query, context));
         let health = self.health_lookup();
         let trusted = |matched: WorkerMatch| {
             let trust = Trust::evaluate(&matched.stream, health(matched.stream_id()));
