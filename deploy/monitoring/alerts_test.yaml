@@ -612,6 +612,9 @@ tests:
       - series: 'kvindex_shard_diverged{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",shard="4"}'
         values: '0x60'
     alert_rule_test:
+      - eval_time: 5m
+        alertname: KvindexNodesDiverged
+        exp_alerts: []
       - eval_time: 30m
         alertname: KvindexNodesDiverged
         exp_alerts:
