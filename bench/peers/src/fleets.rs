@@ -163,7 +163,7 @@ pub(crate) fn run(smoke: bool) -> anyhow::Result<String> {
         let rounds = commands / 2 / u64::from(engines);
         let mut ratios = [(); 5].map(|()| {
             let spinning = fleet.ingest_rate(rounds, |_, i| _ = black_box(mix(i as u64)));
-            let query = |fleet: &Fleet, i| drop(fleet.find(&prompts[i % prompts.len()], Some(TOP_K)));
+            let query = |fleet: &Fleet, i: usize| drop(fleet.find(&prompts[i % prompts.len()], Some(TOP_K)));
             fleet.ingest_rate(rounds, query) / spinning
         });
         ratios.sort_by(f64::total_cmp);

@@ -1,7 +1,8 @@
 //! One shard: an index, its lock and its one writer.
 //!
 //! A query takes the shard's read lock, and no other lock at the same time. The writer takes the write lock for a
-//! bounded amount of work, about a thousand blocks, across as many commands as fit.
+//! bounded amount of work, about a thousand blocks, across as many commands as fit. A writer that never pauses may take
+//! it again before a waiting query has woken; `parking_lot` hands the lock to such queries within about 1 ms.
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -111,7 +112,8 @@ impl ShardWriter<'_> {
     pub fn unlock(&mut self) {
         if let Some(locked) = self.locked.take() {
             visits::on_unlock();
-            RwLockWriteGuard::unlock_fair(locked);
+            // Not `unlock_fair`: waiting for each woken query after every step halves ingest on a busy machine.
+            drop(locked);
         }
     }
 
