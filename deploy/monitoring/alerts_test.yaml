@@ -430,24 +430,6 @@ tests:
               description: 'The watchers read more slowly than changes occur.'
               runbook_url: 'docs/runbook.md#kvindexwatcherslosechanges'
               summary: 'Watchers lost 600 changes'
-  - name: a snapshot fails
-    interval: 1m
-    input_series:
-      - series: 'kvindex_snapshot_failures_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
-        values: '0x20 1x40'
-    alert_rule_test:
-      - eval_time: 30m
-        alertname: KvindexSnapshotFails
-        exp_alerts:
-          - exp_labels:
-              instance: '10.0.0.1:9590'
-              job: 'kvindex-peers'
-              namespace: 'ai-inference'
-              severity: 'warning'
-            exp_annotations:
-              description: 'After a restart the node would load an older index.'
-              runbook_url: 'docs/runbook.md#kvindexsnapshotfails'
-              summary: '10.0.0.1:9590 cannot write its snapshot'
   - name: the certificate expires in one day
     interval: 1m
     input_series:
@@ -1099,8 +1081,6 @@ tests:
         values: '0+600x150'
       - series: 'kvindex_watch_dropped_events_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
         values: '5x150'
-      - series: 'kvindex_snapshot_failures_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
-        values: '1x150'
       - series: 'kvindex_tls_certificate_expiry_seconds{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",listener="public"}'
         values: '7776000x150'
       - series: 'kvindex_tls_reloads_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",listener="public",result="taken"}'
@@ -1180,7 +1160,6 @@ tests:
       - {eval_time: 140m, alertname: KvindexEvicting, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexBlocksRefused, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexWatchersLoseChanges, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexSnapshotFails, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexCertificateExpires, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexCertificateRefused, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexPeerUnreachable, exp_alerts: []}

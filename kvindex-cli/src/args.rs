@@ -91,7 +91,7 @@ pub(crate) enum Command {
     Router(router::RouterArgs),
     /// Publish a recording over ZeroMQ, as live engines would
     Replay(replay::ReplayArgs),
-    /// Print the contents of a snapshot file
+    /// Print the blocks in the data directory of a stopped node
     Dump(dump::DumpArgs),
     /// Create an access token
     Token(token::TokenArgs),

@@ -1,40 +1,43 @@
-//! `kvindex dump`: prints the contents of a snapshot file, without a running node.
+//! `kvindex dump`: prints the blocks in the data directory of a stopped node.
 
 use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::bail;
+use anyhow::Context;
 use kvindex_core::KvIndex;
-use kvindex_core::limits::IndexLimits;
 use kvindex_core::state::HeldBlock;
 use kvindex_core::worker::Namespace;
-use kvindex_server::config::Config;
-use kvindex_server::node::{Metrics, Node};
+use kvindex_server::config::{Config, Flags};
 use serde_json::json;
 
 use crate::demo::Output;
+use crate::failure;
 
 /// Arguments of `kvindex dump`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DumpArgs {
-    /// Snapshot file, as written by `serve` to server.snapshot_path
-    #[arg(long, value_name = "PATH")]
-    snapshot: PathBuf,
+    /// Configuration file in TOML, as for `serve`
+    #[arg(long, value_name = "PATH", env = "KVINDEX_CONFIG")]
+    config: Option<PathBuf>,
     /// Print only the totals, not every block
     #[arg(long)]
     totals: bool,
+    #[command(flatten)]
+    settings: Flags,
 }
 
-/// Prints every block of a snapshot, then the totals.
-pub(crate) fn run(args: DumpArgs, output: Output) -> anyhow::Result<ExitCode> {
-    let DumpArgs { snapshot, totals } = args;
-    let node = Node::new(&Config::defaults(), Metrics::new());
-    if !node.load_snapshot(&snapshot, IndexLimits::default())? {
-        bail!("no snapshot at {}", snapshot.display());
-    }
+/// Prints every stored block, then the totals.
+pub(crate) fn run(args: &DumpArgs, output: Output) -> anyhow::Result<ExitCode> {
+    let loaded = Config::load(args.config.as_deref(), &args.settings);
+    let config = loaded.map_err(|error| failure::usage(format!("configuration: {error}")))?.config;
+    let Some(folder) = &config.cluster.data_dir else {
+        return Err(failure::usage("no data directory; set --data-dir, or --config to the node's file"));
+    };
+    let read = tokio::runtime::Runtime::new()?.block_on(kvindex_server::read_data_dir(&config));
+    let index = read.with_context(|| format!("cannot read {}", folder.display()))?;
     let mut out = BufWriter::new(std::io::stdout().lock());
-    print(&node.index(), totals, output, &mut out).and_then(|()| out.flush())?;
+    print(&index, args.totals, output, &mut out).and_then(|()| out.flush())?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -65,7 +65,7 @@ const EXAMPLES: [(&[&str], &str); 40] = [
     (&["pool", "check"], "kvindex pool check --config kvindex.toml --request chat.json"),
     (&["watch"], "kvindex watch --worker vllm-0 --count 10"),
     (&["replay"], "kvindex replay recording/cases/basic --linger 600 --register http://127.0.0.1:9590"),
-    (&["dump"], "kvindex dump --snapshot data/index.snapshot --totals"),
+    (&["dump"], "kvindex dump --data-dir data --totals"),
     (&["token"], "kvindex token new --name router --tenants acme --rights read"),
     (&["token", "new"], "kvindex token new --name router --tenants acme --rights read"),
     (&["completions"], "kvindex completions bash > /etc/bash_completion.d/kvindex"),

@@ -80,7 +80,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Picker(args) => picker::run(args, output),
         Command::Router(args) => router::run(args, output),
         Command::Replay(args) => replay::run(args, output),
-        Command::Dump(args) => dump::run(args, output),
+        Command::Dump(args) => dump::run(&args, output),
         Command::Token(args) => token::run(args, output),
         Command::Completions(args) => args::completions(&args),
         Command::Man(args) => man::run(&args),

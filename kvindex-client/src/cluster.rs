@@ -23,7 +23,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no node is reachable, the node does not answer in time, or it belongs to no cluster.
+    /// If no node is reachable, or the node does not answer in time.
     pub async fn cluster_status(&self, digests: bool) -> Result<v1::ClusterStatusResponse, CallError> {
         self.status(v1::ClusterStatusRequest { digests, probe: false }).await
     }

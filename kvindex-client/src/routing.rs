@@ -151,7 +151,7 @@ fn best_and_lengths(request: v1::MatchRequest) -> v1::MatchRequest {
 /// Returns the age of an answer, or `None` if it is unknown.
 pub(crate) fn age_of(response: &v1::MatchResponse) -> Option<Duration> {
     match &response.freshness {
-        // A single node without a cluster is always current.
+        // Every node sends it; without it there is no reason to doubt the answer.
         None => Some(Duration::ZERO),
         Some(freshness) => freshness.age_ms.map(Duration::from_millis),
     }

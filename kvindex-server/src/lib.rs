@@ -25,7 +25,7 @@ pub use access::{AccessError, NewToken, RandomError, check_access};
 pub use api::CALL_TARGET;
 pub use app::{
     App, AppError, ListenError, Listeners, RunningApp, StartError, StopError, UnprotectedListener,
-    unprotected,
+    read_data_dir, unprotected,
 };
 pub use compat::tokenizer;
 pub use engines::{EngineKeyError, Engines};

@@ -15,7 +15,7 @@ from rig.processes import ports, until
 DEPLOY = ROOT / "deploy"
 # Settings that the chart derives from other values, so they cannot be set under `config`.
 DERIVED_KEYS = {
-    *("server.listen", "server.snapshot_path", "server.advertise", "server.data_dir", "server.metrics_listen"),
+    *("server.listen", "server.advertise", "server.data_dir", "server.metrics_listen"),
     *("cluster.listen", "cluster.advertise", "cluster.peers", "cluster.size", "access.file"),
     *("tls.cert", "tls.key", "tls.client_ca", "tls.client_auth"),
     *("tls.peer_cert", "tls.peer_key", "tls.peer_ca", "tls.peer_name"),

@@ -262,7 +262,7 @@ def test_hermes_routers_scores_equal_the_engines_and_the_stores_answers(l3, role
     # Role and recorded engine by address.
     pods = {f"127.0.0.{11 + 2 * i + engine}": (role, engine) for i, role in enumerate(roles) for engine in (0, 1)}
     api = Kubefake([infernex_pod(ip, *pod, event_port, replay_port) for ip, pod in pods.items()])
-    flags = ["--discovery-kubeconfig", api.kubeconfig, "--snapshot-path", folder / "snapshot"]
+    flags = ["--discovery-kubeconfig", api.kubeconfig, "--data-dir", folder / "data"]
     node = node_with_pools(infernex_config(master, l3), *flags)
     last_batches = {f"{role}-{engine}": truth["next_seq"][engine] - 1 for role, engine in pods.values()}
     until(

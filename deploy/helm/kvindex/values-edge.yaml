@@ -1,4 +1,4 @@
-# A single node on a small machine, such as K3s at an edge site: no cluster, a snapshot file, little memory.
+# A single node on a small machine, such as K3s at an edge site: no peer port, little memory.
 replicaCount: 1
 cluster:
   enabled: false

@@ -21,7 +21,7 @@ app:
 replicaCount: 3
 
 cluster:
-  enabled: true     # false: a single node with a snapshot file instead of a replicated log
+  enabled: true     # false: a single node without a peer port
   size: 3           # number of voters, all needed to create the cluster; other replicas only answer queries
 
 # Sections and keys of the node's configuration, written to kvindex.toml. The chart sets addresses, directories and file

@@ -26,7 +26,7 @@ fn certificates(config: &Config, findings: &mut Findings) {
     let public = config.tls.public.as_ref().map(|tls| (&tls.files, tls.client_auth));
     let certificates = examine_certificates(public, config.tls.peer.as_ref().map(|tls| &tls.files));
     let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
-    let peers = config.cluster.as_ref().and_then(|cluster| cluster.listen);
+    let peers = config.cluster.listen;
     if certificates.is_empty() && is_local(config.listen) && peers.is_none_or(is_local) {
         findings.push(Finding::ok("certificates", "not needed: the node listens only on loopback addresses"));
     }

@@ -2,7 +2,7 @@
 
 use kvindex_server::config::{Config, MemoryLimit};
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::finding::{Finding, Findings};
@@ -24,28 +24,15 @@ const FLUSHES: usize = 9;
 pub(super) async fn check(config: &Config, findings: &mut Findings) {
     files(config, findings);
     memory(config, findings);
-    let cluster = config.cluster.as_ref().map(|cluster| cluster.data_dir.clone());
-    let cluster = cluster.filter(|folder| !folder.as_os_str().is_empty());
-    let snapshot = config.snapshot.as_ref().map(|snapshot| parent(&snapshot.path));
-    let Some((key, folder)) = cluster
-        .map(|folder| ("server.data_dir", folder))
-        .or(snapshot.map(|folder| ("server.snapshot_path", folder)))
-    else {
+    let Some(folder) = config.cluster.data_dir.clone() else {
         findings.push(Finding::skipped(
             "disk",
-            "no server.data_dir or server.snapshot_path; give this command the same settings as the node",
+            "no server.data_dir; give this command the same settings as the node",
         ));
         return;
     };
-    let probed = tokio::task::spawn_blocking(move || disk(key, &folder)).await;
+    let probed = tokio::task::spawn_blocking(move || disk(&folder)).await;
     probed.unwrap_or_default().into_iter().for_each(|finding| findings.push(finding));
-}
-
-fn parent(path: &Path) -> PathBuf {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
-        _ => PathBuf::from("."),
-    }
 }
 
 fn files(config: &Config, findings: &mut Findings) {
@@ -86,7 +73,7 @@ fn memory(config: &Config, findings: &mut Findings) {
 }
 
 /// Writes a small file to the folder, and reports the duration of flushes and the free space.
-fn disk(key: &str, folder: &Path) -> Vec<Finding> {
+fn disk(folder: &Path) -> Vec<Finding> {
     // The node creates a missing folder, so the closest existing parent must be writable.
     let existing = folder.ancestors().find(|folder| folder.exists()).unwrap_or(Path::new("."));
     let name = folder.display();
@@ -103,10 +90,10 @@ fn disk(key: &str, folder: &Path) -> Vec<Finding> {
             findings.push(Finding::ok("disk", what));
         }
         Err(error) => {
-            let next = format!("set {key} to a folder that the node's user can write to");
+            let next = "set server.data_dir to a folder that the node's user can write to";
             findings.push(Finding::failed(
                 "disk",
-                format!("{key} = {name} cannot be written: {error}"),
+                format!("server.data_dir = {name} cannot be written: {error}"),
                 next,
             ));
             return findings;

@@ -15,12 +15,10 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn check(config: &Config, findings: &mut Findings) {
     check_address_families(findings);
     listen_address("server.listen", config.listen, findings).await;
-    if let Some(cluster) = &config.cluster {
-        if let Some(listen) = cluster.listen {
-            listen_address("cluster.listen", listen, findings).await;
-        }
-        check_addresses(config, cluster, findings).await;
-        peers(&cluster.peers, findings).await;
+    if let Some(listen) = config.cluster.listen {
+        listen_address("cluster.listen", listen, findings).await;
+        check_addresses(config, &config.cluster, findings).await;
+        peers(&config.cluster.peers, findings).await;
     }
     check_overlaps(findings);
 }

@@ -5,7 +5,6 @@ use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{CallError, Client};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
-use tonic::Code;
 use ureq::http::Response;
 
 use super::finding::{Finding, Findings};
@@ -86,8 +85,6 @@ async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Findings) 
                 "restart or replace the node: see docs/operations.md",
             ));
         }
-        // The node has no `cluster.listen`.
-        Err(CallError::Refused { code: Code::FailedPrecondition, .. }) => {}
         Err(error) => findings.push(match http_get(server, "/readyz").await {
             Some(response) if response.status().is_server_error() => {
                 Finding::failed("cluster", response.body().trim(), FORM_CLUSTER)

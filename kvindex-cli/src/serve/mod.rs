@@ -55,7 +55,7 @@ async fn serve(args: &ServeArgs, loaded: LoadedConfig) -> anyhow::Result<()> {
     }
     let listeners = Listeners::bind(&loaded.config)?;
     let scheme = if loaded.config.tls.public.is_some() { "https" } else { "http" };
-    // Set up before the node starts, so that an early signal ends in a snapshot too.
+    // Set up before the node starts, so that an early signal closes the log too.
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for SIGINT")?;
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
     let hang_up = signal(SignalKind::hangup()).context("cannot wait for SIGHUP")?;

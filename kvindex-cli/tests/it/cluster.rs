@@ -1,4 +1,4 @@
-//! Tests of `kvindex cluster` with a cluster of one node, and its errors without a cluster.
+//! Tests of `kvindex cluster` with a cluster of one node, and its errors before a cluster is formed.
 
 use serde_json::json;
 
@@ -125,12 +125,6 @@ fn invalid_changes_are_rejected() {
 
 #[test]
 fn commands_fail_without_a_formed_cluster() {
-    let alone = Node::start(&[]);
-    for call in calls() {
-        let (code, out, err) = alone.run(&call);
-        assert_eq!((code, out.as_str()), (1, ""), "{call:?}: {err}");
-        assert!(err.contains("not part of a cluster") && err.contains("cluster.listen"), "{err}");
-    }
     let folder = Folder::new("cluster-waits");
     let data = folder.file("data");
     let waits = Node::start(&["--cluster-listen", "127.0.0.1:0", "--data-dir", &data]);

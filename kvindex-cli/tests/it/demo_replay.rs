@@ -96,10 +96,10 @@ fn matches_are_exact_after_losses_and_a_restart() {
 }
 
 #[test]
-fn dump_lists_all_entries_of_a_snapshot() {
+fn dump_lists_all_entries_of_a_stopped_node() {
     let folder = Folder::new("dump");
-    let file = folder.file("index.snapshot");
-    let node = Node::start(&["--snapshot-path", &file]);
+    let file = folder.file("data");
+    let node = Node::start(&["--data-dir", &file]);
     let (engines, _) = replay(&node, "dp", &[]);
     wait_until_settled(&node, &last_checkpoint("dp"));
     let workers = node.json(&["workers"]);
@@ -107,7 +107,7 @@ fn dump_lists_all_entries_of_a_snapshot() {
     let blocks: u64 = workers["workers"].as_array().unwrap().iter().map(held).sum();
     drop(engines);
     assert!(node.end("-TERM").success());
-    let (code, out, err) = run(&["dump", "--snapshot", &file, "--output", "json"]);
+    let (code, out, err) = run(&["dump", "--data-dir", &file, "--output", "json"]);
     assert_eq!((code, err.as_str()), (0, ""));
     let lines: Vec<Value> = out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let (totals, entries) = lines.split_last().unwrap();
@@ -117,21 +117,21 @@ fn dump_lists_all_entries_of_a_snapshot() {
     assert_eq!(entries[0]["worker_id"], "dp0");
     assert_eq!((&entries[0]["tier"], &entries[0]["copies"]), (&"device".into(), &1.into()));
     assert_eq!(entries[0]["namespace"]["model"], "llama");
-    let (code, out, _) = run(&["dump", "--snapshot", &file]);
+    let (code, out, _) = run(&["dump", "--data-dir", &file]);
     let digest = totals["totals"]["digest"].as_str().unwrap();
     assert!(code == 0 && out.lines().count() as u64 == blocks + 2, "{out}");
     assert!(out.lines().last().unwrap().ends_with(&format!("digest {digest}")), "{out}");
 }
 
 #[test]
-fn dump_rejects_files_that_are_not_snapshots() {
+fn dump_rejects_a_directory_without_data_or_in_use() {
     let folder = Folder::new("no-dump");
-    let file = folder.file("index.snapshot");
-    let (code, _, err) = run(&["dump", "--snapshot", &file]);
-    assert!(code == 1 && err.contains(&file), "{err}");
-    std::fs::write(&file, b"something else entirely, and long enough").unwrap();
-    let (code, out, err) = run(&["dump", "--snapshot", &file]);
-    assert!(code == 1 && out.is_empty() && err.contains("not a kvindex snapshot"), "{err}");
+    let data = folder.file("data");
+    let (code, _, err) = run(&["dump", "--data-dir", &data]);
+    assert!(code == 1 && err.contains(&data) && err.contains("holds no data"), "{err}");
+    let _node = Node::start(&["--data-dir", &data]);
+    let (code, out, err) = run(&["dump", "--data-dir", &data]);
+    assert!(code == 1 && out.is_empty() && err.contains("process"), "{err}");
 }
 
 #[test]

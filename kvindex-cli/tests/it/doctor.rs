@@ -93,10 +93,8 @@ fn correct_setup_has_no_failed_checks() {
     let node = Node::start(&[]);
     node.ok(&["register", "--model", "m", "a"]);
     let folder = Folder::new("doctor-well");
-    let path = file(
-        &folder,
-        &format!("server.snapshot_path = {:?}\nlimits.max_index = \"100MB\"\n", folder.file("s")),
-    );
+    let path =
+        file(&folder, &format!("server.data_dir = {:?}\nlimits.max_index = \"100MB\"\n", folder.file("s")));
     let (code, found) = examined(&["--config", &path, "--server", &node.server], as_is);
     assert!(found.iter().all(|finding| finding["verdict"] != "failed"), "{found:#?}");
     assert_eq!(code, 0);
@@ -156,7 +154,7 @@ fn network_faults_are_reported() {
             );
         }
     }
-    let cluster = ["--offline", "--cluster-listen", "127.0.0.1:0", "--cluster-log-store", "memory"];
+    let cluster = ["--offline", "--cluster-listen", "127.0.0.1:0"];
     let with = |more: &[&str]| examined(&[&cluster[..], more].concat(), as_is);
     let peers = with(&["--cluster-peers", "dns:no-such-name.invalid:9591"]);
     assert_contains(&wrong(peers, "peers"), &["no-such-name.invalid", "DNS lookup failed"]);

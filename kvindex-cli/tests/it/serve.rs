@@ -1,4 +1,4 @@
-//! Tests of `kvindex serve`: settings, signals and the snapshot.
+//! Tests of `kvindex serve`: settings, signals and the data directory.
 
 use std::net::TcpListener;
 
@@ -6,15 +6,13 @@ use crate::node::{Folder, Node, kvindex, run};
 use crate::round_trip::filled;
 
 #[test]
-fn signal_saves_a_snapshot_that_the_next_start_loads() {
-    for signal in ["-INT", "-TERM"] {
-        let folder = Folder::new(&format!("snapshot{signal}"));
-        let path = folder.file("index.snapshot");
-        let node = filled(&["--snapshot-path", &path]);
-        assert!(!std::path::Path::new(&path).exists());
-        assert!(node.end(signal).success());
-        assert!(std::fs::metadata(&path).unwrap().len() > 0);
-        let again = Node::start(&["--snapshot-path", &path]);
+fn next_start_has_the_index_after_any_signal() {
+    for signal in ["-INT", "-TERM", "-KILL"] {
+        let folder = Folder::new(&format!("restart{signal}"));
+        let path = folder.file("data");
+        let node = filled(&["--data-dir", &path]);
+        assert_eq!(node.end(signal).success(), signal != "-KILL");
+        let again = Node::start(&["--data-dir", &path]);
         let answer =
             again.json(&["match", "--model", "llama", "--engine-hashes", "100,101", "--block-size", "16"]);
         assert_eq!(answer["workers"][0]["worker_id"], "a");
@@ -138,19 +136,18 @@ fn configuration_page_matches_config_keys() {
 }
 
 #[test]
-fn snapshot_folder_is_created_or_the_node_does_not_start() {
-    let folder = Folder::new("snapshot-folder");
-    let path = folder.file("new/folder/index");
-    let doctor =
-        |path: &str| run(&["doctor", "--offline", "--listen", "127.0.0.1:0", "--snapshot-path", path]).1;
+fn data_directory_is_created_or_the_node_does_not_start() {
+    let folder = Folder::new("data-folder");
+    let path = folder.file("new/folder/data");
+    let doctor = |path: &str| run(&["doctor", "--offline", "--listen", "127.0.0.1:0", "--data-dir", path]).1;
     assert!(!doctor(&path).contains("cannot be written"));
-    assert!(Node::start(&["--snapshot-path", &path]).end("-TERM").success());
-    assert!(std::path::Path::new(&path).is_file());
+    assert!(Node::start(&["--data-dir", &path]).end("-TERM").success());
+    assert!(std::path::Path::new(&path).join("node.json").is_file());
 
-    let below_a_file = format!("{path}/folder/index");
+    let below_a_file = format!("{path}/node.json/data");
     assert!(doctor(&below_a_file).contains("cannot be written"));
-    let (code, _, err) = run(&["serve", "--listen", "127.0.0.1:0", "--snapshot-path", &below_a_file]);
-    assert!(code == 1 && err.contains("server.snapshot_path"), "{err}");
+    let (code, _, err) = run(&["serve", "--listen", "127.0.0.1:0", "--data-dir", &below_a_file]);
+    assert!(code == 1 && err.contains("server.data_dir"), "{err}");
     assert_eq!(err.matches("os error").count(), 1, "the cause is printed once: {err}");
 }
 

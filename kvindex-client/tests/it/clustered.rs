@@ -21,13 +21,13 @@ fn peers() -> Vec<SocketAddr> {
 async fn start(data: &TempDir, peers: &[SocketAddr], number: usize) -> RunningApp {
     let mut config = Config::defaults();
     config.drain = Duration::from_millis(500);
-    config.cluster = Some(ClusterConfig {
+    config.cluster = ClusterConfig {
         listen: Some(peers[number]),
         peers: peers.iter().map(ToString::to_string).collect(),
         shards: Some(1),
-        data_dir: data.path().join(number.to_string()),
+        data_dir: Some(data.path().join(number.to_string())),
         ..ClusterConfig::default()
-    });
+    };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     App::start(config, listener).await.unwrap()
 }
@@ -115,7 +115,8 @@ async fn stale_node_is_excluded_with_max_age() {
     ask_until(&fresh, "the first node is stale", |stats| stats.endpoints[0].stale > 0).await;
     for _ in 0..50 {
         let answer = fresh.match_tokens(&prompt()).await.known().unwrap();
-        assert_eq!(answer.freshness, None, "the answer is not from the current node: {:#?}", fresh.stats());
+        let age_ms = answer.freshness.unwrap().age_ms;
+        assert_eq!(age_ms, Some(0), "the answer is not from the current node: {:#?}", fresh.stats());
     }
     assert_eq!(fresh.stats().endpoints[0].answered, 0);
 }

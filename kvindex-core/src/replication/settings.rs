@@ -52,7 +52,7 @@ impl RaftSettings {
             // Snapshots are triggered by bytes instead of entries, because the size of entries varies widely.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.keep_entries,
-            purge_batch_size: 256,
+            purge_batch_size: self.keep_entries.clamp(1, 256),
             max_payload_entries: 1024,
             install_snapshot_timeout: ms(self.install_timeout),
             enable_pre_vote: Some(true),

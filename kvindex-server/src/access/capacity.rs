@@ -125,7 +125,7 @@ pub(crate) struct ShareExceeded {
 #[derive(Debug)]
 pub(crate) struct Capacity {
     limits: Amounts,
-    /// Number of an account's threads for each purpose, see [`AccountThreads`].
+    /// Number of threads that an account's long calls may occupy besides those of the runtime.
     threads: usize,
     in_flight: Gauge,
     usage: Mutex<CapacityUsage>,
@@ -141,17 +141,8 @@ struct CapacityUsage {
 #[derive(Debug, Default)]
 struct AccountUsage {
     held: Amounts,
-    /// Created when they are first needed.
-    threads: Option<AccountThreads>,
-}
-
-/// Permits for the threads that an account's calls occupy besides those of the runtime.
-#[derive(Debug, Clone)]
-pub(crate) struct AccountThreads {
-    /// For polling long calls.
-    pub(crate) long_calls: Arc<Semaphore>,
-    /// For changes of a single node, which wait for each other on their threads.
-    pub(crate) changes: Arc<Semaphore>,
+    /// Permits for the threads of long calls. Created when they are first needed.
+    threads: Option<Arc<Semaphore>>,
 }
 
 impl Capacity {
@@ -285,9 +276,8 @@ impl CallBudget {
     }
 
     /// Returns the permits for the account's threads. Its calls share them for as long as one holds a resource.
-    pub(crate) fn threads(&self) -> AccountThreads {
-        let permits = || Arc::new(Semaphore::new(self.capacity.threads));
-        let new = || AccountThreads { long_calls: permits(), changes: permits() };
+    pub(crate) fn threads(&self) -> Arc<Semaphore> {
+        let new = || Arc::new(Semaphore::new(self.capacity.threads));
         match self.capacity.usage.lock().accounts.get_mut(&self.account) {
             Some(account) => account.threads.get_or_insert_with(new).clone(),
             None => new(),

@@ -1,6 +1,7 @@
 //! Implementation of the calls, shared by gRPC, HTTP/JSON and the dialects: convert the request, query the node,
 //! convert the answer.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -17,8 +18,7 @@ use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
 use crate::net::Endpoint;
 use crate::node::{
-    ChangeAnswer, FindOptions, Node, PublishError, Registered, WorkerChange, WorkerOrigin, effective_query,
-    unix_ms,
+    ChangeAnswer, FindOptions, PublishError, Registered, WorkerChange, WorkerOrigin, effective_query, unix_ms,
 };
 use crate::pool::PoolLookup;
 use crate::workers::{RawWorker, WorkerDefinition};
@@ -269,9 +269,9 @@ impl Api {
         Ok(convert::hot_response(&tenants, request, limit))
     }
 
-    /// Registers a worker. Opening the sockets for its event streams can block, so this runs on a blocking thread.
+    /// Registers a worker.
     pub(crate) async fn register(
-        self: &Arc<Self>,
+        &self,
         caller: &Caller,
         mut request: v1::RegisterRequest,
     ) -> Result<v1::RegisterResponse, ApiError> {
@@ -293,17 +293,12 @@ impl Api {
         }
         let guard = caller.lock_registration(&definition.spec.tenant).await;
         self.check_registration(caller, &definition)?;
-        let (api, caller) = (Arc::clone(self), caller.clone());
+        self.check_bound_endpoints(&definition)?;
+        let cluster = Arc::clone(&self.cluster);
         // In a task, because the tenant's lock must be held until the worker is counted, even if the caller leaves.
         let registered = tokio::spawn(async move {
-            let (_guard, origin) = (guard, WorkerOrigin::Registered);
-            Ok::<_, ApiError>(match &api.cluster {
-                Some(cluster) => cluster.register(definition, origin, replace).await?,
-                None => {
-                    api.change_node(&caller, move |node| node.register(&definition, origin, replace))
-                        .await??
-                }
-            })
+            let _guard = guard;
+            cluster.register(definition, WorkerOrigin::Registered, replace).await
         });
         let registered = registered.await.map_err(|error| unfinished(&error))??;
         let outcome = match registered {
@@ -345,8 +340,30 @@ impl Api {
         Ok(())
     }
 
+    /// Checks that this node can bind the worker's new endpoints to which engines connect.
+    fn check_bound_endpoints(&self, definition: &WorkerDefinition) -> Result<(), ApiError> {
+        let known = self.node.registered_worker(&definition.spec.id);
+        let held = known.iter().flat_map(|known| &known.definition.streams);
+        let held: Vec<u16> =
+            held.filter_map(|it| Some(Endpoint::bound_address(&it.endpoint)?.port())).collect();
+        for endpoint in definition.streams.iter().map(|stream| &stream.endpoint) {
+            let address = Endpoint::bound_address(endpoint).filter(|address| !held.contains(&address.port()));
+            let Some(Err(error)) = address.map(crate::net::listen) else { continue };
+            let cause = match error.kind() {
+                ErrorKind::AddrInUse => {
+                    "the address is in use, by another stream's endpoint or another program on this machine"
+                        .into()
+                }
+                ErrorKind::AddrNotAvailable => "this machine has no such address".into(),
+                _ => error.to_string(),
+            };
+            return Err(ApiError::invalid("endpoint", format!("cannot bind {endpoint:?}: {cause}")));
+        }
+        Ok(())
+    }
+
     pub(crate) async fn unregister(
-        self: &Arc<Self>,
+        &self,
         caller: &Caller,
         request: v1::UnregisterRequest,
     ) -> Result<v1::UnregisterResponse, ApiError> {
@@ -357,15 +374,11 @@ impl Api {
             // The same answer as for an unknown worker.
             return Ok(v1::UnregisterResponse { removed: false });
         }
-        let removed = match &self.cluster {
-            Some(cluster) => cluster.unregister(worker).await?,
-            None => self.change_node(caller, move |node| node.unregister(&worker)).await?,
-        };
-        Ok(v1::UnregisterResponse { removed })
+        Ok(v1::UnregisterResponse { removed: self.cluster.unregister(worker).await? })
     }
 
     pub(super) async fn clear(
-        self: &Arc<Self>,
+        &self,
         caller: &Caller,
         request: v1::ClearRequest,
     ) -> Result<v1::ClearResponse, ApiError> {
@@ -376,10 +389,7 @@ impl Api {
             return Err(PublishError::UnknownWorker(worker).into());
         }
         let change = WorkerChange::Clear { worker: worker.clone(), at_ms: unix_ms() };
-        let answer = match &self.cluster {
-            Some(cluster) => cluster.change(change).await?,
-            None => self.change_node(caller, move |node| node.apply_unlogged(change)).await?,
-        };
+        let answer = self.cluster.change(change).await?;
         let ChangeAnswer::Cleared(blocks) = answer else {
             return Err(PublishError::UnknownWorker(worker).into());
         };
@@ -388,7 +398,7 @@ impl Api {
     }
 
     pub(super) async fn drain(
-        self: &Arc<Self>,
+        &self,
         caller: &Caller,
         request: v1::DrainRequest,
     ) -> Result<v1::DrainResponse, ApiError> {
@@ -399,10 +409,7 @@ impl Api {
             return Err(PublishError::UnknownWorker(worker).into());
         }
         let (id, drained) = (worker.clone(), !request.undrain);
-        let answer = match &self.cluster {
-            Some(cluster) => cluster.change(WorkerChange::Drain { worker: id, drained }).await?,
-            None => self.change_node(caller, move |node| node.drain(id, drained)).await?,
-        };
+        let answer = self.cluster.change(WorkerChange::Drain { worker: id, drained }).await?;
         let ChangeAnswer::Drained(changed) = answer else {
             return Err(PublishError::UnknownWorker(worker).into());
         };
@@ -412,22 +419,6 @@ impl Api {
         Ok(v1::DrainResponse { changed })
     }
 
-    /// Changes a single node on one of the account's threads. The change runs to its end even if the caller leaves, and
-    /// counts as an open call until then.
-    async fn change_node<T: Send + 'static>(
-        &self,
-        caller: &Caller,
-        change: impl FnOnce(&Node) -> T + Send + 'static,
-    ) -> Result<T, ApiError> {
-        let (node, budget) = (Arc::clone(&self.node), Arc::clone(caller.budget()));
-        let thread = budget.threads().changes.acquire_owned().await;
-        let changed = tokio::task::spawn_blocking(move || {
-            let _held = (budget, thread);
-            change(&node)
-        });
-        changed.await.map_err(|error| unfinished(&error))
-    }
-
     /// Returns whether the worker is registered and visible to the caller. Takes the same time for another tenant's
     /// worker as for an unknown one.
     async fn is_visible_worker(&self, caller: &Caller, worker: &WorkerId) -> Result<bool, ApiError> {
@@ -435,10 +426,8 @@ impl Api {
         if caller.has_all_tenants() || is_visible() {
             return Ok(true);
         }
-        if let Some(cluster) = &self.cluster {
-            // It may just have been registered through another node.
-            self.catch_up_on(cluster, worker).await?;
-        }
+        // It may just have been registered through another node.
+        self.catch_up_on(worker).await?;
         Ok(is_visible())
     }
 
@@ -454,20 +443,11 @@ impl Api {
         if !self.is_visible_worker(caller, worker).await? {
             return Err(PublishError::UnknownWorker(worker.clone()).into());
         }
-        let published = match &self.cluster {
-            Some(cluster) => {
-                if !self.node.is_registered(worker) {
-                    // It may just have been registered through another node.
-                    self.catch_up_on(cluster, worker).await?;
-                }
-                cluster.publish(self.node.hash_batch(publication)?).await?
-            }
-            None => {
-                // Usually too short to be worth another thread. If it must wait, it takes one by itself.
-                let _thread = caller.budget().threads().changes.acquire_owned().await;
-                self.node.publish(publication)?
-            }
-        };
+        if !self.node.is_registered(worker) {
+            // It may just have been registered through another node.
+            self.catch_up_on(worker).await?;
+        }
+        let published = self.cluster.publish(self.node.hash_batch(publication)?).await?;
         Ok(v1::PublishResponse { applied_seq: published.applied.0, duplicate: published.duplicate })
     }
 }

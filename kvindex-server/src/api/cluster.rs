@@ -1,7 +1,6 @@
 //! Cluster calls, and waiting for the consistency that a request asks for.
 
 use futures_util::future::join_all;
-use std::sync::Arc;
 use std::time::Duration;
 
 use kvindex_core::WorkerId;
@@ -11,7 +10,7 @@ use kvindex_proto::v1;
 use super::Api;
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
-use crate::cluster::{Cluster, ClusterError, DirectoryAnswer, DirectoryChange};
+use crate::cluster::{ClusterError, DirectoryAnswer, DirectoryChange};
 
 /// How long to wait for the requested consistency: enough for a leader to fail and another to be elected.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -42,20 +41,19 @@ fn millis(age: Duration) -> u64 {
 }
 
 impl Api {
-    /// Waits until this node's answers have the requested consistency. Returns at once if the node is not part of a
-    /// cluster.
+    /// Waits until this node's answers have the requested consistency.
     pub(super) async fn wait_fresh(&self, consistency: &str) -> Result<(), ApiError> {
         let level = parse_consistency(consistency)?;
-        let Some(cluster) = self.cluster.as_ref().filter(|_| level != ReadLevel::Local) else {
+        if level == ReadLevel::Local {
             return Ok(());
-        };
-        let fresh = cluster.barrier(level, BARRIER_TIMEOUT).await;
+        }
+        let fresh = self.cluster.barrier(level, BARRIER_TIMEOUT).await;
         fresh.map_err(|error| ApiError::new(ApiErrorKind::Unavailable, error.to_string()))
     }
 
     /// Waits until this node has applied every acknowledged change of a worker.
-    pub(super) async fn catch_up_on(&self, cluster: &Cluster, worker: &WorkerId) -> Result<(), ApiError> {
-        let caught_up = cluster.barrier_of(worker, BARRIER_TIMEOUT).await;
+    pub(super) async fn catch_up_on(&self, worker: &WorkerId) -> Result<(), ApiError> {
+        let caught_up = self.cluster.barrier_of(worker, BARRIER_TIMEOUT).await;
         caught_up.map_err(|error| ApiError::new(ApiErrorKind::Unavailable, error.to_string()))
     }
 
@@ -69,13 +67,11 @@ impl Api {
         Ok(())
     }
 
-    /// Returns how fresh an answer given now is; `None` if the node is not part of a cluster. Must be called before the
-    /// index is queried.
-    pub(super) fn freshness(&self, caller: &Caller, report_applied: bool) -> Option<v1::Freshness> {
-        let cluster = self.cluster.as_ref()?;
+    /// Returns how fresh an answer given now is. Must be called before the index is queried.
+    pub(super) fn freshness(&self, caller: &Caller, report_applied: bool) -> v1::Freshness {
         let mut freshness = v1::Freshness { age_ms: Some(0), ..v1::Freshness::default() };
-        let Some(replica) = cluster.replica() else {
-            return Some(v1::Freshness { age_ms: None, ..freshness });
+        let Some(replica) = self.cluster.replica() else {
+            return v1::Freshness { age_ms: None, ..freshness };
         };
         for lag in replica.lags() {
             freshness.age_ms = freshness.age_ms.zip(lag.age.map(millis)).map(|(worst, age)| worst.max(age));
@@ -88,17 +84,7 @@ impl Api {
                 freshness.applied.push(lag.applied.map_or(-1, |at| i64::try_from(at).unwrap_or(i64::MAX)));
             }
         }
-        Some(freshness)
-    }
-
-    fn require_cluster(&self) -> Result<&Arc<Cluster>, ApiError> {
-        let not_clustered = || {
-            ApiError::new(
-                ApiErrorKind::Precondition,
-                "this node is not part of a cluster; set cluster.listen to form or join one",
-            )
-        };
-        self.cluster.as_ref().ok_or_else(not_clustered)
+        freshness
     }
 
     pub(super) async fn cluster_status(
@@ -107,7 +93,7 @@ impl Api {
         request: v1::ClusterStatusRequest,
     ) -> Result<v1::ClusterStatusResponse, ApiError> {
         caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
-        let cluster = self.require_cluster()?;
+        let cluster = &self.cluster;
         let identity = cluster.replica().map(|replica| replica.identity());
         let directory = cluster.directory();
         let nodes = directory.nodes().map(async |(id, known)| v1::ClusterNode {
@@ -142,7 +128,7 @@ impl Api {
 
     /// Returns what the node is waiting for before it is ready; empty if there is nothing to report.
     pub(super) fn waits_for(&self) -> String {
-        self.cluster.as_ref().map(|cluster| cluster.not_joined_reason()).unwrap_or_default()
+        self.cluster.not_joined_reason()
     }
 
     pub(super) async fn remove_node(
@@ -151,7 +137,7 @@ impl Api {
         request: v1::RemoveNodeRequest,
     ) -> Result<v1::ClusterChangeResponse, ApiError> {
         caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
-        let cluster = self.require_cluster()?;
+        let cluster = &self.cluster;
         let node = NodeId(request.node_id);
         let directory = cluster.directory();
         let left = directory.nodes().filter(|(id, known)| known.voter && *id != node).count();
@@ -179,7 +165,7 @@ impl Api {
     ) -> Result<v1::ClusterChangeResponse, ApiError> {
         caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
         let (node, voter) = (NodeId(request.node_id), request.voter);
-        let cluster = self.require_cluster()?;
+        let cluster = &self.cluster;
         let directory = cluster.directory();
         let voters = directory.nodes().filter(|(id, known)| known.voter && *id != node).count();
         if !voter && voters == 0 && directory.get(node).is_some() {
@@ -199,7 +185,7 @@ impl Api {
     }
 
     async fn change_directory(&self, change: DirectoryChange) -> Result<v1::ClusterChangeResponse, ApiError> {
-        match self.require_cluster()?.change_directory(change).await? {
+        match self.cluster.change_directory(change).await? {
             DirectoryAnswer::Done | DirectoryAnswer::Admitted(_) => Ok(v1::ClusterChangeResponse {}),
             DirectoryAnswer::NotFounded => Err(ApiError::new(
                 ApiErrorKind::Unavailable,
@@ -219,7 +205,7 @@ impl Api {
         caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
         let shard = u16::try_from(request.shard)
             .map_err(|_| ApiError::invalid("shard", "must be from 0 to 65535"))?;
-        self.require_cluster()?.transfer_leadership(ShardId(shard), NodeId(request.node_id)).await?;
+        self.cluster.transfer_leadership(ShardId(shard), NodeId(request.node_id)).await?;
         Ok(v1::ClusterChangeResponse {})
     }
 }

@@ -295,13 +295,6 @@ impl From<RegisterError> for ApiError {
             RegisterError::TooMany { .. } => {
                 Self::for_field(ApiErrorKind::Exhausted, "worker_id", error.to_string())
             }
-            RegisterError::SubscribeFailed { field: "", message } => {
-                Self::new(ApiErrorKind::Internal, message)
-            }
-            RegisterError::SubscribeFailed { field, message } => {
-                // The message already starts with the field.
-                Self { field: field.into(), ..Self::new(ApiErrorKind::Invalid, message) }
-            }
         }
     }
 }

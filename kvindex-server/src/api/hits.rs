@@ -56,12 +56,9 @@ fn unmatched_request(report: &v1::ReportRouteRequest) -> Result<Option<Unmatched
 }
 
 impl Api {
-    /// Returns this node's id; 1 for a single node.
+    /// Returns this node's id; 0 before it is a member.
     fn node_id(&self) -> u64 {
-        self.cluster
-            .as_ref()
-            .and_then(|cluster| cluster.replica())
-            .map_or(1, |replica| replica.identity().node.0)
+        self.cluster.replica().map_or(0, |replica| replica.identity().node.0)
     }
 
     /// Returns the public id of a sample. Its upper half names this node, so that any node can take the report.
@@ -103,9 +100,9 @@ impl Api {
             cached_tokens,
             prompt_tokens: prompt_tokens.map(capped),
         };
-        match self.cluster.as_ref().filter(|_| sample_id >> 32 != self.node_id()) {
-            Some(cluster) => cluster.forward_report(NodeId(sample_id >> 32), report).await,
-            None => self.node.report_route(report),
+        match sample_id >> 32 {
+            node if node == self.node_id() => self.node.report_route(report),
+            node => self.cluster.forward_report(NodeId(node), report).await,
         }
         Ok(v1::ReportRouteResponse {})
     }
@@ -136,16 +133,13 @@ impl Api {
         names.sort_unstable();
         let (mut models, mut missing_nodes) = (self.node.hit_timelines(&names, window_ms), Vec::new());
         drop(slot);
-        if let Some(cluster) = &self.cluster {
-            for answer in cluster.hits_of_peers(names, window_ms).await {
-                missing_nodes.extend(answer.as_ref().err().map(|node| node.0));
-                for other in answer.unwrap_or_default() {
-                    if let Some(own) = models
-                        .iter_mut()
-                        .find(|own| (&own.tenant, &own.model) == (&other.tenant, &other.model))
-                    {
-                        own.timeline.add_node(other.timeline);
-                    }
+        for answer in self.cluster.hits_of_peers(names, window_ms).await {
+            missing_nodes.extend(answer.as_ref().err().map(|node| node.0));
+            for other in answer.unwrap_or_default() {
+                if let Some(own) =
+                    models.iter_mut().find(|own| (&own.tenant, &own.model) == (&other.tenant, &other.model))
+                {
+                    own.timeline.add_node(other.timeline);
                 }
             }
         }

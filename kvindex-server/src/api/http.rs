@@ -338,8 +338,7 @@ pub(super) async fn watch(
     responses(
     (status = 401, description = "The token is missing, unknown or expired", body = ErrorBody),
     (status = 403, description = "The token lacks a right or a tenant", body = ErrorBody),
-    (status = 200, description = "Nodes and shards", body = v1::ClusterStatusResponse),
-    (status = 412, description = "This node is not part of a cluster", body = ErrorBody)))]
+    (status = 200, description = "Nodes and shards", body = v1::ClusterStatusResponse)))]
 pub(super) async fn cluster_status(
     State(api): State<Arc<Api>>,
     Extension(caller): Extension<Caller>,

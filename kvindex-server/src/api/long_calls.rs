@@ -14,7 +14,7 @@ use crate::node::in_place;
 pub(super) async fn run_call<F: Future>(budget: &CallBudget, mut call: Pin<&mut F>) -> F::Output {
     loop {
         let polled = if budget.is_long() {
-            let threads = budget.threads().long_calls;
+            let threads = budget.threads();
             // The semaphore is never closed.
             let _thread = threads.acquire().await;
             poll_fn(|cx| Poll::Ready(in_place(|| call.as_mut().poll(cx)))).await

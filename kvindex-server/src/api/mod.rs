@@ -26,7 +26,7 @@ mod wire_scanner;
 use kvindex_core::WorkerId;
 use kvindex_engines::EngineAddress;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -55,8 +55,7 @@ pub(crate) use wire_scanner::walk as walk_message;
 #[derive(Debug)]
 pub(crate) struct Api {
     node: Arc<Node>,
-    /// `None` if the node is not part of a cluster.
-    cluster: Option<Arc<Cluster>>,
+    cluster: Arc<Cluster>,
     /// See `ListWorkersResponse.process_id`.
     process_id: String,
     pools: Pools,
@@ -89,7 +88,7 @@ impl Api {
     pub(crate) fn new(
         config: &Config,
         node: Arc<Node>,
-        cluster: Option<Arc<Cluster>>,
+        cluster: Arc<Cluster>,
         access: Arc<Access>,
         engines: Arc<Engines>,
         dialect_calls: Vec<DialectCall>,
@@ -114,7 +113,7 @@ impl Api {
             stopping: tasks.stopping(),
             ready: AtomicBool::new(false),
             serves_ui: config.net.ui,
-            data_dir: data_dir_of(config),
+            data_dir: config.cluster.data_dir.clone(),
         }
     }
 
@@ -156,22 +155,16 @@ impl Api {
     /// Returns all metrics as text. Concurrent scrapes wait for each other, so they never occupy more than one thread.
     async fn render_metrics(&self) -> String {
         let _one_at_a_time = self.scrape.lock().await;
-        let mut others = vec![
+        let others = [
             metrics::process::registry(self.data_dir.as_deref()),
             self.pools.registry(),
             self.node.hit_metrics(),
+            crate::cluster::metrics::registry(&self.cluster),
         ];
-        others.extend(self.cluster.as_deref().map(crate::cluster::metrics::registry));
         self.node.render_metrics(&others)
     }
 
     fn is_ready(&self) -> bool {
         self.ready.load(Ordering::Acquire)
     }
-}
-
-fn data_dir_of(config: &Config) -> Option<PathBuf> {
-    let folder = config.cluster.as_ref().map(|cluster| cluster.data_dir.clone());
-    let snapshot_dir = || config.snapshot.as_ref()?.path.parent().map(Path::to_path_buf);
-    folder.filter(|folder| !folder.as_os_str().is_empty()).or_else(snapshot_dir)
 }

@@ -1,7 +1,7 @@
 //! Composition root: builds metrics, node, ingest and API, in that order, and stops them in reverse. The only module
 //! that uses all others.
 
-mod clustered;
+mod cluster;
 mod listeners;
 mod unprotected;
 
@@ -19,9 +19,10 @@ use crate::discovery::{self, StaticWorkers};
 use crate::engines::{EngineKeyError, Engines, Poller};
 use crate::ingest::IngestError;
 use crate::net::TlsError;
-use crate::node::{LoadError, Metrics, Node, StoreError, snapshot_file};
+use crate::node::{Metrics, Node};
 use crate::tasks::{TaskFailure, Tasks};
-use clustered::ClusterRuntime;
+use cluster::ClusterRuntime;
+pub use cluster::read_data_dir;
 pub use listeners::{ListenError, Listeners};
 pub use unprotected::{UnprotectedListener, unprotected};
 
@@ -35,9 +36,9 @@ pub enum StartError {
     /// The address of the listener cannot be read.
     #[error("cannot read the address of the listener: {0}")]
     Listener(#[source] std::io::Error),
-    /// The snapshot cannot be read.
+    /// The node failed before it was ready.
     #[error(transparent)]
-    Snapshot(#[from] LoadError),
+    Stopped(#[from] StopError),
     /// A configured address cannot be bound.
     #[error(transparent)]
     NotBound(#[from] ListenError),
@@ -78,9 +79,6 @@ pub enum StopError {
     /// A background task failed.
     #[error(transparent)]
     Task(#[from] TaskFailure),
-    /// The last snapshot could not be written.
-    #[error(transparent)]
-    Snapshot(#[from] StoreError),
     /// The node can no longer be a member of its cluster.
     #[error("this node must stop: {0}")]
     Cluster(String),
@@ -103,11 +101,11 @@ impl App {
         Ok(Self::start(config, listeners).await?.run_until(shutdown).await?)
     }
 
-    /// Starts a node on bound listeners; it is serving when this returns. Binds the metrics listener if it is
-    /// configured but missing in `listeners`.
+    /// Starts a node on bound listeners; it is serving when this returns. A node without a peer port is also ready
+    /// then. Binds the metrics listener if it is configured but missing in `listeners`.
     ///
     /// # Errors
-    /// Returns an error if the snapshot cannot be read, an address cannot be bound, or another part cannot start.
+    /// Returns an error if the stored data cannot be read, an address cannot be bound, or another part cannot start.
     pub async fn start(config: Config, listeners: impl Into<Listeners>) -> Result<RunningApp, StartError> {
         let mut listeners = listeners.into();
         let local_addr = listeners.public.local_addr().map_err(StartError::Listener)?;
@@ -123,38 +121,29 @@ impl App {
         }
         let metrics_addr = listeners.metrics.as_ref().and_then(|listener| listener.local_addr().ok());
         let tls = listeners::load_tls(&config, node.metrics(), &mut tasks)?;
-        if let Some(snapshot) = &config.snapshot {
-            snapshot_file::restore(&node, snapshot, &config)?;
-        }
-        let clustered = match &config.cluster {
-            Some(cluster) => Some(clustered::start(&config, cluster, local_addr, &node).await?),
-            None => None,
-        };
-        let cluster = clustered.as_ref().map(|clustered| Arc::clone(&clustered.cluster));
+        let mut member = cluster::start(&config, local_addr, &node).await?;
+        let cluster = Arc::clone(&member.cluster);
         let live = LiveConfig::new(config.clone());
-        let mut listed = StaticWorkers::new(
-            &node,
-            cluster.clone(),
-            Arc::clone(&engines),
-            live.subscribe(),
-            tasks.stopping(),
-        );
-        if cluster.is_none() {
+        let mut listed =
+            StaticWorkers::new(&node, Arc::clone(&cluster), Arc::clone(&engines), live.subscribe());
+        let is_alone = cluster.settings().is_alone();
+        if is_alone {
+            // It waits for no other node, so its first answer can have all stored and listed workers.
+            member = member.until_ready().await?;
             listed.apply_once().await;
-            node.start_ingest(config.ingest)?;
         }
         unprotected::warn(&config, local_addr, metrics_addr);
         access.watch_file(&mut tasks);
         engines.watch_key_file(&mut tasks);
         tasks.spawn(
             "engine poller",
-            Poller::new(Arc::clone(&engines), Arc::clone(&node), cluster.clone()).run(),
+            Poller::new(Arc::clone(&engines), Arc::clone(&node), Arc::clone(&cluster)).run(),
         );
         let calls = compat::calls(&config.dialects);
         let api = Arc::new(Api::new(
             &config,
             Arc::clone(&node),
-            cluster.clone(),
+            Arc::clone(&cluster),
             access,
             engines,
             calls,
@@ -162,24 +151,17 @@ impl App {
         ));
         let dialects = compat::router(&api, tokenizers);
         listeners::serve(&live, listeners, tls.as_ref(), &api, dialects, node.metrics(), &mut tasks);
-        let snapshots =
-            snapshot_file::write_periodically(Arc::clone(&node), live.subscribe(), tasks.stopping());
-        tasks.spawn_graceful("snapshot writer", snapshots);
         discovery::start(&node, cluster, live.subscribe(), &mut tasks);
-        tasks.spawn_graceful("static workers", listed.run_until(tasks.stopping()));
-        match &clustered {
-            None => api.set_ready(true),
-            Some(clustered) => {
-                let (api, ready) = (Arc::clone(&api), clustered.ready());
-                tasks.spawn("readiness", async move {
-                    ready.await;
-                    api.set_ready(true);
-                    std::future::pending::<()>().await;
-                });
-            }
-        }
+        tasks.spawn("static workers", listed.run());
+        api.set_ready(is_alone);
+        let (waiting_api, ready) = (Arc::clone(&api), member.ready());
+        tasks.spawn("readiness", async move {
+            ready.await;
+            waiting_api.set_ready(true);
+            std::future::pending::<()>().await;
+        });
         tracing::info!(%local_addr, workers = node.stats().workers, "serving");
-        Ok(RunningApp { local_addr, metrics_addr, live, node, api, tasks, clustered })
+        Ok(RunningApp { local_addr, metrics_addr, live, node, api, tasks, member })
     }
 }
 
@@ -203,7 +185,7 @@ pub struct RunningApp {
     node: Arc<Node>,
     api: Arc<Api>,
     tasks: Tasks,
-    clustered: Option<ClusterRuntime>,
+    member: ClusterRuntime,
 }
 
 impl RunningApp {
@@ -225,10 +207,10 @@ impl RunningApp {
         &self.node
     }
 
-    /// Returns the cluster part, for programs that embed the server; `None` for a single node.
+    /// Returns the cluster part, for programs that embed the server.
     #[must_use]
-    pub fn cluster(&self) -> Option<&Arc<Cluster>> {
-        self.clustered.as_ref().map(|clustered| &clustered.cluster)
+    pub fn cluster(&self) -> &Arc<Cluster> {
+        &self.member.cluster
     }
 
     /// Returns the current configuration, which may change in part at run time.
@@ -255,33 +237,21 @@ impl RunningApp {
 
     /// Resolves when a task or the cluster part has failed.
     async fn failed(&mut self) -> StopError {
-        let Some(clustered) = &mut self.clustered else { return self.tasks.failed().await.into() };
         tokio::select! {
             failure = self.tasks.failed() => failure.into(),
-            failure = clustered.failed() => failure,
+            failure = self.member.failed() => failure,
         }
     }
 
-    /// Stops accepting connections, waits for open calls, stops ingest and writes the snapshot.
+    /// Stops accepting connections, waits for open calls, and stops ingest and the shards.
     ///
     /// # Errors
-    /// Returns an error if a task has failed, or if the snapshot cannot be written.
+    /// Returns an error if a task has failed.
     pub async fn shutdown(mut self) -> Result<(), StopError> {
         self.api.set_ready(false);
-        if let Some(clustered) = &self.clustered {
-            clustered.transfer_leadership().await;
-        }
-        let mut stopped = self.tasks.stop().await;
-        let node = Arc::clone(&self.node);
-        // Joins threads. An error means that one panicked; the snapshot must be written even then.
-        let _ = tokio::task::spawn_blocking(move || node.stop_ingest()).await;
-        if let Some(clustered) = self.clustered.take() {
-            stopped = stopped.and(clustered.shutdown().await);
-        }
-        if let Some(snapshot) = &self.live.get().snapshot {
-            snapshot_file::store(Arc::clone(&self.node), snapshot.clone()).await?;
-        }
-        Ok(stopped?)
+        self.member.transfer_leadership().await;
+        let stopped = self.tasks.stop().await;
+        Ok(stopped.and(self.member.shutdown().await)?)
     }
 }
 

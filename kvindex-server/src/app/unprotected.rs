@@ -58,10 +58,10 @@ pub fn unprotected(
         }
         _ => {}
     }
-    if let Some(cluster) = config.cluster.as_ref().filter(|_| config.tls.peer.is_none()) {
+    if let Some(listen) = config.cluster.listen.filter(|_| config.tls.peer.is_none()) {
         let risk = "every client that can connect can act as a node and write the log";
         let remedy = "set tls.peer_cert, tls.peer_key and tls.peer_ca (docs/security.md)";
-        report("peer", cluster.listen.unwrap_or(public), true, risk, remedy);
+        report("peer", listen, true, risk, remedy);
     }
     open
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, RwLock};
+use tokio::sync::{Notify, RwLock, watch};
 use tokio::time::{Instant, timeout};
 
 use kvindex_core::replication::{Replica, Role, ShardId, encode};
@@ -19,6 +19,7 @@ use kvindex_core::{StreamId, WorkerId};
 use super::Cluster;
 use super::catch_up::MIN_SUBSCRIPTION_AGE;
 use super::streams::{DesiredStream, Streams};
+use crate::ingest::Resume;
 use crate::node::Node;
 
 /// Interval of the comparison if there is no notification.
@@ -42,7 +43,11 @@ pub(super) struct StreamAssignment {
     subscribed_at: Mutex<BTreeMap<StreamId, Instant>>,
     /// Per shard: read-locked while events are proposed, write-locked while the empty entry is proposed.
     proposing: Mutex<BTreeMap<ShardId, Arc<RwLock<()>>>>,
+    /// Streams that cannot be subscribed to, with the last error.
+    failed: Mutex<BTreeMap<StreamId, String>>,
     wake: Notify,
+    /// Incremented at the start and at the end of each round, so it is odd during a round.
+    rounds: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -50,6 +55,9 @@ struct Assignments {
     subscribed: BTreeMap<StreamId, SubscribedStream>,
     /// Shards led by this node that have applied all earlier entries, with the term.
     ready: BTreeMap<ShardId, u64>,
+    /// Streams of led shards whose worker has a new definition with a hash profile. Their events are read again when
+    /// they are next led, to check the profile.
+    to_reread: BTreeSet<StreamId>,
 }
 
 impl Assignments {
@@ -80,6 +88,17 @@ struct SubscribedStream {
 pub(super) struct PauseGuard<'a> {
     assignment: &'a StreamAssignment,
     worker: WorkerId,
+}
+
+impl PauseGuard<'_> {
+    /// Ends the pause, and waits up to [`PERIOD`] for a round that starts afterwards.
+    pub(super) async fn resume(self) {
+        let mut rounds = self.assignment.rounds.subscribe();
+        let end_of_next = rounds.borrow().next_multiple_of(2) + 2;
+        drop(self);
+        // After a timeout, the subscriptions only follow later.
+        let _ = timeout(PERIOD, rounds.wait_for(|count| *count >= end_of_next)).await;
+    }
 }
 
 impl Drop for PauseGuard<'_> {
@@ -125,7 +144,9 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     loop {
         // Registered before the round, so that no change during the round is missed.
         let leaders = member.replica.watch();
+        cluster.assignment.rounds.send_modify(|count| *count += 1);
         let all_ready = cluster.assignment.reconcile(&cluster, &member.replica).await;
+        cluster.assignment.rounds.send_modify(|count| *count += 1);
         tokio::select! {
             biased;
             () = leaders => {}
@@ -146,13 +167,19 @@ impl StreamAssignment {
             fallen_back: Mutex::default(),
             subscribed_at: Mutex::default(),
             proposing: Mutex::default(),
+            failed: Mutex::default(),
             wake: Notify::new(),
+            rounds: watch::Sender::default(),
         }
     }
 
     pub(super) fn fell_back(&self, streams: &[StreamId]) {
         self.fallen_back.lock().extend(streams.iter().cloned());
         self.wake.notify_one();
+    }
+
+    pub(super) fn failed_subscriptions(&self) -> BTreeMap<WorkerId, String> {
+        self.failed.lock().iter().map(|(stream, error)| (stream.worker.clone(), error.clone())).collect()
     }
 
     /// Returns the lock to hold for reading while events are proposed to `shard`.
@@ -203,6 +230,11 @@ impl StreamAssignment {
         }
         let all_ready = self.commit_first_entries(&mut assignments, cluster, replica).await;
         let wanted = wanted(node);
+        self.failed.lock().retain(|stream, _| wanted.contains_key(stream));
+        let Assignments { to_reread, ready, .. } = &mut *assignments;
+        to_reread.retain(|stream| {
+            wanted.contains_key(stream) && ready.contains_key(&replica.shard_of(&stream.worker))
+        });
         self.unsubscribe_unwanted(&mut assignments, &wanted, replica).await;
         for (stream, wanted) in wanted {
             let leader_term = assignments.ready.get(&replica.shard_of(&wanted.worker)).copied();
@@ -264,6 +296,10 @@ impl StreamAssignment {
             self.streams.unsubscribe(&stream).await;
             assignments.subscribed.remove(&stream);
             self.subscribed_at.lock().remove(&stream);
+            let has_profile = wanted.get(&stream).is_some_and(|wanted| wanted.source.hash_profile.is_some());
+            if has_profile && ready.contains_key(&replica.shard_of(&stream.worker)) {
+                assignments.to_reread.insert(stream);
+            }
         }
     }
 
@@ -279,9 +315,13 @@ impl StreamAssignment {
                 return;
             }
             if let Err(error) = self.streams.subscribe(wanted.source.clone()).await {
-                tracing::warn!(%stream, %error, "subscription failed; retrying");
+                let error = error.to_string();
+                if self.failed.lock().insert(stream.clone(), error.clone()).as_ref() != Some(&error) {
+                    tracing::warn!(%stream, error, "subscription failed; retrying");
+                }
                 return;
             }
+            self.failed.lock().remove(&stream);
             self.subscribed_at.lock().insert(stream.clone(), Instant::now());
             assignments
                 .subscribed
@@ -292,7 +332,14 @@ impl StreamAssignment {
         if leader_term != subscribed.leader_term {
             subscribed.leader_term = leader_term;
             match leader_term {
-                Some(_) => self.streams.lead(&stream, node.resume_point(&stream)).await,
+                Some(_) => {
+                    // Without the digest there is no evidence of the engine's generation, so the stream starts again.
+                    let rereads = assignments.to_reread.remove(&stream);
+                    let resume = node
+                        .resume_point(&stream)
+                        .map(|at| Resume { payload_digest: at.payload_digest.filter(|_| !rereads), ..at });
+                    self.streams.lead(&stream, resume).await;
+                }
                 None => self.streams.stand_by(&stream).await,
             }
         }
@@ -301,13 +348,8 @@ impl StreamAssignment {
 
 /// Returns every stream of every registered worker.
 fn wanted(node: &Node) -> BTreeMap<StreamId, DesiredStream> {
-    let workers = node.registered_workers();
-    let streams = workers.iter().flat_map(|known| {
-        let worker = known.definition.spec.id.clone();
-        Node::subscriptions(known).into_iter().map(move |source| {
-            let wanted = DesiredStream { worker: worker.clone(), since: known.since, source };
-            (wanted.source.stream.clone(), wanted)
-        })
+    let streams = node.subscriptions().into_iter().map(|(source, since)| {
+        (source.stream.clone(), DesiredStream { worker: source.stream.worker.clone(), since, source })
     });
     streams.collect()
 }
@@ -316,7 +358,7 @@ fn wanted(node: &Node) -> BTreeMap<StreamId, DesiredStream> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::ingest::{IngestError, Resume, Subscription};
+    use crate::ingest::{IngestError, Subscription};
     use futures_util::FutureExt;
     use futures_util::future::{BoxFuture, pending};
     use kvindex_core::DpRank;

@@ -38,8 +38,8 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
             if cluster.set_wait_reason(&obstacle) || rounds.is_multiple_of(LOG_EVERY_ROUNDS) {
                 tracing::info!(reason = %obstacle, "not a member of a cluster yet");
             }
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        tokio::time::sleep(RETRY_DELAY).await;
     }
     cluster.finish_bootstrap().await;
     tokio::join!(cluster.announce_address(), cluster.watch_membership());
@@ -121,7 +121,7 @@ impl Cluster {
     }
 
     /// Runs one round of a node without data. The error is the reason why it has to wait.
-    async fn join_or_bootstrap(&self) -> Result<(), String> {
+    pub(super) async fn join_or_bootstrap(&self) -> Result<(), String> {
         let GreetingReplies { greetings, errors, .. } = self.greet(self.greeting()).await;
         let members: Vec<_> = (greetings.values())
             .filter_map(|(at, greeting)| Some((at, greeting.member?.0, greeting.shards)))
@@ -229,7 +229,7 @@ impl Cluster {
             tracing::warn!(%error, "first election failed; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        let change = DirectoryChange::Found { nodes, size: self.settings.size };
+        let change = DirectoryChange::Found { nodes };
         while let Err(error) = self.change_directory(change.clone()).await {
             tracing::debug!(%error, "writing the directory failed; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
@@ -388,7 +388,8 @@ impl Cluster {
         if let Err(reason) = self.check_still_joining(&address, nonce).await {
             return NodeResponse::Refused(reason);
         }
-        match self.change_directory(DirectoryChange::Admit { address, nonce }).await {
+        match self.change_directory(DirectoryChange::Admit { address, nonce, size: self.settings.size }).await
+        {
             Ok(DirectoryAnswer::Admitted(node)) => NodeResponse::Joined { cluster, node, shards },
             Ok(other) => NodeResponse::Refused(format!("{other:?}")),
             Err(error @ ClusterError::UnknownOutcome { .. }) => NodeResponse::Unsure(error.to_string()),

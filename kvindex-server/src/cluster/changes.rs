@@ -105,10 +105,18 @@ impl Cluster {
         replace: bool,
     ) -> Result<Registered, WorkerError> {
         self.node.check_worker_limit(&definition.spec.id, 0)?;
-        let worker = definition.spec.id.clone();
+        let (worker, streams) = (definition.spec.id.clone(), definition.streams.len());
         let definition = Box::new(definition);
         let answer = self.change(WorkerChange::Register { definition, origin, replace }).await?;
-        Ok(answer.registered(&worker)?)
+        match answer {
+            ChangeAnswer::Registered(Registered::Unchanged) => Ok(Registered::Unchanged),
+            ChangeAnswer::Registered(registered) => {
+                tracing::info!(%worker, streams, replaced = registered == Registered::Replaced, "registered");
+                Ok(registered)
+            }
+            ChangeAnswer::Differs(differences) => Err(RegisterError::Differs { worker, differences }.into()),
+            other => Err(ClusterError::Refused(format!("unexpected response: {other:?}")).into()),
+        }
     }
 
     /// Removes a worker and all its blocks on every node. Returns true if the worker was registered.
@@ -116,8 +124,12 @@ impl Cluster {
     /// # Errors
     /// See [`ClusterError`].
     pub async fn unregister(&self, worker: WorkerId) -> Result<bool, ClusterError> {
-        let answer = self.change(WorkerChange::Unregister { worker }).await?;
-        Ok(answer == ChangeAnswer::Unregistered(true))
+        let answer = self.change(WorkerChange::Unregister { worker: worker.clone() }).await?;
+        let was_registered = answer == ChangeAnswer::Unregistered(true);
+        if was_registered {
+            tracing::info!(%worker, "unregistered");
+        }
+        Ok(was_registered)
     }
 
     /// Applies one pushed batch on every node.
@@ -185,7 +197,7 @@ impl Cluster {
     }
 
     /// Makes a change on this node, the shard's leader. While a worker is replaced or removed, none of its events may
-    /// be in flight.
+    /// be in flight. Returns when this node's subscriptions follow the change.
     async fn change_as_leader(
         &self,
         replica: &Replica,
@@ -195,29 +207,36 @@ impl Cluster {
     ) -> Result<Bytes, ClusterError> {
         let entry = encode(&[ShardCommand::Host(command.to_bytes())])
             .map_err(|error| ClusterError::Refused(error.to_string()))?;
-        let _paused = match command {
-            HostCommand::Worker(
-                WorkerChange::Register { .. } | WorkerChange::Update { .. } | WorkerChange::Unregister { .. },
-            ) => Some(self.pause_for(command).await),
-            HostCommand::Worker(
-                WorkerChange::Publish { .. } | WorkerChange::Clear { .. } | WorkerChange::Drain { .. },
-            )
-            | HostCommand::Directory(_)
-            | HostCommand::Checkpoint(_) => None,
+        let with_streams = match command {
+            HostCommand::Worker(change) => self.worker_with_changing_streams(change),
+            HostCommand::Directory(_) | HostCommand::Checkpoint(_) => None,
+        };
+        let paused = match with_streams {
+            Some(worker) => Some(self.assignment.pause(worker).await),
+            None => None,
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
         let (_, answer) = replica.propose_as_leader(shard, entry, remaining).await?;
+        if let Some(paused) = paused {
+            paused.resume().await;
+        }
         Ok(answer)
     }
 
-    async fn pause_for(&self, command: &HostCommand) -> Option<super::assignment::PauseGuard<'_>> {
-        let HostCommand::Worker(change) = command else { return None };
-        let known = self.node.registered_worker(change.worker())?;
-        let unchanged = matches!(
-            change,
-            WorkerChange::Register { definition, .. } if known.definition == **definition
-        );
-        if unchanged { None } else { Some(self.assignment.pause(change.worker()).await) }
+    /// Returns the worker if the change adds, replaces or removes streams of it.
+    fn worker_with_changing_streams<'a>(&self, change: &'a WorkerChange) -> Option<&'a WorkerId> {
+        let after = match change {
+            WorkerChange::Register { definition, .. } | WorkerChange::Update { after: definition, .. } => {
+                Some(&**definition)
+            }
+            WorkerChange::Unregister { .. } => None,
+            WorkerChange::Publish { .. } | WorkerChange::Clear { .. } | WorkerChange::Drain { .. } => {
+                return None;
+            }
+        };
+        let before = self.node.registered_worker(change.worker()).map(|known| known.definition);
+        let has_streams = before.iter().chain(after).any(|definition| !definition.streams.is_empty());
+        (has_streams && before.as_ref() != after).then(|| change.worker())
     }
 
     pub(super) async fn handle_change(

@@ -21,8 +21,6 @@ pub struct KnownNode {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Directory {
     last_id: u64,
-    /// Joining nodes become voters while there are fewer voters than this.
-    size: u16,
     nodes: BTreeMap<NodeId, KnownNode>,
 }
 
@@ -33,8 +31,6 @@ pub enum DirectoryChange {
     Found {
         /// The founding nodes, all of them voters.
         nodes: BTreeMap<NodeId, KnownNode>,
-        /// Intended number of voters.
-        size: u16,
     },
     /// Admits a node without data. Removes the previous node at this address, because its data is lost.
     Admit {
@@ -42,6 +38,8 @@ pub enum DirectoryChange {
         address: NodeAddress,
         /// See [`KnownNode::nonce`].
         nonce: u64,
+        /// The node becomes a voter if there are fewer voters than this: `cluster.size` of the admitting node.
+        size: u16,
     },
     /// Makes a node a voter or a learner.
     Vote {
@@ -104,16 +102,15 @@ impl Directory {
         match change {
             // The founding nodes must be listed first: an earlier node would get one of their ids.
             DirectoryChange::Admit { .. } if self.is_empty() => DirectoryAnswer::NotFounded,
-            DirectoryChange::Found { nodes, size } => {
+            DirectoryChange::Found { nodes } => {
                 if self.is_empty() {
-                    self.size = size;
                     self.last_id = nodes.keys().last().map_or(0, |id| id.0);
                     self.nodes = nodes;
                 }
                 DirectoryAnswer::Done
             }
-            DirectoryChange::Admit { address, nonce } => {
-                DirectoryAnswer::Admitted(self.admit(address, nonce))
+            DirectoryChange::Admit { address, nonce, size } => {
+                DirectoryAnswer::Admitted(self.admit(address, nonce, size))
             }
             DirectoryChange::Vote { node, voter } => self.update(node, |known| known.voter = voter),
             DirectoryChange::Move { node, address } => self.update(node, |known| known.address = address),
@@ -134,7 +131,7 @@ impl Directory {
         }
     }
 
-    fn admit(&mut self, address: NodeAddress, nonce: u64) -> NodeId {
+    fn admit(&mut self, address: NodeAddress, nonce: u64, size: u16) -> NodeId {
         let same = |known: &KnownNode| known.address == address && known.nonce == nonce;
         if let Some((id, _)) = self.nodes.iter().find(|(_, known)| same(known)) {
             return *id;
@@ -143,7 +140,7 @@ impl Directory {
         self.last_id += 1;
         let id = NodeId(self.last_id);
         let voters = self.nodes.values().filter(|known| known.voter).count();
-        let voter = voters < usize::from(self.size);
+        let voter = voters < usize::from(size);
         self.nodes.insert(id, KnownNode { address, nonce, voter });
         id
     }
@@ -161,12 +158,12 @@ mod tests {
         let mut directory = Directory::default();
         let founder = |n: u16| KnownNode { address: address(n), nonce: n.into(), voter: true };
         let nodes = BTreeMap::from([(NodeId(1), founder(1)), (NodeId(2), founder(2))]);
-        directory.apply(DirectoryChange::Found { nodes, size: 2 });
+        directory.apply(DirectoryChange::Found { nodes });
         directory
     }
 
     fn admit(directory: &mut Directory, port: u16, nonce: u64) -> DirectoryAnswer {
-        directory.apply(DirectoryChange::Admit { address: address(port), nonce })
+        directory.apply(DirectoryChange::Admit { address: address(port), nonce, size: 2 })
     }
 
     #[test]
@@ -179,7 +176,7 @@ mod tests {
         assert_eq!(admit(&mut directory, 3, 8), DirectoryAnswer::Admitted(NodeId(4)));
         assert!(directory.was_removed(NodeId(3)) && !directory.was_removed(NodeId(5)));
         // A second founding has no effect.
-        directory.apply(DirectoryChange::Found { nodes: BTreeMap::new(), size: 9 });
+        directory.apply(DirectoryChange::Found { nodes: BTreeMap::new() });
         assert!(directory.get(NodeId(4)).is_some());
     }
 

@@ -18,7 +18,9 @@ const VERSION: u32 = 1;
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// A file or directory cannot be read or written.
-    #[error("data directory {path}: {source}")]
+    #[error(
+        "cannot use {path}: {source}; set server.data_dir to a directory that the node can read and write"
+    )]
     Unusable {
         /// Path of the file or directory.
         path: PathBuf,

@@ -180,7 +180,7 @@ mod tests {
             NodeRequest::Found(BootstrapPlan { cluster, shards: 8, nodes: nodes.clone() }),
             NodeRequest::Join { address: address(), nonce: 7 },
             change(HostCommand::Worker(WorkerChange::Unregister { worker })),
-            change(HostCommand::Directory(DirectoryChange::Found { nodes, size: 3 })),
+            change(HostCommand::Directory(DirectoryChange::Found { nodes })),
             change(HostCommand::Directory(DirectoryChange::Remove(NodeId(2)))),
             NodeRequest::HandOver { cluster, shard: ShardId(1), to: NodeId(2) },
             NodeRequest::Warm { cluster, shard: ShardId(1) },

@@ -1,5 +1,6 @@
 //! A node's membership in a cluster: peer discovery, bootstrap, the directory of nodes, each shard's members, stream
-//! assignment, and forwarding of changes to the leader of their shard.
+//! assignment, and forwarding of changes to the leader of their shard. Every change of the index is proposed here; a
+//! single node is a cluster of one.
 
 mod assignment;
 mod bootstrap;
@@ -34,9 +35,10 @@ pub use messages::HostCommand;
 pub use service::{PeerHandler, PeerListener, serve_peers};
 pub use settings::ClusterSettings;
 pub use state_machine::{ApplyObserver, NodeStateMachine};
-pub use storage::{DataDirectory, NodeStorage, StorageError};
+pub use storage::{DataDirectory, InMemory, NodeStorage, StorageError};
 pub use streams::{EngineStreams, Streams};
 pub use transport::GrpcTransport;
+pub(crate) use transport::NoPeers;
 
 #[cfg(test)]
 mod link_test;
@@ -69,6 +71,12 @@ pub enum JoinError {
     /// The shards cannot be started.
     #[error(transparent)]
     Start(#[from] StartError),
+    /// A node without a peer port cannot create its cluster.
+    #[error("{0}")]
+    NotCreated(String),
+    /// There is no stored data to read.
+    #[error("server.data_dir holds no data of a node")]
+    NoData,
     /// Another process runs as this node.
     #[error(
         "{node} of this cluster already runs at {address}: stop that process, or start this one with an empty \
@@ -224,12 +232,28 @@ impl Cluster {
         })
     }
 
-    /// Rejoins the cluster with the data of an earlier run, if there is any.
+    /// Rejoins the cluster with the data of an earlier run, if there is any. Otherwise a node without a peer port
+    /// creates its cluster.
     ///
     /// # Errors
     /// Returns an error if the stored data cannot be used, or if another process runs as this node.
     pub async fn rejoin(&self) -> Result<(), JoinError> {
-        self.rejoin_if_known().await
+        self.rejoin_if_known().await?;
+        if self.settings.is_alone() && self.replica().is_none() {
+            self.join_or_bootstrap().await.map_err(JoinError::NotCreated)?;
+        }
+        Ok(())
+    }
+
+    /// Applies the stored snapshots and committed entries to the node, and stops the shards. Leaves damaged data in
+    /// place.
+    pub(crate) async fn read_stored(&self) -> Result<(), JoinError> {
+        let record = self.storage.load().map_err(StorageError::from)?;
+        self.start_shards(&record.filter(|_| self.storage.has_log()).ok_or(JoinError::NoData)?).await?;
+        if let Some(replica) = self.replica() {
+            replica.shutdown().await;
+        }
+        Ok(())
     }
 
     /// Returns the tasks that join the cluster and then do the work of a member, with their names. The caller must run
@@ -253,7 +277,11 @@ impl Cluster {
             return Ok(());
         }
         let identity = record.identity;
-        let machine = Arc::new(NodeStateMachine::new(Arc::clone(&self.node), identity.shards));
+        let machine = Arc::new(NodeStateMachine::new(
+            Arc::clone(&self.node),
+            identity.shards,
+            self.settings.keeps_snapshots,
+        ));
         let logs = LogStore::start(self.storage.logs()?, self.durability);
         if logs.tail_may_be_lost() && self.may_continue_without_tail(identity).await {
             tracing::warn!(
@@ -318,10 +346,18 @@ impl Cluster {
         self.replica().map(|replica| replica.status()).unwrap_or_default()
     }
 
-    /// Returns the reason if a shard has stopped: its log cannot be written, or an entry cannot be applied.
+    /// Returns the reason if a shard has stopped, or has other members that cannot reach this node.
     #[must_use]
     fn stop_reason(&self) -> Option<String> {
-        let why = |status: ShardStatus| Some(format!("{} has stopped: {}", status.shard, status.stopped?));
+        let why = |status: ShardStatus| {
+            let nodes = status.members.len();
+            if nodes > 1 && self.settings.is_alone() {
+                return Some(format!(
+                    "server.data_dir belongs to a cluster of {nodes} nodes: set cluster.listen, or use another directory"
+                ));
+            }
+            Some(format!("{} has stopped: {}", status.shard, status.stopped?))
+        };
         self.status().into_iter().find_map(why)
     }
 
@@ -365,6 +401,11 @@ impl Cluster {
         if let Some(replica) = self.replica() {
             replica.compact_logs(self.settings.raft).await;
         }
+    }
+
+    /// Returns the workers with a stream that this node cannot subscribe to, and the errors. They are retried.
+    pub(crate) fn failed_subscriptions(&self) -> std::collections::BTreeMap<WorkerId, String> {
+        self.assignment.failed_subscriptions()
     }
 
     /// Reports streams that ingest has moved to standby, so that they are assigned again.

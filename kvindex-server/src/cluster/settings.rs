@@ -7,7 +7,7 @@ use kvindex_core::replication::{NodeAddress, RaftSettings};
 /// Cluster settings of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
-    /// Addresses at which other nodes and clients reach this node.
+    /// Addresses at which other nodes and clients reach this node. The first is empty without a peer port.
     pub address: NodeAddress,
     /// Peers to contact: `host:port`, or `dns:host:port` for every address of a DNS name.
     pub peers: Vec<String>,
@@ -20,8 +20,18 @@ pub struct ClusterSettings {
     pub standby: bool,
     /// Raft timing and snapshot settings of the shards.
     pub raft: RaftSettings,
+    /// False if neither a peer nor a restart can read a snapshot. Snapshots then hold nothing, and only end the log.
+    pub keeps_snapshots: bool,
     /// Time limit for a change.
     pub change_timeout: Duration,
     /// Time between two comparisons of the digests of a shard that changes.
     pub checkpoint_interval: Duration,
+}
+
+impl ClusterSettings {
+    /// Returns true if the node has no peer port. It is then the only node of its cluster.
+    #[must_use]
+    pub fn is_alone(&self) -> bool {
+        self.address.peer.is_empty()
+    }
 }

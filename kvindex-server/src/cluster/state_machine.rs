@@ -30,9 +30,11 @@ pub trait ApplyObserver: std::fmt::Debug + Send + Sync + 'static {
 pub struct NodeStateMachine {
     node: Arc<Node>,
     shards: u16,
+    /// See [`ClusterSettings::keeps_snapshots`](super::ClusterSettings::keeps_snapshots).
+    keeps_snapshots: bool,
     directory: RwLock<Directory>,
     checkpoints: Mutex<BTreeMap<ShardId, Checkpoints>>,
-    /// Incremented after workers or nodes have changed.
+    /// Incremented after the workers' streams may have changed.
     changed: tokio::sync::watch::Sender<u64>,
 }
 
@@ -48,10 +50,17 @@ struct SnapshotHeader {
 const VERSION: u32 = 1;
 
 impl NodeStateMachine {
-    pub(crate) fn new(node: Arc<Node>, shards: u16) -> Self {
+    pub(crate) fn new(node: Arc<Node>, shards: u16, keeps_snapshots: bool) -> Self {
         node.set_shard_count(shards);
         let (changed, _) = tokio::sync::watch::channel(0);
-        Self { node, shards, directory: RwLock::default(), checkpoints: Mutex::default(), changed }
+        Self {
+            node,
+            shards,
+            keeps_snapshots,
+            directory: RwLock::default(),
+            checkpoints: Mutex::default(),
+            changed,
+        }
     }
 
     /// Returns a copy of the directory of nodes.
@@ -60,7 +69,7 @@ impl NodeStateMachine {
         self.directory.read().clone()
     }
 
-    /// Returns a receiver that is notified when workers or nodes change.
+    /// Returns a receiver that is notified when the workers' streams may have changed.
     pub(crate) fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
         self.changed.subscribe()
     }
@@ -74,6 +83,7 @@ impl NodeStateMachine {
     }
 
     fn apply_host(&self, shard: ShardId, command: HostCommand, at: LogPosition) -> Bytes {
+        let affects_streams = matches!(&command, HostCommand::Worker(change) if change.affects_streams());
         let answer = match command {
             HostCommand::Worker(change) => {
                 self.record_change(shard);
@@ -90,7 +100,9 @@ impl NodeStateMachine {
                 answer_bytes(answer)
             }
         };
-        self.changed.send_modify(|version| *version += 1);
+        if affects_streams {
+            self.changed.send_modify(|version| *version += 1);
+        }
         answer
     }
 
@@ -132,6 +144,9 @@ impl StateMachine for NodeStateMachine {
     }
 
     fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece {
+        if !self.keeps_snapshots {
+            return Piece { last: None, bytes: Bytes::new() };
+        }
         let remaining = self.workers_in(shard, &WorkerRange { after: after.cloned(), last: None });
         let count = remaining.len();
         let (ids, index) = self.node.export_parts(remaining, max_entries).next().unwrap_or_default();

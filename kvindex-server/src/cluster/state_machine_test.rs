@@ -44,7 +44,7 @@ fn replica() -> NodeStateMachine {
         );
         node.publish(batch(worker, 0, &PROMPT)).unwrap();
     }
-    NodeStateMachine::new(node, 1)
+    NodeStateMachine::new(node, 1, true)
 }
 
 /// Returns the matched tokens and the trust state of each worker, ordered by id.
@@ -89,7 +89,7 @@ fn replicas_are_equal_after_a_panic_at_any_point_of_an_entry() {
 }
 
 #[test]
-fn single_node_reports_the_lost_blocks_and_accepts_the_next_batch() {
+fn node_reports_the_lost_blocks_and_accepts_the_next_batch() {
     let node = replica().node;
     let mut watcher = node.watch();
     inject_panics(1, 0);

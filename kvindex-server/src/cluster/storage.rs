@@ -1,4 +1,4 @@
-//! Persistent storage of a node: a data directory in production, memory in simulations.
+//! Persistent storage of a node: a data directory, or none.
 
 use std::fmt::Debug;
 use std::path::PathBuf;
@@ -63,6 +63,32 @@ pub trait NodeStorage: Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns an error if the data cannot be moved.
     fn move_aside(&self) -> Result<String, StorageError>;
+}
+
+/// Storage of a node without a data directory. Its log does not survive a restart, so its id must not either.
+#[derive(Debug)]
+pub struct InMemory;
+
+impl NodeStorage for InMemory {
+    fn load(&self) -> Result<Option<NodeRecord>, IdentityError> {
+        Ok(None)
+    }
+
+    fn store(&self, _: &NodeRecord) -> Result<(), IdentityError> {
+        Ok(())
+    }
+
+    fn logs(&self) -> Result<Arc<dyn LogBackend>, StorageError> {
+        Ok(Arc::new(MemoryBackend::default()))
+    }
+
+    fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
+        Ok(Arc::new(MemorySnapshotStore::default()))
+    }
+
+    fn move_aside(&self) -> Result<String, StorageError> {
+        Ok("nowhere: the data was in memory".into())
+    }
 }
 
 /// A data directory: `node.json`, `log/`, `snapshots/`.

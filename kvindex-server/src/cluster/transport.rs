@@ -189,3 +189,19 @@ impl Links {
         }
     }
 }
+
+/// Transport of a node without a peer port. Every call fails.
+#[derive(Debug)]
+pub(crate) struct NoPeers;
+
+impl Transport for NoPeers {
+    fn call<'a>(
+        &'a self,
+        address: &'a str,
+        _: Bytes,
+        _: Duration,
+    ) -> BoxFuture<'a, Result<Bytes, TransportError>> {
+        let reason = "cluster.listen is not set".into();
+        Box::pin(std::future::ready(Err(TransportError::Unreachable { address: address.into(), reason })))
+    }
+}

@@ -1,4 +1,4 @@
-//! Keys for cluster nodes.
+//! Keys for a node's cluster and storage.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use kvindex_core::replication::log_store::{BackendKind, Durability};
 
 use super::forms::{ByteSize, Count, FilePath, Listen, OneOf, Optional, Switch, TIMEOUT, Text, ValueSyntax};
-use super::keys::{FromKeys, Key, Section, Shown, section};
+use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 use super::{Config, ConfigError};
 use crate::net::{AddressScope, HostPort};
@@ -22,10 +22,10 @@ const DURABILITIES: [(&str, Durability); 3] =
     [("fsync", Durability::Fsync), ("async", Durability::ASYNC), ("memory", Durability::Memory)];
 
 section! {
-    /// Configuration of a cluster node.
+    /// Configuration of a node's cluster and storage.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct ClusterConfig {
-        /// Address and port for the other nodes of the cluster, its peers; without it the node runs standalone.
+        /// Address and port for the other nodes of the cluster, its peers; without it the node is a cluster of one.
         pub listen: Option<SocketAddr> = "cluster.listen", "", Optional("", Listen(9591)), essential;
         /// Address at which other nodes, its peers, reach this one. Without a value: the listen address, or one of this
         /// machine.
@@ -39,8 +39,8 @@ section! {
         pub size: u16 = "cluster.size", "3", Count(1..=9);
         /// Number of shards, fixed when the cluster is created; 0 for that of the existing cluster, or 8 in a new one.
         pub shards: Option<u16> = "cluster.shards", "0", Optional("0", Count(1..=256));
-        /// Directory for a cluster node's identity, log and snapshots.
-        pub data_dir: PathBuf = "server.data_dir", "", FilePath, essential;
+        /// Directory for the node's identity, log and snapshots; without it the node stores nothing on disk.
+        pub data_dir: Option<PathBuf> = "server.data_dir", "", Optional("", FilePath), essential;
         /// Storage engine of the log: fjall, sled or memory.
         pub log_store: BackendKind = "cluster.log_store", "fjall", OneOf(&LOG_STORES);
         /// When log entries count as durable: fsync, async or memory.
@@ -81,42 +81,12 @@ impl ValueSyntax<Vec<String>> for PeerList {
     }
 }
 
-/// `None` without `listen`, which other keys of a cluster require.
-impl FromKeys for Option<ClusterConfig> {
-    type Keys = ClusterConfig;
-
-    fn from_keys(keys: ClusterConfig, from: &Reader) -> Result<Self, ConfigError> {
-        if keys.listen.is_some() {
-            return Ok(Some(keys));
-        }
-        let values = [
-            ("cluster.peers", PeerList.print(&keys.peers)),
-            ("server.data_dir", FilePath.print(&keys.data_dir)),
-        ];
-        match values.iter().find(|(_, value)| !value.is_empty()) {
-            None => Ok(None),
-            Some((key, value)) => {
-                Err(from.invalid(key, value, "needs cluster.listen; without it the node runs standalone"))
-            }
-        }
-    }
-
-    /// For a standalone node the defaults.
-    fn to_keys(&self) -> ClusterConfig {
-        self.clone().unwrap_or_default()
-    }
-}
-
 impl ClusterConfig {
     /// Checks the values that depend on others.
     pub(super) fn check(&self, all: &Config, from: &Reader) -> Result<(), ConfigError> {
-        if let Some(snapshot) = &all.snapshot {
-            let reason = "is for standalone nodes only; cluster nodes store snapshots in server.data_dir";
-            return Err(from.invalid("server.snapshot_path", &snapshot.path.display().to_string(), reason));
-        }
-        if self.data_dir.as_os_str().is_empty() && self.log_store != BackendKind::Memory {
-            let reason = "is required for a cluster node's log, except with cluster.log_store = memory";
-            return Err(from.invalid("server.data_dir", "", reason));
+        if self.listen.is_none() && !self.peers.is_empty() {
+            let reason = "needs cluster.listen; without it the node is a cluster of one";
+            return Err(from.invalid("cluster.peers", &PeerList.print(&self.peers), reason));
         }
         let addresses = [
             ("cluster.advertise", &self.peer_address, self.listen.unwrap_or(all.listen)),

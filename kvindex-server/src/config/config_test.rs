@@ -32,7 +32,7 @@ fn every_key_can_be_set_in_file_environment_and_flag() {
     let defaults = Config::defaults().settings();
     assert_eq!(defaults.len(), Key::all().len());
     assert_eq!(Config::defaults().index, IndexLimits::default());
-    assert_eq!(Key::all().iter().filter(|key| key.is_essential).count(), 12);
+    assert_eq!(Key::all().iter().filter(|key| key.is_essential).count(), 11);
     for (key, default) in Key::all().iter().zip(&defaults) {
         assert_eq!(key.name, default.key);
         // The printed default is a valid value, but an empty one means that there is none.
@@ -171,7 +171,7 @@ fn errors_name_key_value_origin_and_accepted_values() {
     for (given, parts) in [
         (["--listen", "nine"], ["server.listen = nine (--listen)", "address:port"]),
         (["--log-format", "xml"], ["server.log_format = xml", "text, json"]),
-        (["--snapshot-interval", "5s"], ["server.snapshot_interval = 5s", "needs server.snapshot_path"]),
+        (["--cluster-peers", "a:1"], ["cluster.peers = a:1", "needs cluster.listen"]),
         (
             ["--max-index", "12000000000"],
             ["limits.max_index = 12000000000", "with a unit as in 64MiB or 12GiB"],

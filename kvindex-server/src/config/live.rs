@@ -94,9 +94,6 @@ impl Config {
     fn apply_live_keys(&mut self, new: &Self) {
         self.log.filter.clone_from(&new.log.filter);
         self.drain = new.drain;
-        if let (Some(snapshot), Some(new)) = (&mut self.snapshot, &new.snapshot) {
-            snapshot.interval = new.interval;
-        }
         self.workers.clone_from(&new.workers);
         let family = self.discovery.family; // also used by sockets, which are opened at the start
         self.discovery = DiscoveryConfig { family, ..new.discovery.clone() };
@@ -112,11 +109,11 @@ mod tests {
     use figment::Jail;
     use std::path::Path;
 
-    /// Loads a file with these lines and a snapshot path, which the snapshot interval needs.
+    /// Loads a file with these lines.
     fn load(lines: &str) -> crate::config::LoadedConfig {
         let mut loaded = None;
         Jail::expect_with(|jail| {
-            jail.create_file("kvindex.toml", &format!("server.snapshot_path = \"s\"\n{lines}"))?;
+            jail.create_file("kvindex.toml", lines)?;
             loaded = Some(Config::load(Some(Path::new("kvindex.toml")), &Flags::default()).unwrap());
             Ok(())
         });
@@ -127,7 +124,7 @@ mod tests {
     fn live_keys_apply_on_reload_and_others_need_a_restart() {
         let live = LiveConfig::new(load("").config);
         let new = load(
-            "server.log_filter = \"debug\"\nserver.snapshot_interval = \"7s\"\nserver.drain = \"3s\"\n\
+            "server.log_filter = \"debug\"\nserver.drain = \"3s\"\n\
              limits.max_batch = 9\n",
         );
         let changes = live.apply(&new.config, &new.settings);

@@ -43,7 +43,7 @@ use load::Reader;
 pub use memory::MemoryLimit;
 pub use pools::PoolConfig;
 pub(crate) use pools::{HASH_PLACEHOLDER, PoolKeyForm, PoolKeys};
-pub use server::{LogConfig, LogFormat, NetConfig, SnapshotConfig, TraceConfig};
+pub use server::{LogConfig, LogFormat, NetConfig, TraceConfig};
 pub use tls::{PeerTlsConfig, PublicTlsConfig, TlsConfig};
 
 section! {
@@ -54,8 +54,6 @@ section! {
         pub listen: SocketAddr = "server.listen", "127.0.0.1:9590", Listen(9590), essential;
         /// Format and filter of logs.
         pub log: LogConfig;
-        /// Snapshot of a standalone node; `None` if the index is not saved.
-        pub snapshot: Option<SnapshotConfig>;
         /// Maximum time that open calls may take to finish at shutdown.
         pub drain: Duration = "server.drain", "10s", Time(0..=3_600_000), live;
         /// File with the API key of the engines (their --api-key), for the node's own calls to them. Changes of the file
@@ -74,8 +72,8 @@ section! {
         pub dialects: DialectsConfig;
         /// Limits on the index.
         pub index: IndexLimits;
-        /// Cluster membership and storage; `None` for a standalone node.
-        pub cluster: Option<ClusterConfig>;
+        /// Cluster membership and storage.
+        pub cluster: ClusterConfig;
         /// Metrics listener, connections and status page.
         pub net: NetConfig;
         /// TLS.
@@ -98,9 +96,7 @@ impl Config {
         config.access.check(config.limits.body_bytes, from)?;
         config.dialects.check(from)?;
         config.discovery.check(from)?;
-        if let Some(cluster) = &config.cluster {
-            cluster.check(&config, from)?;
-        }
+        config.cluster.check(&config, from)?;
         if config.workers.len() > config.limits.workers {
             let reason = format!("limits.max_workers is {}", config.limits.workers);
             return Err(from.invalid("workers", &format!("{} workers", config.workers.len()), &reason));

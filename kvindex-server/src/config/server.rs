@@ -1,11 +1,9 @@
-//! Keys for a node's logs, snapshot, metrics listener, status page and traces.
+//! Keys for a node's logs, metrics listener, status page and traces.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::time::Duration;
 
 use super::ConfigError;
-use super::forms::{Count, FilePath, Listen, OneOf, Optional, Share, Switch, Text, Time};
+use super::forms::{Count, Listen, OneOf, Optional, Share, Switch, Text};
 use super::keys::{FromKeys, Key, Section, Shown, section};
 use super::load::Reader;
 
@@ -31,42 +29,6 @@ section! {
         /// Log filter, such as info or kvindex_server=debug.
         pub filter: String = "server.log_filter",
             "info,openraft=error,kube_runtime=error,kube_client=off,fjall=warn,lsm_tree=warn", Text, essential, live;
-    }
-}
-
-/// The snapshot file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SnapshotConfig {
-    /// Path of the file.
-    pub path: PathBuf,
-    /// Interval at which it is also written while the node runs; `None` for only at shutdown.
-    pub interval: Option<Duration>,
-}
-
-section! {
-    pub(super) struct SnapshotKeys {
-        /// Snapshot file of a standalone node, read at startup and written at shutdown.
-        path: Option<PathBuf> = "server.snapshot_path", "", Optional("", FilePath), essential;
-        /// Time between snapshots; 0 to write one only at shutdown.
-        interval: Option<Duration> =
-            "server.snapshot_interval", "0", Optional("0", Time(1000..=86_400_000)), live;
-    }
-}
-
-impl FromKeys for Option<SnapshotConfig> {
-    type Keys = SnapshotKeys;
-
-    fn from_keys(keys: SnapshotKeys, from: &Reader) -> Result<Self, ConfigError> {
-        if let (None, Some(interval)) = (&keys.path, keys.interval) {
-            let reason = "needs server.snapshot_path";
-            return Err(from.invalid("server.snapshot_interval", &format!("{interval:?}"), reason));
-        }
-        Ok(keys.path.map(|path| SnapshotConfig { path, interval: keys.interval }))
-    }
-
-    fn to_keys(&self) -> SnapshotKeys {
-        let interval = self.as_ref().and_then(|snapshot| snapshot.interval);
-        SnapshotKeys { path: self.as_ref().map(|snapshot| snapshot.path.clone()), interval }
     }
 }
 

@@ -1,5 +1,5 @@
-//! Applies worker changes from discovery and from the configuration file, on a single node or through its cluster. A
-//! worker that cannot be changed does not block the others.
+//! Applies worker changes from discovery and from the configuration file. A worker that cannot be changed does not
+//! block the others.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,13 +7,12 @@ use std::sync::Arc;
 use futures_util::{StreamExt, stream};
 use kvindex_core::WorkerId;
 use kvindex_core::replication::{Role, ShardId};
-use tokio::sync::{Mutex, watch};
 
 use crate::cluster::{Cluster, ClusterError, WorkerError};
 use crate::node::{Node, RegisteredWorker, WorkerOrigin};
 use crate::workers::WorkerDefinition;
 
-/// Maximum number of concurrent changes in a cluster. Each waits for a quorum, and they share its round trips.
+/// Maximum number of concurrent changes. Each waits for a quorum, and they share its round trips.
 const MAX_CONCURRENT_CHANGES: usize = 64;
 /// The leader of this shard runs discovery.
 const DISCOVERY_SHARD: ShardId = ShardId(0);
@@ -26,10 +25,7 @@ const SHARD_UNAVAILABLE: &str = "deferred: the worker's shard does not accept ch
 #[derive(Debug, Clone)]
 pub(crate) struct Reconciler {
     node: Arc<Node>,
-    cluster: Option<Arc<Cluster>>,
-    stopping: watch::Receiver<bool>,
-    /// Held while a single node changes workers. The changes continue even if the caller is cancelled.
-    in_progress: Arc<Mutex<()>>,
+    cluster: Arc<Cluster>,
 }
 
 /// Workers to remove, and workers to register afterwards.
@@ -80,18 +76,13 @@ impl std::fmt::Display for FailedChange {
 }
 
 impl Reconciler {
-    pub(crate) fn new(
-        node: Arc<Node>,
-        cluster: Option<Arc<Cluster>>,
-        stopping: watch::Receiver<bool>,
-    ) -> Self {
-        Self { node, cluster, stopping, in_progress: Arc::default() }
+    pub(crate) fn new(node: Arc<Node>, cluster: Arc<Cluster>) -> Self {
+        Self { node, cluster }
     }
 
     /// Returns true if this node runs discovery.
     pub(crate) fn runs_discovery(&self) -> bool {
-        let Some(cluster) = &self.cluster else { return true };
-        let status = cluster.replica().and_then(|replica| replica.shard_status(DISCOVERY_SHARD));
+        let status = self.cluster.replica().and_then(|replica| replica.shard_status(DISCOVERY_SHARD));
         status.is_some_and(|status| status.role == Role::Leader)
     }
 
@@ -99,8 +90,8 @@ impl Reconciler {
         &self.node
     }
 
-    pub(crate) fn cluster(&self) -> Option<&Arc<Cluster>> {
-        self.cluster.as_ref()
+    pub(crate) fn cluster(&self) -> &Cluster {
+        &self.cluster
     }
 
     pub(crate) fn known_worker(&self, worker: &WorkerId) -> Option<WorkerDefinition> {
@@ -114,58 +105,47 @@ impl Reconciler {
     /// Applies the changes: removals first, then registrations. A worker is not registered while a worker that could
     /// not be removed uses its endpoint: both would receive the events of one engine.
     pub(crate) async fn apply(&self, changeset: Changeset) -> ChangesetResult {
-        if changeset.unregister.is_empty() && changeset.register.is_empty() {
-            return ChangesetResult::default();
-        }
-        match &self.cluster {
-            Some(cluster) => apply_in_cluster(&self.node, cluster, changeset).await,
-            None => {
-                let (node, stopping) = (Arc::clone(&self.node), self.stopping.clone());
-                let guard = Arc::clone(&self.in_progress).lock_owned().await;
-                let workers = changeset.unregister.iter().map(|removal| removal.worker.clone());
-                let additions = changeset.register.iter().map(|definition| definition.spec.id.clone());
-                let all: Vec<WorkerId> = workers.chain(additions).collect();
-                // This blocks on sockets. After a panic it is unknown which changes were made, so all of them count as
-                // failed.
-                let done = tokio::task::spawn_blocking(move || {
-                    let _guard = guard;
-                    apply_locally(&node, changeset, &stopping)
-                });
-                done.await.unwrap_or_else(|error| {
-                    let failure = |worker| FailedChange { worker, reason: error.to_string() };
-                    ChangesetResult {
-                        failed: all.into_iter().map(failure).collect(),
-                        ..ChangesetResult::default()
-                    }
-                })
+        let (node, cluster) = (&*self.node, &*self.cluster);
+        let mut outcome = ChangesetResult::default();
+        let failed_shards = FailedShards { cluster, shards: parking_lot::Mutex::default() };
+        let mut used_endpoints = BTreeSet::new();
+        let removal =
+            changeset.unregister.into_iter().map(|removal| unregister(cluster, &failed_shards, removal));
+        let mut removed = stream::iter(removal).buffer_unordered(MAX_CONCURRENT_CHANGES);
+        while let Some(result) = removed.next().await {
+            match result {
+                Ok(was_known) => outcome.unregistered += usize::from(was_known),
+                Err((removal, reason)) => {
+                    outcome.failed.push(FailedChange { worker: removal.worker, reason });
+                    used_endpoints.extend(removal.endpoints);
+                }
             }
         }
-    }
-
-    /// Resolves once no change is running. Ingest must not stop earlier: a worker registered while it stops could not
-    /// be followed, and would be removed with its blocks.
-    pub(crate) async fn wait_idle(&self) {
-        drop(self.in_progress.lock().await);
-    }
-}
-
-fn apply_locally(node: &Node, changeset: Changeset, stopping: &watch::Receiver<bool>) -> ChangesetResult {
-    let mut outcome = ChangesetResult::default();
-    for removal in changeset.unregister {
-        outcome.unregistered += usize::from(node.unregister(&removal.worker));
-    }
-    for definition in changeset.register {
-        let worker = definition.spec.id.clone();
-        if *stopping.borrow() {
-            outcome.failed.push(FailedChange { worker, reason: "deferred: the node is stopping".into() });
-            continue;
+        let mut additions = Vec::new();
+        let mut new_workers = 0;
+        for definition in changeset.register {
+            let worker = &definition.spec.id;
+            let is_free = definition.streams.iter().all(|stream| !used_endpoints.contains(&stream.endpoint));
+            // Concurrent registrations would all find the last free slot.
+            let refused = node.check_worker_limit(worker, new_workers).err().map(|error| error.to_string());
+            let reason = if is_free { refused } else { Some(ENDPOINT_IN_USE.into()) };
+            match reason {
+                None => {
+                    new_workers += usize::from(!node.is_registered(worker));
+                    additions.push(register(cluster, &failed_shards, definition, changeset.origin));
+                }
+                Some(reason) => outcome.failed.push(FailedChange { worker: worker.clone(), reason }),
+            }
         }
-        match node.register(&definition, changeset.origin, true) {
-            Ok(_) => outcome.registered += 1,
-            Err(error) => outcome.failed.push(FailedChange { worker, reason: error.to_string() }),
+        let mut added = stream::iter(additions).buffer_unordered(MAX_CONCURRENT_CHANGES);
+        while let Some(result) = added.next().await {
+            match result {
+                Ok(()) => outcome.registered += 1,
+                Err(failure) => outcome.failed.push(failure),
+            }
         }
+        outcome
     }
-    outcome
 }
 
 /// Shards in which a change has failed for lack of a quorum. Each further change there would time out too.
@@ -189,48 +169,6 @@ impl FailedShards<'_> {
             self.shards.lock().insert(self.shard_of(worker));
         }
     }
-}
-
-async fn apply_in_cluster(node: &Node, cluster: &Cluster, changeset: Changeset) -> ChangesetResult {
-    let mut outcome = ChangesetResult::default();
-    let failed_shards = FailedShards { cluster, shards: parking_lot::Mutex::default() };
-    let mut used_endpoints = BTreeSet::new();
-    let removal =
-        changeset.unregister.into_iter().map(|removal| unregister(cluster, &failed_shards, removal));
-    let mut removed = stream::iter(removal).buffer_unordered(MAX_CONCURRENT_CHANGES);
-    while let Some(result) = removed.next().await {
-        match result {
-            Ok(was_known) => outcome.unregistered += usize::from(was_known),
-            Err((removal, reason)) => {
-                outcome.failed.push(FailedChange { worker: removal.worker, reason });
-                used_endpoints.extend(removal.endpoints);
-            }
-        }
-    }
-    let mut additions = Vec::new();
-    let mut new_workers = 0;
-    for definition in changeset.register {
-        let worker = &definition.spec.id;
-        let is_free = definition.streams.iter().all(|stream| !used_endpoints.contains(&stream.endpoint));
-        // Concurrent registrations would all find the last free slot.
-        let refused = node.check_worker_limit(worker, new_workers).err().map(|error| error.to_string());
-        let reason = if is_free { refused } else { Some(ENDPOINT_IN_USE.into()) };
-        match reason {
-            None => {
-                new_workers += usize::from(!node.is_registered(worker));
-                additions.push(register(cluster, &failed_shards, definition, changeset.origin));
-            }
-            Some(reason) => outcome.failed.push(FailedChange { worker: worker.clone(), reason }),
-        }
-    }
-    let mut added = stream::iter(additions).buffer_unordered(MAX_CONCURRENT_CHANGES);
-    while let Some(result) = added.next().await {
-        match result {
-            Ok(()) => outcome.registered += 1,
-            Err(failure) => outcome.failed.push(failure),
-        }
-    }
-    outcome
 }
 
 async fn unregister(
@@ -265,36 +203,5 @@ async fn register(
             }
             Err(FailedChange { worker, reason: error.to_string() })
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-    use crate::config::Config;
-    use crate::node::Metrics;
-    use crate::workers::RawWorker;
-    use kvindex_core::command::GapPolicy;
-
-    /// A worker registered while ingest stops cannot be followed, and would be removed with its blocks.
-    #[tokio::test]
-    async fn no_worker_is_registered_during_shutdown() {
-        let node = Arc::new(Node::new(&Config::defaults(), Metrics::new()));
-        let (stop, stopping) = watch::channel(false);
-        let reconciler = Reconciler::new(Arc::clone(&node), None, stopping);
-        let enter = |id: &str| {
-            let raw = RawWorker { worker_id: id.into(), model: "m".into(), ..RawWorker::default() };
-            let enter = vec![raw.check(GapPolicy::Purge).unwrap()];
-            reconciler.apply(Changeset {
-                unregister: Vec::new(),
-                register: enter,
-                origin: WorkerOrigin::Static,
-            })
-        };
-        assert_eq!(enter("a").await.registered, 1);
-        stop.send_replace(true);
-        let refused = enter("b").await;
-        assert_eq!((refused.registered, refused.failed.len(), reconciler.known_workers().len()), (0, 1, 1));
     }
 }

@@ -1,6 +1,6 @@
 //! Keeps the registered workers equal to the engines that run in Kubernetes.
 //!
-//! In a cluster only the leader of shard 0 runs discovery. It starts with a complete list that the API server reads
+//! Only the leader of shard 0 runs discovery. It starts with a complete list that the API server reads
 //! from its quorum, so it never acts on older data than the previous leader did.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +58,7 @@ pub(crate) struct Discovery {
 /// Starts the discovery task. It is idle while the settings disable discovery.
 pub(crate) fn start(
     node: &Arc<Node>,
-    cluster: Option<Arc<Cluster>>,
+    cluster: Arc<Cluster>,
     live: watch::Receiver<Config>,
     tasks: &mut Tasks,
 ) {
@@ -71,7 +71,7 @@ pub(crate) fn start(
         config,
         gap_policy,
         live,
-        reconciler: Reconciler::new(Arc::clone(node), cluster, stopping.clone()),
+        reconciler: Reconciler::new(Arc::clone(node), cluster),
         gauges: DiscoveryMetrics::default(),
         conditions: Conditions::default(),
         states: EngineStates::default(),
@@ -85,7 +85,6 @@ pub(crate) fn start(
             () = discovery.run() => {}
             _ = stopping.wait_for(|stop| *stop) => {}
         }
-        discovery.reconciler.wait_idle().await;
     });
 }
 

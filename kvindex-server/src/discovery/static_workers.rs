@@ -55,10 +55,9 @@ pub(crate) struct StaticWorkers {
 impl StaticWorkers {
     pub(crate) fn new(
         node: &Arc<Node>,
-        cluster: Option<Arc<Cluster>>,
+        cluster: Arc<Cluster>,
         engines: Arc<Engines>,
         config: watch::Receiver<Config>,
-        stopping: watch::Receiver<bool>,
     ) -> Self {
         let waiting = Family::default();
         node.metrics().register_module(|registry| {
@@ -67,7 +66,7 @@ impl StaticWorkers {
             registry.register("workers_waiting", help, waiting.clone());
         });
         Self {
-            reconciler: Reconciler::new(Arc::clone(node), cluster, stopping),
+            reconciler: Reconciler::new(Arc::clone(node), cluster),
             engines,
             config,
             listed: None,
@@ -80,27 +79,15 @@ impl StaticWorkers {
         }
     }
 
-    /// Reads the current list and tries to apply it once. A single node does so before it subscribes to engines, so
-    /// that it does not follow workers that were removed from the file while it was down. No engine is asked yet.
+    /// Reads the current list and tries to apply it once. No engine is asked yet.
     pub(crate) async fn apply_once(&mut self) {
         self.reload_list();
         self.apply_written().await;
     }
 
-    /// Applies the list until the node stops.
-    pub(crate) async fn run_until(mut self, mut stopping: watch::Receiver<bool>) {
-        let reconciler = self.reconciler.clone();
-        tokio::select! {
-            () = self.run() => {}
-            _ = stopping.wait_for(|stop| *stop) => {}
-        }
-        reconciler.wait_idle().await;
-    }
-
-    async fn run(&mut self) {
-        if let Some(cluster) = self.reconciler.cluster() {
-            cluster.until_joined().await;
-        }
+    /// Applies the list for as long as the node runs.
+    pub(crate) async fn run(mut self) {
+        self.reconciler.cluster().until_joined().await;
         loop {
             self.reload_list();
             self.apply_pending().await;
@@ -120,8 +107,8 @@ impl StaticWorkers {
         }
         let before = self.listed.replace(workers.clone()).unwrap_or_default();
         self.to_unregister.extend(before.iter().map(removal_entry));
-        if self.reconciler.cluster().is_none() {
-            // This includes workers restored from a snapshot. In a cluster, the files of other nodes may list them.
+        if self.reconciler.cluster().settings().is_alone() {
+            // This includes workers of an earlier run. If there can be other nodes, their files may list them.
             let known = self.reconciler.known_workers();
             let from_config = known.iter().filter(|known| known.origin == WorkerOrigin::Static);
             self.to_unregister.extend(from_config.map(|known| removal_entry(&known.definition)));
@@ -176,27 +163,14 @@ impl StaticWorkers {
         failed.extend(self.apply_asked().await);
         let failed_workers: BTreeSet<&WorkerId> = failed.iter().map(|change| &change.worker).collect();
         self.to_register.retain(|worker| failed_workers.contains(&worker.spec.id));
-        self.unfollowed = self.follow_missing().await;
+        let unfollowed = self.reconciler.cluster().failed_subscriptions().into_iter();
+        self.unfollowed = unfollowed.map(|(worker, reason)| FailedChange { worker, reason }).collect();
         self.backoff = if failed.is_empty() && self.unfollowed.is_empty() {
             BACKOFF.1
         } else {
             (self.backoff * 2).min(BACKOFF.1)
         };
         self.log_failures(&failed);
-    }
-
-    /// Retries engines that could not be followed. In a cluster, the stream assignment does this.
-    async fn follow_missing(&self) -> Vec<FailedChange> {
-        if self.reconciler.cluster().is_some() {
-            return Vec::new();
-        }
-        let node = Arc::clone(self.reconciler.node());
-        let missing = tokio::task::spawn_blocking(move || node.subscribe_missing()).await.unwrap_or_default();
-        let to_failure = |(worker, error): (WorkerId, crate::ingest::IngestError)| FailedChange {
-            worker,
-            reason: error.to_string(),
-        };
-        missing.into_iter().map(to_failure).collect()
     }
 
     /// Updates the metric, and logs one line if the set of affected workers has changed.

@@ -44,7 +44,7 @@ const CHANGE_DELAY: Duration = Duration::from_millis(50);
 pub(crate) struct Poller {
     engines: Arc<Engines>,
     node: Arc<Node>,
-    cluster: Option<Arc<Cluster>>,
+    cluster: Arc<Cluster>,
     slots: Semaphore,
     slots_after_failure: Semaphore,
 }
@@ -53,7 +53,7 @@ pub(crate) struct Poller {
 type Polled = HashMap<WorkerId, (WorkerDefinition, AbortHandle)>;
 
 impl Poller {
-    pub(crate) fn new(engines: Arc<Engines>, node: Arc<Node>, cluster: Option<Arc<Cluster>>) -> Self {
+    pub(crate) fn new(engines: Arc<Engines>, node: Arc<Node>, cluster: Arc<Cluster>) -> Self {
         let [slots, slots_after_failure] = [MAX_CONCURRENT_POLLS; 2].map(Semaphore::new);
         Self { engines, node, cluster, slots, slots_after_failure }
     }
@@ -135,15 +135,11 @@ impl Poller {
         }
     }
 
-    /// Replaces a definition, unless it has been changed or removed meanwhile. In a cluster, only the leader of the
+    /// Replaces a definition, unless it has been changed or removed meanwhile. Only the leader of the
     /// worker's shard does so.
     async fn update(&self, before: &WorkerDefinition, after: WorkerDefinition) -> Result<(), String> {
         let (before, after) = (Box::new(before.clone()), Box::new(after));
-        let Some(cluster) = &self.cluster else {
-            let node = Arc::clone(&self.node);
-            let updated = tokio::task::spawn_blocking(move || node.update(&before, &after)).await;
-            return updated.map_err(|error| error.to_string())?.map_err(|error| error.to_string());
-        };
+        let cluster = &self.cluster;
         let shard =
             cluster.replica().and_then(|replica| replica.shard_status(replica.shard_of(&before.spec.id)));
         if shard.is_some_and(|shard| shard.role == Role::Leader) {

@@ -7,7 +7,7 @@
 //! Engines always bind their replay socket, so kvindex always connects to it.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::address::{Host, HostPort};
 
@@ -93,6 +93,12 @@ impl Endpoint {
             Ok(Self::Tcp { host, .. }) => Host::parse(&host).ok(),
             _ => None,
         }
+    }
+
+    /// Returns the address that kvindex binds; `None` if it connects.
+    pub(crate) fn bound_address(text: &str) -> Option<SocketAddr> {
+        let Ok(Self::Bind { host, port }) = Self::parse(text) else { return None };
+        Some(SocketAddr::new(address_of(&host).unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port))
     }
 
     /// Returns the host and port if the host is a DNS name.

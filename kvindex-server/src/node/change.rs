@@ -1,6 +1,5 @@
-//! Changes other than index commands: registered and removed workers, and pushed batches. In a cluster they are log
-//! entries; a single node applies them directly. The outcome is decided when the change is applied, from the state at
-//! that point, so that all nodes decide alike.
+//! Log entries other than index commands: registered and removed workers, and pushed batches. The outcome is decided
+//! when the entry is applied, from the state at that point, so that all nodes decide alike.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -9,10 +8,10 @@ use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::{BatchSeq, Command, StreamId, WorkerId};
 
+use super::Node;
 use super::apply::NodeWriter;
 use super::publish::{PublishError, Published};
 use super::registry::{Registered, RegisteredWorker, WorkerOrigin};
-use super::{Node, RegisterError};
 use crate::workers::WorkerDefinition;
 
 /// A change of a worker.
@@ -106,23 +105,16 @@ impl WorkerChange {
             Self::Publish { events } => &events.stream.worker,
         }
     }
+
+    /// Returns true if the change can add, replace or remove streams to subscribe to.
+    pub(crate) fn affects_streams(&self) -> bool {
+        matches!(self, Self::Register { .. } | Self::Update { .. } | Self::Unregister { .. })
+    }
 }
 
 impl ChangeAnswer {
     pub(crate) fn to_bytes(&self) -> Bytes {
         rmp_serde::to_vec(self).unwrap_or_default().into()
-    }
-
-    /// Converts the result of a registration.
-    pub(crate) fn registered(self, worker: &WorkerId) -> Result<Registered, RegisterError> {
-        match self {
-            Self::Registered(registered) => Ok(registered),
-            Self::Differs(differences) => Err(RegisterError::Differs { worker: worker.clone(), differences }),
-            other => {
-                let message = format!("unexpected response: {other:?}");
-                Err(RegisterError::SubscribeFailed { field: "", message })
-            }
-        }
     }
 
     /// Converts the result of a pushed batch.
@@ -140,8 +132,7 @@ impl ChangeAnswer {
 }
 
 impl Node {
-    /// Applies the change with number `at`: its entry in the shard's log, or a counter on a single node. Nodes with
-    /// equal state return equal results.
+    /// Applies the change in entry `at` of its shard's log. Nodes with equal state return equal results.
     pub(crate) fn apply_change(&self, change: WorkerChange, at: u64) -> ChangeAnswer {
         match change {
             WorkerChange::Register { definition, origin, replace } => {
@@ -353,20 +344,5 @@ mod tests {
         node.apply_change(WorkerChange::Unregister { worker: worker() }, 3);
         assert!(node.hot_prefixes(|_| true).is_empty() && !has_series());
         assert_eq!(hot_models("m", 4), ["m"]);
-        assert!(node.unregister(&worker()));
-        assert!(node.hot_prefixes(|_| true).is_empty() && !has_series());
-    }
-
-    #[test]
-    fn node_without_a_log_numbers_registrations_itself() {
-        let node = Node::new(&Config::defaults(), Metrics::new());
-        let register = || {
-            node.register(&definition("m", "prefill"), WorkerOrigin::Registered, true).unwrap();
-            node.registered_worker(&worker()).unwrap().registration
-        };
-        let first = register();
-        assert_eq!(register(), first, "nothing changed");
-        node.unregister(&worker());
-        assert!(register() > first);
     }
 }

@@ -1,4 +1,5 @@
-//! A node: the sharded index, the registered workers and the change feed. All changes of the index are made here.
+//! A node: the sharded index, the registered workers and the change feed. It applies the entries of the
+//! shards' logs and answers queries.
 
 mod apply;
 mod block_sizes;
@@ -16,12 +17,10 @@ mod publish;
 mod query;
 mod registry;
 mod served;
-mod snapshot;
-pub(crate) mod snapshot_file;
 mod trust;
 
 use arc_swap::ArcSwap;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -43,11 +42,9 @@ pub(crate) use query::effective_query;
 pub use query::{ExplainResult, FindOptions, FindResult, ListedStream, ListedWorker, TrustedMatch};
 pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
 pub use served::{EngineProblem, EngineReport};
-pub use snapshot::{LoadError, StoreError};
 pub use trust::{Trust, TrustState};
 
 use apply::NodeWriter;
-use cap::MemoryCap;
 use engines::IngestBridge;
 use feed::Feed;
 use hot::HotPrefixTracker;
@@ -58,13 +55,10 @@ use trust::StreamHealth;
 /// A node. Shared by reference between the API, ingest and timers.
 #[derive(Debug)]
 pub struct Node {
-    /// Replaced only before the node serves: by a snapshot, or to get the number of shards of its cluster.
+    /// Replaced only before the first entry, to get the number of shards of the cluster.
     index: ArcSwap<KvIndex>,
     index_limits: IndexLimits,
     registry: RwLock<Registry>,
-    /// Held while a worker is registered or removed. Separate from `registry`, so that queries never wait for
-    /// subscriptions.
-    registration_lock: Mutex<()>,
     /// Notified after a change of the registry.
     registry_changed: Notify,
     reports: RwLock<EngineReports>,
@@ -76,8 +70,8 @@ pub struct Node {
     /// When this node was created, in milliseconds since the Unix epoch.
     started_ms: u64,
     max_workers: usize,
-    cap: MemoryCap,
-    /// `None` for a single node.
+    /// Memory cap of the index in bytes; 0 for none.
+    index_cap: usize,
     cluster: OnceLock<Box<dyn ClusterHealth>>,
 }
 
@@ -98,7 +92,6 @@ impl Node {
             index: ArcSwap::from_pointee(KvIndex::with_shards(DEFAULT_SHARDS, config.index)),
             index_limits: config.index,
             registry: RwLock::default(),
-            registration_lock: Mutex::default(),
             registry_changed: Notify::new(),
             reports: RwLock::default(),
             feed: Feed::new(config.limits.watch_buffer),
@@ -108,19 +101,13 @@ impl Node {
             hits: HitTracker::default(),
             started_ms: unix_ms(),
             max_workers: config.limits.workers,
-            cap: MemoryCap::new(config),
+            index_cap: config.limits.index_bytes,
             cluster: OnceLock::new(),
         }
     }
 
-    /// Applies commands, those of each shard in order. Queries of a shard run after every thousand blocks or so.
+    /// Applies the commands of a log entry, those of each shard in order. Queries of a shard run after every thousand blocks or so.
     pub fn apply(&self, commands: &[Command]) -> Outcome {
-        let outcome = self.apply_without_cap(commands);
-        self.enforce_cap();
-        outcome
-    }
-
-    fn apply_without_cap(&self, commands: &[Command]) -> Outcome {
         let (index, mut total) = (self.index.load(), Outcome::default());
         let mut by_shard: Vec<_> =
             commands.iter().map(|command| (index.shard_of(command.worker()), command)).collect();

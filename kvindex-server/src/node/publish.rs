@@ -113,14 +113,10 @@ impl Node {
         Ok(StreamEvents { stream, generation, at_ms: unix_ms(), batches, payload_digest: None, registration })
     }
 
-    /// Applies a pushed batch.
-    ///
-    /// # Errors
-    /// Returns a [`PublishError`] if the batch was not applied. The index is unchanged then.
-    pub fn publish(&self, publication: PushedBatch) -> Result<Published, PublishError> {
+    /// Applies a pushed batch as its log entry would.
+    #[cfg(test)]
+    pub(crate) fn publish(&self, publication: PushedBatch) -> Result<Published, PublishError> {
         let events = self.hash_batch(publication)?;
-        let answer = self.apply_published(events.clone());
-        self.enforce_cap();
-        answer.published(&events)
+        self.apply_published(events.clone()).published(&events)
     }
 }

@@ -1,5 +1,4 @@
-//! The registered workers and their sources. Single nodes and clusters change them by [`Node::apply_change`]. A single
-//! node also subscribes to a worker's streams here, only while the worker is in the index.
+//! The registered workers and their sources. Only [`Node::apply_change`] and imported snapshots change them.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -9,17 +8,15 @@ use kvindex_core::{Command, StreamId, WorkerId};
 
 use super::Node;
 use super::block_sizes::BlockSizes;
-use super::change::{ChangeAnswer, WorkerChange};
-use crate::ingest::IngestError;
 use crate::workers::WorkerDefinition;
 
 /// Source of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WorkerOrigin {
-    /// The configuration file. The worker is removed when it is removed from the file. A single node also removes it if
-    /// the file changed while the node was down. A cluster does not, because the files of its nodes may list different
-    /// workers.
+    /// The configuration file. The worker is removed when it is removed from the file. A node without a peer port also
+    /// removes it if the file changed while the node was down. Others do not, because the files of their peers may list
+    /// different workers.
     Static,
     /// A call of the API.
     Registered,
@@ -34,8 +31,7 @@ pub struct RegisteredWorker {
     pub definition: WorkerDefinition,
     /// Source of the registration.
     pub origin: WorkerOrigin,
-    /// Number of the last change after which the worker's streams had to be resubscribed: its log entry, or a counter
-    /// if there is no log.
+    /// Log entry of the last change after which the worker's streams had to be resubscribed.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub since: u64,
     /// Number of the change that registered the worker, as in the index. Events of another registration of the worker
@@ -93,30 +89,6 @@ pub enum RegisterError {
         /// The limit.
         limit: usize,
     },
-    /// A stream of the worker cannot be subscribed to.
-    #[error("{message}")]
-    SubscribeFailed {
-        /// Field of the definition that caused the error; empty if no field did.
-        field: &'static str,
-        /// Cause.
-        message: String,
-    },
-}
-
-fn subscribe_error(error: &IngestError) -> RegisterError {
-    let field = match error {
-        IngestError::BadEndpoint { field, .. }
-        | IngestError::UnsupportedEndpoint { field, .. }
-        | IngestError::NotBound { field, .. }
-        | IngestError::TooLong { field, .. } => field,
-        IngestError::AlreadyFollowed(_)
-        | IngestError::Socket(_)
-        | IngestError::NoThreads
-        | IngestError::Thread(_)
-        | IngestError::System(_)
-        | IngestError::ShutDown => "",
-    };
-    RegisterError::SubscribeFailed { field, message: error.to_string() }
 }
 
 #[derive(Debug, Default)]
@@ -127,26 +99,9 @@ pub(super) struct Registry {
     /// The drained workers, for the same reason.
     drained: hashbrown::HashSet<WorkerId>,
     block_sizes: BlockSizes,
-    /// Number of the last change on a node without a log.
-    last: u64,
 }
 
 impl Registry {
-    pub(super) fn new(workers: Vec<RegisteredWorker>) -> Self {
-        let last = workers.iter().map(|worker| worker.registration.0).max().unwrap_or(0);
-        let mut registry = Self { last, ..Self::default() };
-        for worker in workers {
-            registry.insert(worker);
-        }
-        registry
-    }
-
-    /// Returns the number of the next change, for a node without a log.
-    fn next_number(&mut self) -> u64 {
-        self.last += 1;
-        self.last
-    }
-
     pub(super) fn get(&self, worker: &WorkerId) -> Option<&RegisteredWorker> {
         self.workers.get(worker)
     }
@@ -192,36 +147,6 @@ fn sourced_streams(worker: &RegisteredWorker) -> impl Iterator<Item = StreamId> 
 }
 
 impl Node {
-    /// Registers a worker on a single node and subscribes to its streams. Does nothing if it is registered with the
-    /// same definition.
-    ///
-    /// # Errors
-    /// Returns an error if the worker is registered with another definition and `replace` is not set, the limit of
-    /// workers is reached, or a stream cannot be subscribed to. The previous definition is kept then. Its blocks are
-    /// lost if the new definition could not have kept them.
-    pub fn register(
-        &self,
-        definition: &WorkerDefinition,
-        origin: WorkerOrigin,
-        replace: bool,
-    ) -> Result<Registered, RegisterError> {
-        let _one_at_a_time = self.registration_lock.lock();
-        self.register_locked(definition, origin, replace)
-    }
-
-    /// Applies [`WorkerChange::Update`] on a single node.
-    pub(crate) fn update(
-        &self,
-        before: &WorkerDefinition,
-        after: &WorkerDefinition,
-    ) -> Result<(), RegisterError> {
-        let _one_at_a_time = self.registration_lock.lock();
-        if let Some(origin) = self.origin_if_defined_as(before) {
-            self.register_locked(after, origin, true)?;
-        }
-        Ok(())
-    }
-
     /// Returns the source of a worker's registration if the worker is registered with exactly this definition.
     pub(super) fn origin_if_defined_as(&self, definition: &WorkerDefinition) -> Option<WorkerOrigin> {
         let registry = self.registry.read();
@@ -231,75 +156,9 @@ impl Node {
             .map(|known| known.origin)
     }
 
-    /// Applies [`WorkerChange::Drain`] on a single node.
-    pub(crate) fn drain(&self, worker: WorkerId, drained: bool) -> ChangeAnswer {
-        let _one_at_a_time = self.registration_lock.lock();
-        self.apply_unlogged(WorkerChange::Drain { worker, drained })
-    }
-
     /// Resolves when a worker has been registered, changed or removed since the last call. Only for one caller.
     pub(crate) async fn workers_changed(&self) {
         self.registry_changed.notified().await;
-    }
-
-    fn register_locked(
-        &self,
-        definition: &WorkerDefinition,
-        origin: WorkerOrigin,
-        replace: bool,
-    ) -> Result<Registered, RegisterError> {
-        let worker = &definition.spec.id;
-        self.check_worker_limit(worker, 0)?;
-        let before = self.registered_worker(worker);
-        let streams_continue = before.as_ref().is_some_and(|before| before.can_keep_streams(definition));
-        if let Some(before) = before.as_ref().filter(|_| replace && !streams_continue) {
-            self.ingest.unsubscribe(&before.definition);
-        }
-        let change = WorkerChange::Register { definition: Box::new(definition.clone()), origin, replace };
-        let registered = self.apply_unlogged(change).registered(worker)?;
-        if streams_continue {
-            if registered == Registered::Replaced {
-                tracing::info!(%worker, "worker definition updated; its streams continue");
-            }
-            return Ok(registered);
-        }
-        // The worker is in the index already, so that no event arrives for an unknown worker.
-        if let Err(error) = self.subscribe_worker(worker) {
-            self.roll_back_registration(worker, before);
-            return Err(subscribe_error(&error));
-        }
-        tracing::info!(%worker, streams = definition.streams.len(), replaced = before.is_some(), "registered");
-        Ok(registered)
-    }
-
-    /// Undoes a registration whose streams cannot be subscribed to.
-    fn roll_back_registration(&self, worker: &WorkerId, before: Option<RegisteredWorker>) {
-        let Some(RegisteredWorker { definition, origin, .. }) = before else {
-            self.apply_unlogged(WorkerChange::Unregister { worker: worker.clone() });
-            return;
-        };
-        let definition = Box::new(definition);
-        self.apply_unlogged(WorkerChange::Register { definition, origin, replace: true });
-        if let Err(error) = self.subscribe_worker(worker) {
-            tracing::warn!(%worker, %error, "restored the previous definition, but not its streams; retrying");
-        }
-    }
-
-    /// Removes a worker and all its blocks from a single node. Returns false if it was not registered.
-    pub fn unregister(&self, worker: &WorkerId) -> bool {
-        let _one_at_a_time = self.registration_lock.lock();
-        let Some(known) = self.registered_worker(worker) else { return false };
-        // First, so that no event of the worker arrives after its removal from the index.
-        self.ingest.unsubscribe(&known.definition);
-        self.apply_unlogged(WorkerChange::Unregister { worker: worker.clone() });
-        tracing::info!(%worker, "unregistered");
-        true
-    }
-
-    /// Applies a change on a single node, which has no log and numbers the changes itself.
-    pub(crate) fn apply_unlogged(&self, change: WorkerChange) -> ChangeAnswer {
-        let number = self.registry.write().next_number();
-        self.apply_change(change, number)
     }
 
     /// Registers a worker in the index with `number`, or updates its definition if it is registered. Returns its
@@ -309,7 +168,7 @@ impl Node {
         definition: &WorkerDefinition,
         number: Registration,
     ) -> Registration {
-        self.apply_without_cap(&[Command::Register(Box::new(definition.spec.clone()), number)]);
+        self.apply(&[Command::Register(Box::new(definition.spec.clone()), number)]);
         self.index.load().registration(&definition.spec.id).unwrap_or(number)
     }
 

@@ -11,15 +11,12 @@ import { drawHits, hitAlarms } from "./hits.js";
 const POLL_PAUSE_MS = 3_000;
 const POLL_PAUSE_PER_STREAM_MS = 2;
 const POLL_PAUSE_AFTER_ERROR_MS = 10_000;
-// Status of /v1/cluster on a node without a cluster.
-const NO_CLUSTER = 412;
 
 // Last responses.
 const data = { streams: [], workers: [], pools: [], hot: undefined, hits: undefined, cluster: undefined, clusterError: "" };
 let timer;
 let polling = false;
 let updatedAt = 0;
-let standalone = false;
 
 async function poll() {
   clearTimeout(timer);
@@ -55,7 +52,7 @@ async function update() {
     load("v1/workers", (response) => ([data.workers, data.pools, data.streams] = [response.workers, response.pools, streamsOf(response.workers, now)]), report("Workers unavailable")),
     load("v1/hot?limit=10", (response) => (data.hot = response), report("Hot prefixes unavailable")),
     load(`v1/hits?minutes=${byId("hit-minutes").value}`, (response) => (data.hits = response), report("Hit rate unavailable")),
-    standalone ? undefined : load("v1/cluster?probe=true", (response) => ([data.cluster, data.clusterError] = [response, ""]), onClusterError),
+    load("v1/cluster?probe=true", (response) => ([data.cluster, data.clusterError] = [response, ""]), onClusterError),
   ]);
   const unauthorized = errors.find((error) => error.status === 401);
   if (unauthorized !== undefined) {
@@ -73,9 +70,7 @@ const pollPause = () => POLL_PAUSE_MS + data.streams.length * POLL_PAUSE_PER_STR
 
 function onClusterError(error) {
   data.cluster = undefined;
-  // A standalone node stays one until it restarts.
-  standalone = error.status === NO_CLUSTER;
-  data.clusterError = standalone ? "Single node, no cluster." : error.message;
+  data.clusterError = error.message;
 }
 
 function draw(readiness, problems) {
@@ -86,7 +81,7 @@ function draw(readiness, problems) {
   drawHits(data.hits);
   drawHotPrefixes(data.hot, explainHotPrefix);
   drawCluster(data.cluster, data.clusterError);
-  const node = data.cluster ? `node ${data.cluster.node_id}, cluster of ${data.cluster.nodes.length}, ` : standalone ? "single node, " : "";
+  const node = data.cluster ? `node ${data.cluster.node_id}, cluster of ${data.cluster.nodes.length}, ` : "";
   setText("node", node + location.host);
   byId("sign-out").hidden = getToken() === "";
   const options = (values) => [...new Set(values)].sort().map((value) => ({ key: value, value }));

@@ -53,7 +53,8 @@ async fn openapi_lists_every_route_and_describes_the_messages() {
         let method: &'static str = method.leak();
         if path != "/v1/watch" {
             let (status, body) = server.http(method, &path, "{}").await;
-            assert!(status != 404 && status != 405, "{method} {path}: {status} {body}");
+            let is_unknown_route = status == 404 && !body.contains("is not a node of this cluster");
+            assert!(!is_unknown_route && status != 405, "{method} {path}: {status} {body}");
         }
     }
     let schemas = &document["components"]["schemas"];

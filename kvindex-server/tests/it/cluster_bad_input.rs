@@ -187,7 +187,7 @@ async fn second_node_with_the_same_id_is_rejected() {
     // Only one process can use a data directory.
     let data = rig.slots[0].data.path().to_owned();
     let peers = vec![rig.peer_address(1)];
-    let error = rig.start_as(1, |cluster| (cluster.data_dir, cluster.peers) = (data, peers)).await;
+    let error = rig.start_as(1, |cluster| (cluster.data_dir, cluster.peers) = (Some(data), peers)).await;
     assert_has(&error.unwrap_err().to_string(), &["another process"]);
 }
 
@@ -228,7 +228,7 @@ fn invalid_configuration_errors_name_the_setting() {
         Config::from_toml(&text).map_err(|error| error.to_string())
     }
     type Case<'a> = (&'a [(&'a str, &'a str)], &'a [&'a str]);
-    let cases: [Case<'_>; 23] = [
+    let cases: [Case<'_>; 21] = [
         (&[("cluster.peers", "a:1,b")], &["cluster.peers = a:1,b", "b must be host:port"]),
         (&[("cluster.peers", "dns:peers")], &["cluster.peers = dns:peers", "dns:host:port"]),
         (&[("cluster.peers", "a:0")], &["cluster.peers = a:0", "host:port", "port 0"]),
@@ -249,9 +249,10 @@ fn invalid_configuration_errors_name_the_setting() {
         (&[("server.metrics_listen", "metrics")], &["server.metrics_listen = metrics", "address:port"]),
         (&[("limits.max_connections", "0")], &["limits.max_connections = 0", "from 1 to"]),
         (&[("server.ip_family", "ipv5")], &["server.ip_family = ipv5", "any, ipv4, ipv6"]),
-        (&[("server.snapshot_path", "index.kvx")], &["server.snapshot_path = index.kvx", "server.data_dir"]),
-        (&[("server.data_dir", "")], &["server.data_dir", "cluster.log_store = memory"]),
-        (&[("cluster.listen", "")], &["server.data_dir = data", "needs cluster.listen"]),
+        (
+            &[("cluster.listen", ""), ("cluster.peers", "a:1")],
+            &["cluster.peers = a:1", "needs cluster.listen"],
+        ),
         (&[("cluster.size", "10")], &["cluster.size = 10", "from 1 to 9"]),
         (&[("cluster.shards", "257")], &["cluster.shards = 257", "from 1 to 256"]),
         (&[("cluster.log_store", "rocksdb")], &["cluster.log_store = rocksdb", "fjall"]),
@@ -259,13 +260,12 @@ fn invalid_configuration_errors_name_the_setting() {
     for (changes, parts) in cases {
         assert_has(&with(changes).unwrap_err(), parts);
     }
-    assert!(with(&[]).unwrap().cluster.is_some());
+    assert!(with(&[]).unwrap().cluster.listen.is_some());
     // A host name without a port is valid; the local address is detected if none is configured.
     let bare = with(&[("server.advertise", "node-1")]).unwrap();
-    assert_eq!(bare.cluster.unwrap().client_address.unwrap(), "node-1");
+    assert_eq!(bare.cluster.client_address.unwrap(), "node-1");
     assert!(with(&[("cluster.listen", "[::]")]).is_ok());
     let peers = with(&[("cluster.peers", "[FD00:0::7]:1, dns:peers:2")]).unwrap();
-    assert_eq!(peers.cluster.unwrap().peers, ["[fd00::7]:1", "dns:peers:2"]);
-    let memory = with(&[("server.data_dir", ""), ("cluster.log_store", "memory")]);
-    assert_eq!(memory.unwrap().cluster.unwrap().log_store, BackendKind::Memory);
+    assert_eq!(peers.cluster.peers, ["[fd00::7]:1", "dns:peers:2"]);
+    assert_eq!(with(&[("server.data_dir", "")]).unwrap().cluster.data_dir, None);
 }

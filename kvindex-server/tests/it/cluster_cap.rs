@@ -118,7 +118,7 @@ async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
 async fn joining_node_with_less_memory_causes_eviction() {
     let mut rig = Rig::of(4);
     rig.start_some(0..3, |_, config| {
-        config.cluster.as_mut().unwrap().peers.truncate(3);
+        config.cluster.peers.truncate(3);
     })
     .await;
     rig.wait_ready().await;

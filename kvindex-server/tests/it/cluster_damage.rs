@@ -26,20 +26,20 @@ impl Data {
     /// Starts a single-node cluster.
     async fn try_start(&self) -> Result<RunningApp, StartError> {
         let config = config(|config| {
-            config.cluster = Some(ClusterConfig {
+            config.cluster = ClusterConfig {
                 listen: Some("127.0.0.1:0".parse().unwrap()),
                 size: 1,
                 shards: Some(2),
-                data_dir: self.0.clone(),
+                data_dir: Some(self.0.clone()),
                 ..ClusterConfig::default()
-            });
+            };
         });
         App::start(config, TcpListener::bind("127.0.0.1:0").await.unwrap()).await
     }
 
     async fn start(&self) -> (RunningApp, NodeIdentity) {
         let running = self.try_start().await.unwrap();
-        let cluster = running.cluster().unwrap();
+        let cluster = running.cluster();
         tokio::time::timeout(PATIENCE, cluster.until_joined()).await.unwrap();
         let identity = cluster.replica().unwrap().identity();
         until("the node leads", || cluster.status().iter().all(|shard| shard.lag.age.is_some())).await;
@@ -83,7 +83,7 @@ fn flip(path: &Path) {
 /// Starts a node, damages its data, and starts it again. It must get a new id.
 async fn restart_after(data: &Data, damage: impl FnOnce(&Path)) {
     let (running, before) = data.start().await;
-    running.cluster().unwrap().replica().unwrap().snapshot(ShardId(1)).await.unwrap();
+    running.cluster().replica().unwrap().snapshot(ShardId(1)).await.unwrap();
     let snapshot = data.0.join("snapshots/shard-1.snapshot");
     until("there is a snapshot", || snapshot.exists()).await;
     data.stop(running).await;

@@ -67,7 +67,7 @@ async fn stopping_a_leader_loses_no_batches() {
 
     // Engines publish while the node that leads their streams stops.
     let worker = &followers[0].streams[0].worker;
-    let shard = rig.node(0).running.cluster().unwrap().replica().unwrap().shard_of(worker);
+    let shard = rig.node(0).running.cluster().replica().unwrap().shard_of(worker);
     let leader = rig.wait_leader(usize::from(shard.0)).await;
     tokio::join!(play(&publisher, last.pos), rig.stop(leader));
     let left = rig.taken();
@@ -108,8 +108,7 @@ async fn nightly_restarted_node_waits_before_leading() {
     let follower =
         Follower::of(Arc::clone(rig.node(0).running.node()), &publisher.recording().header.clone());
     rig.wait("all registered", |_| follower.node.registered_workers().len() == follower.streams.len()).await;
-    let shard =
-        rig.node(0).running.cluster().unwrap().replica().unwrap().shard_of(&follower.streams[0].worker);
+    let shard = rig.node(0).running.cluster().replica().unwrap().shard_of(&follower.streams[0].worker);
     // The shard's preferred leader: shards are distributed evenly over the voters.
     let slot = (0..3).find(|slot| rig.id(*slot) == u64::from(shard.0) % 3 + 1).unwrap();
     rig.stop(slot).await;
@@ -130,7 +129,7 @@ fn views(rig: &Rig, publisher: &Publisher) -> (usize, Vec<(usize, Follower)>) {
         .map(|slot| (slot, Follower::of(Arc::clone(rig.running(slot).node()), header)))
         .collect();
     let (slot, first) = &views[0];
-    let replica = rig.running(*slot).cluster().unwrap().replica().unwrap();
+    let replica = rig.running(*slot).cluster().replica().unwrap();
     (usize::from(replica.shard_of(&first.streams[0].worker).0), views)
 }
 

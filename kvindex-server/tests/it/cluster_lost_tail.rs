@@ -48,7 +48,7 @@ async fn restored_backup_is_put_aside_and_cluster_continues() {
     fs::remove_dir_all(&backup).unwrap();
     rig.start(2).await;
     assert_eq!(rig.id(2), old_id);
-    let cluster = rig.node(2).running.cluster().unwrap().clone();
+    let cluster = rig.node(2).running.cluster().clone();
     let failure = tokio::time::timeout(PATIENCE, cluster.until_failed()).await.unwrap();
     assert!(failure.contains("which this node acknowledged to node"), "{failure}");
     drop(cluster);

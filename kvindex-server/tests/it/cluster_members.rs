@@ -96,7 +96,7 @@ async fn removed_node_started_first_rejoins_with_a_new_id() {
     for slot in 0..3 {
         rig.start(slot).await;
     }
-    let failed = rig.running(3).cluster().unwrap().until_failed();
+    let failed = rig.running(3).cluster().until_failed();
     let why = tokio::time::timeout(PATIENCE, failed).await.unwrap();
     assert!(why.contains("was removed") && why.contains("start it again"), "{why}");
     rig.stop(3).await;

@@ -27,7 +27,7 @@ async fn check_restart(log_store: BackendKind, snapshots: bool) {
     fill(&mut rig, 0).await;
     if snapshots {
         for slot in 0..3 {
-            let cluster = rig.node(slot).running.cluster().unwrap().clone();
+            let cluster = rig.node(slot).running.cluster().clone();
             for shard in (0..SHARDS).map(ShardId) {
                 cluster.replica().unwrap().snapshot(shard).await.unwrap();
             }

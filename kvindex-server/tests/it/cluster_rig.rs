@@ -128,12 +128,12 @@ impl Rig {
             listen: Some(self.peer_address(slot).parse().unwrap()),
             peers: (0..self.slots.len()).map(|slot| self.peer_address(slot)).collect(),
             shards: Some(SHARDS),
-            data_dir: self.slots[slot].data.path().to_owned(),
+            data_dir: Some(self.slots[slot].data.path().to_owned()),
             ..ClusterConfig::default()
         };
         change(&mut cluster);
         config(|config| {
-            config.cluster = Some(cluster);
+            config.cluster = cluster;
             config.discovery = self.discovery.clone().unwrap_or_default();
             config.tls = self.tls.clone();
             config.ingest.idle_poll = Duration::from_millis(300);
@@ -225,18 +225,18 @@ impl Rig {
 
     /// Returns the shards as a node sees them.
     pub(crate) fn shards(&self, slot: usize) -> Vec<ShardStatus> {
-        self.server(slot).running.cluster().unwrap().status()
+        self.server(slot).running.cluster().status()
     }
 
     /// Returns the node's id, or 0 if it has none yet.
     pub(crate) fn id(&self, slot: usize) -> u64 {
-        let cluster = self.server(slot).running.cluster().unwrap();
+        let cluster = self.server(slot).running.cluster();
         cluster.replica().map_or(0, |replica| replica.identity().node.0)
     }
 
     /// Returns what the node waits for before it is a member.
     pub(crate) fn waits_for(&self, slot: usize) -> String {
-        self.server(slot).running.cluster().unwrap().not_joined_reason()
+        self.server(slot).running.cluster().not_joined_reason()
     }
 
     /// Returns the slot that leads a shard, according to the leader itself.
@@ -273,7 +273,7 @@ impl Rig {
 
     /// Returns (id, is voter) of all nodes in the directory as a node sees it.
     pub(crate) fn known(&self, slot: usize) -> Vec<(u64, bool)> {
-        let directory = self.server(slot).running.cluster().unwrap().directory();
+        let directory = self.server(slot).running.cluster().directory();
         directory.nodes().map(|(id, known)| (id.0, known.voter)).collect()
     }
 

@@ -33,7 +33,7 @@ async fn check_replication(rig: &mut Rig, id: &str) {
 
 /// Waits until a node's attempt to join has failed.
 async fn wait_rejected(rig: &Rig, slot: usize) {
-    let reason = |rig: &Rig| rig.running(slot).cluster().unwrap().not_joined_reason();
+    let reason = |rig: &Rig| rig.running(slot).cluster().not_joined_reason();
     rig.wait("the attempt to join fails", |rig| !reason(rig).is_empty()).await;
 }
 

@@ -217,7 +217,7 @@ async fn unregistered_worker_is_discovered_again() {
     let server = server(&kube).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let id = crate::discovery_rig::discovered(&server.running)[0].definition.spec.id.clone();
-    assert!(server.running.node().unregister(&id));
+    assert!(server.running.cluster().unregister(id.clone()).await.unwrap());
     until("found again", || pods(&server.running) == ["vllm-0"]).await;
     server.running.shutdown().await.unwrap();
 }

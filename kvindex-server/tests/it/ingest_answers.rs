@@ -194,15 +194,20 @@ fn port_of_another_rank_is_reported() {
 
 #[test]
 fn restarted_node_keeps_blocks_that_a_replay_confirms() {
-    // The engines no longer buffer the first batches, so only the snapshot has them.
+    // The engines no longer buffer the first batches, so only the log has them.
     let options = PublisherOptions { buffer_steps: 5, ..PublisherOptions::default() };
-    let (publisher, follower) = follow("basic", options);
+    let publisher = Publisher::start(recording("basic"), options).unwrap();
+    let (header, folder) = (&publisher.recording().header, tempfile::tempdir().unwrap());
+    let follower = Follower::with_data_dir(header, folder.path());
+    follower.follow(publisher.endpoints(), |_| ());
+    assert!(publisher.wait_for_subscribers(PATIENCE));
+    (0..follower.streams.len()).for_each(|engine| follower.wait_connected(engine));
     let checkpoints = checkpoints("basic");
     let (middle, last) = (&checkpoints[checkpoints.len() / 2], checkpoints.last().unwrap());
     publisher.play_until(middle.pos).unwrap();
     follower.assert_exact(middle);
-    let folder = tempfile::tempdir().unwrap();
-    let follower = follower.restarted(&folder.path().join("node.snapshot"));
+    drop(follower);
+    let follower = Follower::with_data_dir(header, folder.path());
     follower.assert_exact(middle);
     publisher.play_all().unwrap();
     follower.assert_exact(last);

@@ -7,9 +7,10 @@ use std::time::Duration;
 use kvindex_proto::v1;
 use kvindex_recording::{Publisher, PublisherOptions};
 use kvindex_server::ingest::sequencer::Phase;
-use kvindex_server::node::{RegisterError, TrustState};
+use kvindex_server::node::TrustState;
 
 use crate::api_server::{Server, worker as api_worker};
+use crate::discovery_rig::until;
 use crate::ingest_answers::register_ranks;
 use crate::ingest_node::{Follower, checkpoints, free_ports, worker};
 use crate::ingest_rig::{LED, Rig, quick, recording, subscription};
@@ -146,35 +147,37 @@ fn bound_endpoint_ignores_connections_that_are_not_engines() {
     rig.wait("gone", |rig| !rig.is_connected(0));
 }
 
-#[test]
-fn address_in_use_is_rejected_until_its_worker_is_unregistered() {
-    let follower = Follower::start(&recording("dup").header);
+#[tokio::test(flavor = "multi_thread")]
+async fn address_in_use_is_rejected_until_its_worker_is_unregistered() {
+    let mut server = Server::start().await;
     let (ours, theirs) = free();
-    follower.register(worker("a", &ours, "")).unwrap();
-    let refused = follower.register(worker("b", &ours, "")).unwrap_err();
-    let RegisterError::SubscribeFailed { field, message } = &refused else { panic!("{refused:?}") };
-    assert_eq!(*field, "endpoint");
-    assert!(message.contains(&ours) && message.contains("the address is in use"), "{message}");
-    let known: Vec<_> =
-        follower.node.registered_workers().into_iter().map(|w| w.definition.spec.id).collect();
-    assert_eq!(known.len(), 1, "the rejected worker is not registered");
+    let request = |id: &str| v1::RegisterRequest { endpoint: ours.clone(), replace: true, ..api_worker(id) };
+    server.register_as(request("a")).await;
+    let refused = server.ingest.register(request("b")).await.unwrap_err();
+    assert!(
+        refused.message().contains(&ours) && refused.message().contains("the address is in use"),
+        "{refused}"
+    );
+    assert_eq!(server.running.node().registered_workers().len(), 1, "the rejected worker is not registered");
     // When the worker is registered again, or another one in its place, the port is free.
     for round in 0..20 {
         let gap_policy = if round % 2 == 0 { "keep_as_suspect" } else { "purge" };
-        let again = kvindex_server::RawWorker { gap_policy: gap_policy.into(), ..worker("a", &ours, "") };
-        follower.register(again).unwrap();
+        let again = v1::RegisterRequest { gap_policy: gap_policy.into(), ..request("a") };
+        server.ingest.register(again).await.unwrap();
     }
-    assert!(follower.node.unregister(&known[0]));
-    follower.register(worker("b", &ours, "")).unwrap();
-    drop(follower);
-    zmq::Context::new().socket(zmq::SUB).unwrap().bind(&theirs).unwrap();
+    server.ingest.unregister(v1::UnregisterRequest { worker_id: "a".into() }).await.unwrap();
+    server.register_as(request("b")).await;
+    let bind = || zmq::Context::new().socket(zmq::SUB).unwrap().bind(&theirs);
+    assert_eq!(bind(), Err(zmq::Error::EADDRINUSE));
+    server.running.shutdown().await.unwrap();
+    until("the port is free", || bind().is_ok()).await;
 }
 
-#[test]
-fn an_address_of_another_machine_cannot_be_bound() {
-    let follower = Follower::start(&recording("dup").header);
+#[tokio::test(flavor = "multi_thread")]
+async fn an_address_of_another_machine_cannot_be_bound() {
     // TEST-NET-1, an address range that no machine uses (RFC 5737).
-    let refused = follower.register(worker("a", "bind+tcp://192.0.2.1:5557", "")).unwrap_err().to_string();
+    let request = v1::RegisterRequest { endpoint: "bind+tcp://192.0.2.1:5557".into(), ..api_worker("a") };
+    let refused = Server::start().await.ingest.register(request).await.unwrap_err().to_string();
     assert!(refused.contains("cannot bind") && refused.contains("no such address"), "{refused}");
 }
 

@@ -9,9 +9,11 @@ use kvindex_core::command::GapPolicy;
 use kvindex_core::query::Tokens;
 use kvindex_core::{DpRank, EngineBlockHash, Filter, Prompt, Query, StreamId, WorkerId};
 use kvindex_recording::{Checkpoint, EngineEndpoints, Header, Truth};
+use kvindex_server::cluster::WorkerError;
 use kvindex_server::config::Config;
-use kvindex_server::node::{Metrics, Node, RegisterError, Trust, TrustState, WorkerOrigin};
-use kvindex_server::{RawStream, RawWorker};
+use kvindex_server::node::{Node, Trust, TrustState, WorkerOrigin};
+use kvindex_server::{App, RawStream, RawWorker, RunningApp};
+use tokio::runtime::Runtime;
 
 use crate::ingest_rig::REPLAY_TIMEOUT;
 use crate::patience::PATIENCE;
@@ -39,6 +41,21 @@ pub(crate) struct Follower {
     pub(crate) node: Arc<Node>,
     pub(crate) streams: Vec<StreamId>,
     block_sizes: Vec<u32>,
+    /// `None` if the test runs the node itself.
+    process: Option<Process>,
+}
+
+/// A node on a runtime of its own. Stops when it is dropped.
+struct Process {
+    running: Option<RunningApp>,
+    runtime: Runtime,
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let stopped = self.runtime.block_on(self.running.take().unwrap().shutdown());
+        assert!(stopped.is_ok() || std::thread::panicking(), "{stopped:?}");
+    }
 }
 
 /// Returns a configuration with short timers.
@@ -60,9 +77,22 @@ impl Follower {
     pub(crate) fn with_replay_timeout(header: &Header, timeout: Duration) -> Self {
         let mut config = quick();
         config.ingest.replay_timeout = timeout;
-        let node = Arc::new(Node::new(&config, Metrics::new()));
-        node.start_ingest(config.ingest).unwrap();
-        Self::of(node, header)
+        Self::with_config(header, config)
+    }
+
+    /// Like [`Self::start`], with a data directory.
+    pub(crate) fn with_data_dir(header: &Header, folder: &Path) -> Self {
+        let mut config = quick();
+        config.cluster.data_dir = Some(folder.into());
+        Self::with_config(header, config)
+    }
+
+    fn with_config(header: &Header, config: Config) -> Self {
+        let runtime = Runtime::new().unwrap();
+        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let running = runtime.block_on(App::start(config, listener)).unwrap();
+        let follower = Self::of(Arc::clone(running.node()), header);
+        Self { process: Some(Process { running: Some(running), runtime }), ..follower }
     }
 
     /// Wraps an existing node. Every engine of the case is a worker with the engine's name.
@@ -70,25 +100,17 @@ impl Follower {
         let stream = |name: &str| StreamId { worker: WorkerId::new(name).unwrap(), dp_rank: DpRank(0) };
         Self {
             node,
+            process: None,
             streams: header.engines.iter().map(|engine| stream(&engine.name)).collect(),
             block_sizes: header.engines.iter().map(|engine| engine.block_size).collect(),
         }
     }
 
-    /// Stops the node and starts another one from its snapshot.
-    pub(crate) fn restarted(self, file: &Path) -> Self {
-        self.node.stop_ingest();
-        self.node.store_snapshot(file).unwrap();
-        let config = quick();
-        let node = Arc::new(Node::new(&config, Metrics::new()));
-        assert!(node.load_snapshot(file, config.index).unwrap());
-        node.start_ingest(config.ingest).unwrap();
-        Self { node, ..self }
-    }
-
-    pub(crate) fn register(&self, worker: RawWorker) -> Result<(), RegisterError> {
+    pub(crate) fn register(&self, worker: RawWorker) -> Result<(), WorkerError> {
         let definition = worker.check(GapPolicy::Purge).unwrap();
-        self.node.register(&definition, WorkerOrigin::Registered, true).map(|_| ())
+        let Process { running, runtime } = self.process.as_ref().unwrap();
+        let cluster = running.as_ref().unwrap().cluster();
+        runtime.block_on(cluster.register(definition, WorkerOrigin::Registered, true)).map(drop)
     }
 
     /// Registers each engine as a worker with the engine's name and replay socket, after applying `change`.

@@ -70,10 +70,10 @@ async fn failed_worker_changes_are_retried_after_a_reload() {
     let server = Server::with(config(|config| config.workers = workers(&["old"]))).await;
     let listed = [worker("bad", &format!("bind+tcp://127.0.0.1:{port}")), worker("good", "")];
     list(&server.running, listed.into());
-    until("the next worker is registered", || known(&server.running) == ["good"]).await;
-    until_waiting(&server, "enter", 1).await;
+    until("both workers are registered", || known(&server.running) == ["bad", "good"]).await;
+    until_waiting(&server, "follow", 1).await;
     drop(listener);
-    until("the registration is retried", || known(&server.running) == ["bad", "good"]).await;
+    until_waiting(&server, "follow", 0).await;
     server.running.shutdown().await.unwrap();
 }
 
@@ -106,7 +106,7 @@ async fn worker_limit_does_not_block_later_configurations() {
     until("the next list is applied", || known(rig.running(2)) == ["c", "x"]).await;
     until_waiting(rig.node(0), "enter", 1).await;
     let x = WorkerId::new("x").unwrap();
-    rig.running(1).cluster().unwrap().unregister(x).await.unwrap();
+    rig.running(1).cluster().unregister(x).await.unwrap();
     for slot in 0..3 {
         until("the waiting worker is registered", || known(rig.running(slot)) == ["c", "d"]).await;
     }

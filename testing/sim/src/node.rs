@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use kvindex_core::replication::{NodeId, Replica, Role, ShardId};
 use kvindex_server::cluster::{Cluster, ClusterDeps, ClusterSettings};
-use kvindex_server::config::{ClusterConfig, Config};
+use kvindex_server::config::Config;
 use kvindex_server::node::{Metrics, Node as Server};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -132,7 +132,7 @@ impl Node {
 /// Builds the server's components with simulated dependencies.
 fn build(world: &Arc<World>, node: &Node, process: &Arc<ProcessRun>, streams: ingest::Streams) -> Running {
     let plan = &world.plan;
-    let mut config = Config { cluster: Some(ClusterConfig::default()), ..Config::defaults() };
+    let mut config = Config::defaults();
     config.limits.index_bytes = plan.caps.of_node(node.number).unwrap_or(0);
     // The journal for `explain` would take most of such a small index.
     config.index.journal_removals = 0;
@@ -150,6 +150,7 @@ fn build(world: &Arc<World>, node: &Node, process: &Arc<ProcessRun>, streams: in
             shards: Some(plan.shards),
             standby: plan.standby,
             raft: plan.settings(node.number, process.number),
+            keeps_snapshots: true,
             change_timeout: CHANGE_TIMEOUT,
             checkpoint_interval: CHECKPOINT_INTERVAL,
         },

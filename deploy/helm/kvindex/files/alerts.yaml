@@ -268,14 +268,6 @@ groups:
           summary: "Watchers lost {{ $value | humanize }} changes"
           description: "The watchers read more slowly than changes occur."
           runbook_url: docs/runbook.md#kvindexwatcherslosechanges
-      - alert: KvindexSnapshotFails
-        expr: 'sum by (namespace, job, instance) (increase(kvindex_snapshot_failures_total[1h])) > 0'
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} cannot write its snapshot"
-          description: "After a restart the node would load an older index."
-          runbook_url: docs/runbook.md#kvindexsnapshotfails
   - name: kvindex cluster
     rules:
       - alert: KvindexShardWithoutLeader

@@ -3,14 +3,11 @@ its section in front, such as discovery.resync. */}}
 
 {{- define "kvindex.ownKeys" -}}
 {{- $tls := "/etc/kvindex/tls" -}}
-{{- $keys := dict "server.listen" "[::]:9590" -}}
+{{- $keys := dict "server.listen" "[::]:9590" "server.data_dir" "/var/lib/kvindex/node" -}}
 {{- if .Values.cluster.enabled -}}
   {{- $_ := set $keys "cluster.listen" "[::]:9591" -}}
   {{- $_ := set $keys "cluster.peers" (printf "dns:%s:9591" (include "kvindex.peersHost" .)) -}}
   {{- $_ := set $keys "cluster.size" .Values.cluster.size -}}
-  {{- $_ := set $keys "server.data_dir" "/var/lib/kvindex/node" -}}
-{{- else -}}
-  {{- $_ := set $keys "server.snapshot_path" "/var/lib/kvindex/index.snapshot" -}}
 {{- end -}}
 {{- if .Values.metrics.port -}}
   {{- $_ := set $keys "server.metrics_listen" (printf "[::]:%d" (int .Values.metrics.port)) -}}
@@ -76,9 +73,6 @@ its section in front, such as discovery.resync. */}}
   {{- /* All other pods. Only those that publish KV events become workers. */ -}}
   {{- $config = merge (dict "discovery.pod_selector" (printf "app.kubernetes.io/name!=%s" (include "kvindex.name" .))) $config -}}
 {{- end -}}
-{{- if not .Values.cluster.enabled -}}
-  {{- $config = merge (dict) $config (dict "server.snapshot_interval" "1m") -}}
-{{- end -}}
 {{- merge (include "kvindex.ownKeys" . | fromJson) (include "kvindex.aliasKeys" . | fromJson) $config | toJson -}}
 {{- end -}}
 
@@ -120,7 +114,7 @@ its section in front, such as discovery.resync. */}}
 
 {{/* Keys that nodes reload, in addition to all keys of discovery. */}}
 {{- define "kvindex.liveKeys" -}}
-["server.drain", "server.log_filter", "server.snapshot_interval"]
+["server.drain", "server.log_filter"]
 {{- end -}}
 
 {{/* Rejects combinations of values that the schema cannot check. */}}

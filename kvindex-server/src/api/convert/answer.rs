@@ -23,7 +23,7 @@ use crate::workers::WorkerDefinition;
 pub(crate) struct MatchAnswer {
     pub(crate) found: FindResult,
     pub(crate) pool: Option<Box<PoolAnswer>>,
-    pub(crate) freshness: Option<v1::Freshness>,
+    pub(crate) freshness: v1::Freshness,
     /// Microseconds from the request's arrival until it was decoded.
     pub(crate) decode_us: u64,
     /// 0 unless a report is expected.
@@ -75,7 +75,7 @@ impl MatchAnswer {
             }
         };
         v1::MatchResponse {
-            freshness: self.freshness.clone(),
+            freshness: Some(self.freshness.clone()),
             workers: Vec::new(),
             lengths,
             pool: self.pool.as_deref().map(pool_match),
@@ -475,7 +475,7 @@ mod tests {
             hash_us: 1,
             search_us: 2,
         };
-        let freshness = Some(v1::Freshness { age_ms: Some(1), ..Default::default() });
+        let freshness = v1::Freshness { age_ms: Some(1), ..Default::default() };
         MatchAnswer { found, pool: None, freshness, decode_us: 3, sample_id: 0 }
     }
 

@@ -105,8 +105,6 @@ struct MetricsInner {
     tenant_evicted: Family<TenantLabels, Counter>,
     /// Tenants with their own series in `tenant_evicted`.
     eviction_tenants: parking_lot::Mutex<BTreeSet<String>>,
-    snapshots: Counter,
-    snapshot_failures: Counter,
     config_reloads: Family<ConfigReloadLabels, Counter>,
     config_waiting: Gauge,
     stream_lag: Family<StreamLabels, Gauge>,
@@ -157,8 +155,6 @@ impl Metrics {
             tenant_bytes: Family::default(),
             tenant_evicted: Family::default(),
             eviction_tenants: parking_lot::Mutex::default(),
-            snapshots: Counter::default(),
-            snapshot_failures: Counter::default(),
             config_reloads: Family::default(),
             config_waiting: Gauge::default(),
             stream_lag: Family::default(),
@@ -223,11 +219,6 @@ impl Metrics {
 
     pub(crate) fn watch_dropped(&self, events: u64) {
         self.inner.watch_dropped.inc_by(events);
-    }
-
-    pub(crate) fn snapshot_written(&self, ok: bool) {
-        let counter = if ok { &self.inner.snapshots } else { &self.inner.snapshot_failures };
-        counter.inc();
     }
 
     /// Counts the effects of a command on the index.
@@ -403,12 +394,6 @@ impl MetricsInner {
             "index_tenant_bytes",
             "Memory of the index by tenant; the largest tenants by name, all others as \"other\"",
             self.tenant_bytes.clone(),
-        );
-        r.register("snapshots", "Snapshots written", self.snapshots.clone());
-        r.register(
-            "snapshot_failures",
-            "Snapshots that could not be written",
-            self.snapshot_failures.clone(),
         );
         r.register(
             "config_reloads",

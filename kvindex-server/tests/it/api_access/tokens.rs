@@ -83,8 +83,9 @@ async fn cluster_calls_and_metrics_need_rights_over_all_tenants() {
             let refused = node.call(way, "all-of-a", call, request.clone()).await.unwrap_err();
             assert_eq!(refused.code, "permission_denied", "{refused:?}");
             assert!(refused.message.contains("every tenant"), "{refused:?}");
-            let allowed = node.call(way, "admin", call, request).await.unwrap_err();
-            assert_eq!(allowed.code, "failed_precondition", "the node has no cluster: {allowed:?}");
+            if let Err(error) = node.call(way, "admin", call, request).await {
+                assert!(error.message.contains("voter") || error.code == "not_found", "{call}: {error:?}");
+            }
         }
     }
     for (name, status) in

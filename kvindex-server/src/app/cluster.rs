@@ -1,5 +1,5 @@
-//! Runs a node as a member of a cluster: the listener for other nodes, ingest that proposes events instead of applying
-//! them, readiness and shutdown.
+//! Runs a node as a member of its cluster: storage, the listener for other nodes if there is one, ingest, readiness and
+//! shutdown.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -9,16 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-use kvindex_core::replication::{NodeAddress, RaftSettings};
+use kvindex_core::KvIndex;
+use kvindex_core::replication::{NodeAddress, RaftSettings, Transport};
 
 use super::{StartError, StopError, listeners};
 use crate::cluster::{
-    Cluster, ClusterDeps, ClusterSettings, DataDirectory, EngineStreams, GrpcTransport, LinkSettings,
-    PeerHandler, PeerListener, serve_peers,
+    Cluster, ClusterDeps, ClusterSettings, DataDirectory, EngineStreams, GrpcTransport, InMemory,
+    LinkSettings, NoPeers, NodeStorage, PeerHandler, PeerListener, serve_peers,
 };
 use crate::config::{ClusterConfig, Config};
 use crate::net::{HostPort, IpFamily, PeerTls, advertised_address};
-use crate::node::Node;
+use crate::node::{Metrics, Node};
 use crate::tasks::{TaskFailure, Tasks};
 
 /// Time limit for a change of a worker or node.
@@ -26,12 +27,15 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two comparisons of digests.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval of the readiness check.
-const READY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// Size of a log that no peer and no restart reads, in bytes, above which it is dropped.
+const UNREAD_LOG_BYTES: u64 = 256 << 10;
 
 /// The cluster part of a running node.
 #[derive(Debug)]
 pub(crate) struct ClusterRuntime {
     pub(crate) cluster: Arc<Cluster>,
+    node: Arc<Node>,
     tasks: Tasks,
     /// Tasks of the peer listener, which stop after the shards.
     peer_tasks: Tasks,
@@ -47,34 +51,65 @@ impl PeerHandler for PeerAcceptor {
     }
 }
 
-/// Binds the listener for other nodes and starts the cluster part of the node.
+/// Starts the cluster part of the node, and the listener for other nodes if one is configured.
 pub(crate) async fn start(
     config: &Config,
-    cluster: &ClusterConfig,
     public: SocketAddr,
     node: &Arc<Node>,
 ) -> Result<ClusterRuntime, StartError> {
-    let wanted = cluster.listen.unwrap_or(public);
-    let listener = listeners::bind("cluster.listen", wanted)?;
-    let local = listener.local_addr().map_err(StartError::Listener)?;
     let (mut tasks, mut peer_tasks) = (Tasks::default(), Tasks::default());
-    let tls = peer_tls(config, node, &mut peer_tasks)?;
-    let metrics = node.metrics().net().clone();
-    let address = addresses(cluster, (local, public), config.discovery.family)?;
-    tracing::info!(peer = address.peer, public = address.public, "advertised addresses");
-    let transport = GrpcTransport::with(LinkSettings::default(), tls.clone(), metrics.clone());
-    let cluster = Cluster::new(cluster_deps(cluster, address, node, transport)?);
-    cluster.rejoin().await?;
-    let options = PeerListener { tls, metrics };
-    let handler = Arc::new(PeerAcceptor(Arc::clone(&cluster)));
-    peer_tasks
-        .spawn_graceful("peer listener", serve_peers(listener, options, handler, peer_tasks.stopping()));
-    node.start_ingest_for(config.ingest, &cluster.wiring(&Handle::current()))?;
+    let cluster = match config.cluster.listen {
+        Some(listen) => start_with_peers(config, (listen, public), node, &mut peer_tasks).await?,
+        None => {
+            let address = NodeAddress { peer: String::new(), public: public.to_string() };
+            let cluster = Cluster::new(cluster_deps(&config.cluster, address, node, Arc::new(NoPeers))?);
+            cluster.rejoin().await?;
+            cluster
+        }
+    };
+    node.start_ingest(config.ingest, &cluster.wiring(&Handle::current()))?;
     for (name, task) in cluster.tasks() {
         tasks.spawn(name, task);
     }
+    Ok(ClusterRuntime { cluster, node: Arc::clone(node), tasks, peer_tasks })
+}
+
+async fn start_with_peers(
+    config: &Config,
+    (listen, public): (SocketAddr, SocketAddr),
+    node: &Arc<Node>,
+    tasks: &mut Tasks,
+) -> Result<Arc<Cluster>, StartError> {
+    let listener = listeners::bind("cluster.listen", listen)?;
+    let local = listener.local_addr().map_err(StartError::Listener)?;
+    let tls = peer_tls(config, node, tasks)?;
+    let metrics = node.metrics().net().clone();
+    let address = addresses(&config.cluster, (local, public), config.discovery.family)?;
+    tracing::info!(peer = address.peer, public = address.public, "advertised addresses");
+    if config.cluster.data_dir.is_none() {
+        tracing::warn!(
+            "the log is in memory, and each restart joins as a new node; set server.data_dir to keep it"
+        );
+    }
+    let transport = Arc::new(GrpcTransport::with(LinkSettings::default(), tls.clone(), metrics.clone()));
+    let cluster = Cluster::new(cluster_deps(&config.cluster, address, node, transport)?);
+    cluster.rejoin().await?;
+    let handler = Arc::new(PeerAcceptor(Arc::clone(&cluster)));
+    let serving = serve_peers(listener, PeerListener { tls, metrics }, handler, tasks.stopping());
+    tasks.spawn_graceful("peer listener", serving);
     tracing::info!(peer_address = %local, "listening for peers");
-    Ok(ClusterRuntime { cluster, tasks, peer_tasks })
+    Ok(cluster)
+}
+
+/// Returns the index that a stopped node has stored in `server.data_dir`. Contacts no other node and no engine.
+///
+/// # Errors
+/// Returns an error if the directory holds no data, is in use or is damaged.
+pub async fn read_data_dir(config: &Config) -> Result<Arc<KvIndex>, StartError> {
+    let node = Arc::new(Node::new(config, Metrics::new()));
+    let deps = cluster_deps(&config.cluster, NodeAddress::default(), &node, Arc::new(NoPeers))?;
+    Cluster::new(deps).read_stored().await?;
+    Ok(node.index())
 }
 
 fn peer_tls(config: &Config, node: &Node, tasks: &mut Tasks) -> Result<Option<PeerTls>, StartError> {
@@ -105,11 +140,11 @@ fn cluster_deps(
     config: &ClusterConfig,
     address: NodeAddress,
     node: &Arc<Node>,
-    transport: GrpcTransport,
+    transport: Arc<dyn Transport>,
 ) -> Result<ClusterDeps, StartError> {
     // From the operating system, because two starts must never get the same number.
     let run = getrandom::u64()?;
-    let raft = RaftSettings {
+    let mut raft = RaftSettings {
         heartbeat: config.heartbeat,
         // The upper bound is also the lease. No node becomes a candidate before the old leader's lease is over, so an
         // election follows after six to eight heartbeats of silence.
@@ -118,26 +153,35 @@ fn cluster_deps(
         seed: getrandom::u64()?,
         ..RaftSettings::default()
     };
-    Ok(ClusterDeps {
-        settings: ClusterSettings {
-            address,
-            peers: config.peers.clone(),
-            size: config.size,
-            shards: config.shards,
-            standby: config.standby,
-            raft,
-            change_timeout: CHANGE_TIMEOUT,
-            checkpoint_interval: CHECKPOINT_INTERVAL,
-        },
-        node: Arc::clone(node),
-        storage: Arc::new(DataDirectory {
-            path: config.data_dir.clone(),
+    let keeps_snapshots = config.data_dir.is_some() || config.listen.is_some();
+    if !keeps_snapshots {
+        (raft.snapshot_after, raft.keep_entries) = (UNREAD_LOG_BYTES, 0);
+    }
+    let storage: Arc<dyn NodeStorage> = match config.data_dir.clone() {
+        None => Arc::new(InMemory),
+        Some(path) => Arc::new(DataDirectory {
+            path,
             backend: config.log_store,
             durability: config.durability,
             shards: config.shards,
         }),
+    };
+    Ok(ClusterDeps {
+        settings: ClusterSettings {
+            address,
+            peers: config.peers.clone(),
+            size: if config.listen.is_some() { config.size } else { 1 },
+            shards: config.shards,
+            standby: config.standby,
+            raft,
+            keeps_snapshots,
+            change_timeout: CHANGE_TIMEOUT,
+            checkpoint_interval: CHECKPOINT_INTERVAL,
+        },
+        node: Arc::clone(node),
+        storage,
         durability: config.durability,
-        transport: Arc::new(transport),
+        transport,
         streams: Arc::new(EngineStreams::new(Arc::clone(node))),
         observer: None,
         process_nonce: run,
@@ -159,6 +203,17 @@ impl ClusterRuntime {
         }
     }
 
+    /// Waits until the node is [ready](Self::ready). Stops it if it fails before.
+    pub(crate) async fn until_ready(mut self) -> Result<Self, StopError> {
+        let ready = self.ready();
+        let failure = tokio::select! {
+            () = ready => return Ok(self),
+            failure = self.failed() => failure,
+        };
+        self.shutdown().await?;
+        Err(failure)
+    }
+
     /// Transfers leadership to other nodes. Ingest still runs, so no event is lost in between.
     pub(crate) async fn transfer_leadership(&self) {
         self.cluster.transfer_all_leadership().await;
@@ -173,8 +228,11 @@ impl ClusterRuntime {
         }
     }
 
-    /// Stops the cluster part. Must be called after ingest has stopped.
+    /// Stops ingest, and then the shards.
     pub(crate) async fn shutdown(mut self) -> Result<(), TaskFailure> {
+        let node = Arc::clone(&self.node);
+        // Joins threads. An error means that one panicked; the log must be closed even then.
+        let _ = tokio::task::spawn_blocking(move || node.stop_ingest()).await;
         let stopped = self.tasks.stop().await;
         self.cluster.shutdown().await;
         stopped.and(self.peer_tasks.stop().await)
