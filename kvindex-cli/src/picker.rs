@@ -95,8 +95,7 @@ async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
         }),
         _ => (!args.plaintext).then(TlsIdentity::self_signed).transpose()?,
     };
-    let bind =
-        |flag, address| kvindex_server::net::listen(address).with_context(|| format!("{flag} {address}"));
+    let bind = |flag, address| kvindex_net::listen(address).with_context(|| format!("{flag} {address}"));
     let (listener, admin) = (bind("--listen", args.listen)?, bind("--admin-listen", args.admin_listen)?);
     tracing::info!(listen = %listener.local_addr()?, admin = %admin.local_addr()?, tls = tls.is_some(), "serving");
     let options = PickerOptions {

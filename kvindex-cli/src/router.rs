@@ -8,7 +8,7 @@ use kvindex_gateway::engine::{Engine, EngineOptions, EventEndpoints};
 use kvindex_gateway::{
     GatewayOptions, IDLE_TIMEOUT, MAX_HELD_BYTES, Router, RouterOptions, TOKENIZE_TIMEOUT, try_out,
 };
-use kvindex_server::net::HostPort;
+use kvindex_net::HostPort;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -210,8 +210,7 @@ async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
         Client::connect(args.gateway.configure(crate::connect::nodes(&args.index))).context("--index")?;
     let listener =
         TcpListener::bind(&args.listen).await.with_context(|| format!("--listen {}", args.listen))?;
-    let bind =
-        |address| kvindex_server::net::listen(address).with_context(|| format!("--admin-listen {address}"));
+    let bind = |address| kvindex_net::listen(address).with_context(|| format!("--admin-listen {address}"));
     let admin = args.admin_listen.map(bind).transpose()?;
     println!("serving http://{} with index {}; Ctrl-C to stop", listener.local_addr()?, args.index);
     let options = RouterOptions {

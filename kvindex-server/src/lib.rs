@@ -9,15 +9,16 @@ mod compat;
 pub mod config;
 pub mod discovery;
 mod engines;
-mod file_watcher;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod hits;
 pub mod ingest;
-pub mod net;
 pub mod node;
 pub mod pool;
 mod tasks;
+#[cfg(test)]
+#[path = "../../testing/support/test_clock.rs"]
+mod test_clock;
 mod ui;
 mod workers;
 
@@ -29,7 +30,6 @@ pub use app::{
 };
 pub use compat::tokenizer;
 pub use engines::{EngineKeyError, Engines};
-pub use file_watcher::FileWatcher;
 pub use tasks::TaskFailure;
 pub use ui::PAGE_STYLE;
 pub use workers::{

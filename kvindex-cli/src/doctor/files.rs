@@ -1,7 +1,7 @@
 //! Checks the files that a node reads besides its configuration: certificates and the access file.
 
+use kvindex_net::examine_certificates;
 use kvindex_server::config::Config;
-use kvindex_server::net::examine_certificates;
 use kvindex_server::{check_access, unprotected};
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};

@@ -1,7 +1,7 @@
 //! Reloads the configuration file on SIGHUP and when its content changes. If the file is invalid, the error is logged
 //! and the node keeps its configuration.
 
-use kvindex_server::FileWatcher;
+use kvindex_net::FileWatcher;
 use kvindex_server::config::{Config, ConfigChanges, Flags, LiveConfig};
 use kvindex_server::node::Metrics;
 use std::path::PathBuf;

@@ -2,7 +2,7 @@
 
 use crate::node::{Folder, Node, kvindex, run};
 
-#[path = "../../../kvindex-server/tests/it/certificates.rs"]
+#[path = "../../../testing/support/certificates.rs"]
 pub(crate) mod certificates;
 use certificates::{Authority, Files};
 

@@ -4,13 +4,13 @@
 use std::time::{Duration, Instant};
 
 use kvindex_client::{Answer, Client, ClientConfig, ConnectError, PromptTokens, UnknownReason, v1};
+use kvindex_net::{ClientAuth, TlsFile, TlsFiles};
 use kvindex_server::config::{Config, PublicTlsConfig};
-use kvindex_server::net::{ClientAuth, TlsFile, TlsFiles};
 use kvindex_server::{App, RunningApp};
 
 use crate::node::{PATIENT, store, tokens};
 
-#[path = "../../../kvindex-server/tests/it/certificates.rs"]
+#[path = "../../../testing/support/certificates.rs"]
 mod certificates;
 use certificates::{Authority, Files as Folder, Signed};
 

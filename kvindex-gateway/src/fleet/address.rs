@@ -1,7 +1,7 @@
 //! Turns the registered addresses of workers into addresses that requests can be sent to.
 
 use futures_util::{StreamExt, stream};
-use kvindex_server::net::{Host, HostPort};
+use kvindex_net::{Host, HostPort};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

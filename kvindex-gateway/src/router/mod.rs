@@ -13,7 +13,7 @@ use futures_util::StreamExt;
 use hyper::body::Body as _;
 use kvindex_client::Client;
 use kvindex_engines::{Api, EngineCall, EngineFault, RequestBody};
-use kvindex_server::net::HostPort;
+use kvindex_net::HostPort;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::pin::pin;

@@ -1,8 +1,8 @@
 //! An index that restarts without its workers.
 
+use kvindex_net::listen;
 use kvindex_server::App;
 use kvindex_server::config::Config;
-use kvindex_server::net::listen;
 
 use super::rig::{FRONTS, Front, Rig, prompt, until};
 use crate::testbed::gateway_options;

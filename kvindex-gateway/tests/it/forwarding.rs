@@ -8,7 +8,7 @@ use axum::{Json, Router};
 use kvindex_gateway::RouterOptions;
 use kvindex_gateway::engine::EngineOptions;
 use kvindex_gateway::testbed::{Testbed, gateway_options};
-use kvindex_server::net::HostPort;
+use kvindex_net::HostPort;
 use serde_json::{Value, json};
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};

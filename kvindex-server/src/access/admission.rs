@@ -27,7 +27,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
 use super::capacity::Account;
-use crate::net::detach;
+use kvindex_net::detach;
 
 /// How long a query without a timeout waits for a slot.
 const DEFAULT_WAIT: Duration = Duration::from_millis(20);

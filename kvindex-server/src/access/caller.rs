@@ -11,7 +11,7 @@ use super::engines;
 use super::file::{Tenant, Token};
 use super::quota::{Bucket, RateLimited};
 use crate::config::Config;
-use crate::net::Host;
+use kvindex_net::Host;
 
 /// A right. No right includes another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

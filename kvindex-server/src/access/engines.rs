@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use crate::net::Host;
+use kvindex_net::Host;
 
 /// Entry that stands for any host.
 const WILDCARD: &str = "*";

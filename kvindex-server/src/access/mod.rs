@@ -31,11 +31,11 @@ pub(crate) use quota::RateLimited;
 pub use token::{NewToken, RandomError};
 
 use crate::config::Config;
-use crate::file_watcher::FileWatcher;
-use crate::net::ConnectionInfo;
 use crate::tasks::Tasks;
 use capacity::{Account, Capacity};
 use file::AccessTable;
+use kvindex_net::ConnectionInfo;
+use kvindex_net::FileWatcher;
 use token::Digest;
 
 /// The tokens and tenants in effect.

@@ -4,7 +4,7 @@
 use axum::http::{HeaderMap, Request, Version, header};
 
 use super::caller::Denied;
-use crate::net::{ConnectionInfo, Host, HostPort};
+use kvindex_net::{ConnectionInfo, Host, HostPort};
 
 /// Headers by which a proxy says that it passes on another machine's request.
 const FORWARDING_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::frames::FrameTracker;
 use crate::access::{CallBudget, LONG_WORK, Resource, ShareExceeded};
-use crate::net::size_hint_with;
+use kvindex_net::size_hint_with;
 
 /// Reads and drops the rest of a refused call's body, up to `max_bytes` and for at most `limit`. If an HTTP/2 call is
 /// answered before its body has ended, its stream is reset; after 1,024 resets hyper closes the connection with all its

@@ -16,12 +16,12 @@ use super::convert::{self, MatchAnswer, ValidatedQuery};
 use super::cost::{Cost, SLOW_BYTE_WORK, expect_encoding};
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
-use crate::net::Endpoint;
 use crate::node::{
     ChangeAnswer, FindOptions, PublishError, Registered, WorkerChange, WorkerOrigin, effective_query, unix_ms,
 };
 use crate::pool::PoolLookup;
 use crate::workers::{RawWorker, WorkerDefinition};
+use kvindex_net::Endpoint;
 
 /// Number of queries of a batch above which it is a long call, even before their cost is known.
 const LONG_BATCH: usize = 32;
@@ -348,7 +348,7 @@ impl Api {
             held.filter_map(|it| Some(Endpoint::bound_address(&it.endpoint)?.port())).collect();
         for endpoint in definition.streams.iter().map(|stream| &stream.endpoint) {
             let address = Endpoint::bound_address(endpoint).filter(|address| !held.contains(&address.port()));
-            let Some(Err(error)) = address.map(crate::net::listen) else { continue };
+            let Some(Err(error)) = address.map(kvindex_net::listen) else { continue };
             let cause = match error.kind() {
                 ErrorKind::AddrInUse => {
                     "the address is in use, by another stream's endpoint or another program on this machine"

@@ -14,7 +14,7 @@ use super::error::{ApiError, ApiErrorKind};
 use super::long_calls::run_call;
 use super::observe::Method;
 use crate::access::{AuthError, Caller, NotAdmitted, RateLimited, Resource, units};
-use crate::net::{ConnectionInfo, mark_authorized};
+use kvindex_net::{ConnectionInfo, mark_authorized};
 
 /// Adds the caller to the request and passes it on, or refuses the call.
 pub(super) async fn guard<F: Future<Output = Response>>(

@@ -12,7 +12,7 @@ use super::grpc::{self, GrpcServices};
 use super::guard::guard;
 use super::observe::{Method, observe};
 use super::{Api, http};
-use crate::net::{RequestHandler, detach};
+use kvindex_net::{RequestHandler, detach};
 
 /// The routes of one port.
 pub(crate) struct Routes {

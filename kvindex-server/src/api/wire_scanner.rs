@@ -11,7 +11,7 @@ use tonic::Status;
 use super::error::{ApiError, ApiErrorKind};
 use super::message_limits::{LEAF, MessageLimits, MessageShape};
 use crate::config::ApiLimits;
-use crate::net::size_hint_with;
+use kvindex_net::size_hint_with;
 
 /// Bytes before each message: a flag and the length.
 const HEADER_BYTES: usize = 5;

@@ -18,9 +18,9 @@ use crate::cluster::{
     LinkSettings, NoPeers, NodeStorage, PeerHandler, PeerListener, serve_peers,
 };
 use crate::config::{ClusterConfig, Config};
-use crate::net::{HostPort, IpFamily, PeerTls, advertised_address};
 use crate::node::{Metrics, Node};
 use crate::tasks::{TaskFailure, Tasks};
+use kvindex_net::{HostPort, IpFamily, PeerTls, advertised_address};
 
 /// Time limit for a change of a worker or node.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -115,7 +115,9 @@ pub async fn read_data_dir(config: &Config) -> Result<Arc<KvIndex>, StartError> 
 fn peer_tls(config: &Config, node: &Node, tasks: &mut Tasks) -> Result<Option<PeerTls>, StartError> {
     let Some(tls) = &config.tls.peer else { return Ok(None) };
     let metrics = node.metrics().net();
-    Ok(Some(PeerTls::load(&tls.files, tls.name.as_deref(), metrics, tasks)?))
+    let (tls, reload) = PeerTls::load(&tls.files, tls.name.as_deref(), metrics)?;
+    tasks.spawn("certificate reload", reload);
+    Ok(Some(tls))
 }
 
 /// Returns the addresses to advertise: the configured ones, else the listen addresses, else an address of this machine.

@@ -9,9 +9,9 @@ use tokio::sync::watch;
 
 use crate::api::{self, Api};
 use crate::config::{Config, LiveConfig};
-use crate::net::{self, ConnectionLimiter, PublicTls, Server, Timeouts, TlsError, TlsMode};
 use crate::node::Metrics;
 use crate::tasks::Tasks;
+use kvindex_net::{ConnectionLimiter, PublicTls, Server, Timeouts, TlsError, TlsMode};
 
 /// Maximum number of connections to the metrics listener: a few scrapers and probes.
 const METRICS_CONNECTIONS: usize = 256;
@@ -39,7 +39,7 @@ pub struct ListenError {
 
 /// Binds the address configured by `key`.
 pub(crate) fn bind(key: &'static str, address: SocketAddr) -> Result<TcpListener, ListenError> {
-    net::listen(address).map_err(|source| ListenError { key, address, source })
+    kvindex_net::listen(address).map_err(|source| ListenError { key, address, source })
 }
 
 impl Listeners {
@@ -68,7 +68,9 @@ pub(crate) fn load_tls(
     tasks: &mut Tasks,
 ) -> Result<Option<PublicTls>, TlsError> {
     let load = |tls: &crate::config::PublicTlsConfig| {
-        PublicTls::load(&tls.files, tls.client_auth, metrics.net(), tasks)
+        let (tls, reload) = PublicTls::load(&tls.files, tls.client_auth, metrics.net())?;
+        tasks.spawn("certificate reload", reload);
+        Ok(tls)
     };
     config.tls.public.as_ref().map(load).transpose()
 }
@@ -110,7 +112,7 @@ async fn serve_and_drain(
     live: LiveConfig,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let served = net::serve(server, routes, stopping.clone());
+    let served = kvindex_net::serve(server, routes, stopping.clone());
     let drain_timeout = async {
         // An error means that the node was dropped, which is a stop too.
         let _ = stopping.wait_for(|stop| *stop).await;

@@ -18,11 +18,11 @@ use crate::config::{Config, LiveConfig};
 use crate::discovery::{self, StaticWorkers};
 use crate::engines::{EngineKeyError, Engines, Poller};
 use crate::ingest::IngestError;
-use crate::net::TlsError;
 use crate::node::{Metrics, Node};
 use crate::tasks::{TaskFailure, Tasks};
 use cluster::ClusterRuntime;
 pub use cluster::read_data_dir;
+use kvindex_net::TlsError;
 pub use listeners::{ListenError, Listeners};
 pub use unprotected::{UnprotectedListener, unprotected};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::net::canonical;
+use kvindex_net::canonical;
 
 /// Prefix of an entry whose DNS name resolves to many nodes.
 const DNS_PREFIX: &str = "dns:";

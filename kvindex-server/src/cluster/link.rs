@@ -16,7 +16,7 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 
 use super::link_limits::{CONNECTION_WINDOW, MAX_FRAME, MAX_MESSAGE, PeerIo, STREAM_WINDOW};
-use crate::net::{self, DialError, HostPort, PathHealth, PeerTls};
+use kvindex_net::{DialError, HostPort, PathHealth, PeerTls};
 
 /// After a failed attempt, calls fail at once for this long. A peer that is down costs ten attempts a second, and a
 /// recovered one is found well within a second.
@@ -94,7 +94,7 @@ impl PeerLinkError {
 
     /// Converts an error of the connection. TLS errors get their own explanation.
     fn from_error(error: &(dyn std::error::Error + 'static)) -> Self {
-        let reason = net::explain_tls_error(error).unwrap_or_else(|| with_causes(error));
+        let reason = kvindex_net::explain_tls_error(error).unwrap_or_else(|| with_causes(error));
         Self { reason: reason.into(), silent: is_timeout(error) }
     }
 }
@@ -221,7 +221,7 @@ impl LinkTask {
 
     async fn connect(&self) -> Result<(PeerLinkState, Http2Connection), PeerLinkError> {
         let timeout = self.settings.connect_timeout;
-        let dialled = net::dial(&self.address, timeout).await;
+        let dialled = kvindex_net::dial(&self.address, timeout).await;
         let stream = dialled.map_err(|DialError { reason, timed_out: silent }| PeerLinkError {
             reason: reason.into(),
             silent,

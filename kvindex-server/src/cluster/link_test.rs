@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 
 use super::{GrpcTransport, LinkSettings};
-use crate::net::test_clock::ignore_stalls;
+use crate::test_clock::ignore_stalls;
 
 /// A call that takes this long fails with `Timeout`, so `Unreachable` shows that it did not wait.
 const SOON: Duration = Duration::from_secs(60);
@@ -83,7 +83,7 @@ async fn calls_to_a_silent_listener_share_one_connection() {
 
 #[tokio::test]
 async fn only_silent_peers_are_blocked() {
-    let metrics = crate::net::NetMetrics::default();
+    let metrics = kvindex_net::NetMetrics::default();
     let transport = GrpcTransport::with(long_timeouts(), None, metrics.clone());
     let (mute, _) = mute(true).await;
     let port = ReservedPort::new().unwrap();

@@ -20,7 +20,7 @@ use super::link::{LinkSettings, with_causes};
 use super::link_limits::{
     CALLS_PER_CONNECTION, CONNECTION_WINDOW, MAX_BODY, MAX_FRAME, MAX_MESSAGE, PeerIo, STREAM_WINDOW,
 };
-use crate::net::{self, ClientProtocol, ConnectionLimiter, ConnectionPermit, NetMetrics, PeerTls};
+use kvindex_net::{ClientProtocol, ConnectionLimiter, ConnectionPermit, NetMetrics, PeerTls};
 
 /// How long open calls may continue after the node is told to stop.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -129,20 +129,27 @@ impl PeerConnection {
 
     /// Prepares a peer's connection, with TLS if configured. The error is the reason why it is refused.
     async fn open(&self, stream: TcpStream) -> Result<Box<dyn PeerIo>, String> {
-        net::tune_peer(&(&stream).into()).map_err(|error| error.to_string())?;
-        let first = net::detect_protocol(&stream).await.map_err(|error| error.to_string())?;
+        kvindex_net::tune_peer(&(&stream).into()).map_err(|error| error.to_string())?;
+        let first = kvindex_net::detect_protocol(&stream).await.map_err(|error| error.to_string())?;
         match (&self.tls, first) {
             (None, ClientProtocol::Tls) => {
-                net::reject_connection(stream, first, "this peer port does not use TLS").await;
+                kvindex_net::reject_connection(stream, first, "this peer port does not use TLS").await;
                 Err("TLS connection, but tls.peer_cert is not set".into())
             }
             (None, _) => Ok(Box::new(stream)),
             (Some(tls), ClientProtocol::Tls) => match tls.accept(stream).await {
                 Ok(stream) => Ok(Box::new(stream)),
-                Err(error) => Err(net::explain_tls_error(&error).unwrap_or_else(|| error.to_string())),
+                Err(error) => {
+                    Err(kvindex_net::explain_tls_error(&error).unwrap_or_else(|| error.to_string()))
+                }
             },
             (Some(_), _) => {
-                net::reject_connection(stream, first, "this peer port requires TLS: set tls.peer_cert").await;
+                kvindex_net::reject_connection(
+                    stream,
+                    first,
+                    "this peer port requires TLS: set tls.peer_cert",
+                )
+                .await;
                 Err("no TLS, but tls.peer_cert is set".into())
             }
         }

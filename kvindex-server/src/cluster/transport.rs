@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 use super::link::{LinkSettings, PeerLink, is_timeout, with_causes};
 use super::link_limits::MAX_BODY;
-use crate::net::{self, CallOutcome, NetMetrics, PeerTls};
+use kvindex_net::{CallOutcome, NetMetrics, PeerTls};
 
 /// Calls other nodes over gRPC. Clones share their connections.
 #[derive(Debug, Clone, Default)]
@@ -138,7 +138,7 @@ fn describe_status(status: &Status) -> String {
         // The error of the connection; the status around it adds nothing.
         _ => std::error::Error::source(status).map_or_else(
             || status.message().to_owned(),
-            |error| net::explain_tls_error(error).unwrap_or_else(|| with_causes(error)),
+            |error| kvindex_net::explain_tls_error(error).unwrap_or_else(|| with_causes(error)),
         ),
     }
 }

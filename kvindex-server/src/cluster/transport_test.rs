@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::link_limits::MAX_BODY;
 use super::{GrpcTransport, LinkSettings, PeerHandler, PeerListener, serve_peers};
-use crate::net::test_clock::ignore_stalls;
+use crate::test_clock::ignore_stalls;
 
 const SOON: Duration = Duration::from_secs(60);
 

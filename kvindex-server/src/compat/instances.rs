@@ -9,8 +9,8 @@ use super::native_query::RequestContext;
 use super::refusal::Refusal;
 use crate::access::Right;
 use crate::api::{ApiError, ApiErrorKind};
-use crate::net::Endpoint;
 use crate::workers::BLOCK_SIZE_LABEL;
+use kvindex_net::Endpoint;
 
 /// Label with the LoRA adapter given at registration. It is only returned in lists, because events name their adapter
 /// themselves.

@@ -10,7 +10,7 @@ use super::forms::{ByteSize, Count, FilePath, Listen, OneOf, Optional, Switch, T
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 use super::{Config, ConfigError};
-use crate::net::{AddressScope, HostPort};
+use kvindex_net::{AddressScope, HostPort};
 
 /// Number of shards of a new cluster if none is configured.
 pub const DEFAULT_SHARDS: u16 = 8;

@@ -8,7 +8,7 @@ use super::forms::{BoundedName, Count, FilePath, OneOf, Optional, Parsed, Text, 
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 use super::selector::Selector;
-use crate::net::IpFamily;
+use kvindex_net::IpFamily;
 
 /// A port's name in Kubernetes.
 const PORT: BoundedName = BoundedName(15);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use jiff::SignedDuration;
 
-use crate::net::HostPort;
+use kvindex_net::HostPort;
 
 /// Reads and prints values of type `T`.
 pub(super) trait ValueSyntax<T> {

@@ -9,7 +9,7 @@ use super::ConfigError;
 use super::forms::{ByteSize, Count, FilePath, Optional, OrZero, Switch, TIMEOUT, ValueSyntax};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
-use crate::net::Host;
+use kvindex_net::Host;
 
 /// Key whose default depends on the memory limit of the process.
 pub(super) const INDEX_CAP: &str = "limits.max_index";

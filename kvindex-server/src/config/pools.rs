@@ -11,8 +11,8 @@ use super::ConfigError;
 use super::forms::{Time, ValueSyntax};
 use super::keys::{Key, Section, Shown};
 use super::load::Reader;
-use crate::net::HostPort;
 use crate::workers::{FieldError, RawHashProfile};
+use kvindex_net::HostPort;
 
 /// Placeholder for the block's hash in a key template.
 pub(crate) const HASH_PLACEHOLDER: &str = "{hash}";

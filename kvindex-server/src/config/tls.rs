@@ -6,7 +6,7 @@ use super::ConfigError;
 use super::forms::{FilePath, OneOf, Optional, Text};
 use super::keys::{FromKeys, Key, Section, Shown, section};
 use super::load::Reader;
-use crate::net::{ClientAuth, Host, TlsFile, TlsFiles};
+use kvindex_net::{ClientAuth, Host, TlsFile, TlsFiles};
 
 /// Configuration of TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

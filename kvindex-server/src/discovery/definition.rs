@@ -14,8 +14,8 @@ use super::objects::Pod;
 use super::roles::{self, Prefills};
 use super::streams::{PodRanks, RankPorts, ranks_of};
 use super::verdict::{PodReport, Verdict};
-use crate::net::Endpoint;
 use crate::workers::{FieldError, RankRouting, RawStream, RawWorker, WorkerDefinition};
+use kvindex_net::Endpoint;
 
 /// Maximum length of label keys copied to the worker; Kubernetes allows 317 bytes.
 const MAX_LABEL: usize = kvindex_core::limits::MAX_NAME_BYTES;

@@ -15,8 +15,8 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::definition::FoundEngine;
 use super::probe::{PortState, probe};
-use crate::net::Endpoint;
 use crate::node::RegisteredWorker;
+use kvindex_net::Endpoint;
 
 /// Maximum pods searched at the same time.
 const MAX_CONCURRENT_SEARCHES: usize = 32;

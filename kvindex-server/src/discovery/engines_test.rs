@@ -6,8 +6,8 @@ use super::*;
 use crate::discovery::facts::EngineFacts;
 use crate::discovery::objects::{Container, ContainerRun, KubeService, Port, Slice};
 use crate::discovery::streams::RankPorts;
-use crate::net::IpFamily;
 use crate::workers::WorkerDefinition;
+use kvindex_net::IpFamily;
 
 pub(crate) fn settings() -> DiscoveryConfig {
     DiscoveryConfig { pod_selector: Some("app=vllm".parse().unwrap()), ..DiscoveryConfig::default() }

@@ -9,9 +9,9 @@ use kvindex_core::EngineKind;
 use kvindex_engines::{EngineAddress, EngineDescription, EventSocket};
 
 use super::streams::RankPorts;
-use crate::net::Endpoint;
 use crate::node::{Node, RegisteredWorker, WorkerOrigin};
 use crate::workers::WorkerDefinition;
+use kvindex_net::Endpoint;
 
 /// The last answer of each engine, by worker id.
 pub(crate) type KnownFacts = BTreeMap<String, EngineFacts>;

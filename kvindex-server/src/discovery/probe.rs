@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::net::dial;
+use kvindex_net::dial;
 
 /// Timeout of the connection attempt, and again of the handshake.
 const TIMEOUT: Duration = Duration::from_secs(1);

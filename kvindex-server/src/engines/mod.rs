@@ -10,9 +10,9 @@ use kvindex_engines::{DescribeError, EngineClient, Renderer, describe};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::file_watcher::FileWatcher;
 use crate::tasks::Tasks;
 use crate::workers::{FieldError, WorkerDefinition};
+use kvindex_net::FileWatcher;
 pub(crate) use poller::Poller;
 
 /// The file with the engines' API key cannot be used.

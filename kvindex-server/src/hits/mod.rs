@@ -25,11 +25,11 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-use crate::net::is_within_fair_share;
 pub use advice::{HitFinding, findings, summary};
 pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
 pub use curve::CurvePoint;
 pub use history::BlockChanges;
+use kvindex_net::is_within_fair_share;
 pub use matches::FleetMatches;
 pub use model::{ModelHits, QueryContext, RouteReport, StoredPrefix};
 pub(crate) use requests::{QueryScope, UnmatchedRequest};

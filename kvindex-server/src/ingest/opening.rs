@@ -9,7 +9,7 @@ use super::service::Subscription;
 use super::subscriber::EngineLink;
 use super::supervisor::catch_panic;
 use super::watchdog::MeteredContext;
-use crate::net::Endpoint;
+use kvindex_net::Endpoint;
 
 /// Errors of the ingest service.
 #[derive(Debug, thiserror::Error)]

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::net::{HostPort, race, resolve};
+use kvindex_net::{HostPort, race, resolve};
 
 /// Capacity of the request queue. A stream has at most one open request, and repeats a lost one.
 const QUEUE_CAPACITY: usize = 1024;

@@ -27,7 +27,7 @@ use super::status::{Clock, SharedStatus, StreamStatus};
 use super::subscriber::{ControlMessage, EngineLink, ResolverChannels, SinkCompletion, Stream, Subscriber};
 use super::supervisor::{self, FailedStream, HangDetector, Heartbeat, catch_panic};
 use super::watchdog::{MeteredContext, Watchdog};
-use crate::net::Endpoint;
+use kvindex_net::Endpoint;
 
 /// Submits the commands of one poll round and lane, in order. Called from the ingest threads, one call at a time for
 /// each lane. The result is reported through [`SinkCompletion`], at once or later. The call should not block, because

@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::net::{HostPort, HttpClient};
+use kvindex_net::{HostPort, HttpClient};
 
 /// Time in which a master must answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,7 +57,7 @@ impl Master {
     /// Returns the first of `addresses` that answers as the leader.
     pub(super) async fn leader(addresses: &[HostPort]) -> Result<Self, String> {
         let attempts = addresses.iter().map(|address| {
-            let master = Self { address: address.clone(), client: HttpClient::new() };
+            let master = Self { address: address.clone(), client: HttpClient::default() };
             async move { master.probe().await.map(|()| master) }
         });
         let (mut attempts, mut errors) = (FuturesUnordered::from_iter(attempts), Vec::new());
@@ -188,7 +188,7 @@ mod tests {
         let address = HostPort::parse(&listener.local_addr().unwrap().to_string()).unwrap();
         let router = axum::Router::new().fallback(async || vec![b'k'; 2 * MAX_RESPONSE_BYTES]);
         tokio::spawn(axum::serve(listener, router).into_future());
-        let master = Master { address, client: HttpClient::new() };
+        let master = Master { address, client: HttpClient::default() };
         assert!(master.all_keys(10).await.unwrap_err().contains("length limit exceeded"));
         assert_eq!(master.all_keys(100_000).await.unwrap().len(), 2 * MAX_RESPONSE_BYTES);
     }

@@ -16,11 +16,11 @@ use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT, PodRef};
 use kvindex_core::{DpRank, EngineKind, WorkerId, WorkerSpec};
 
-use crate::net::{Host, HostPort};
 pub use from_engine::EngineField;
 pub(crate) use from_engine::events_flag;
 pub use hash_profile::RawHashProfile;
 pub use kv_groups::RawGroup;
+use kvindex_net::{Host, HostPort};
 pub use rank_routing::RankRouting;
 
 /// Label with the block size in tokens, from registrations made for other indexers. A definition has no field for it,

@@ -14,7 +14,7 @@ use kvindex_core::DpRank;
 use kvindex_core::limits::MAX_DP_RANKS;
 
 use super::{FieldError, RawStream, StreamSource};
-use crate::net::Endpoint;
+use kvindex_net::Endpoint;
 
 /// Remedy for a shared port.
 const PORT_SPACING_ADVICE: &str = "each rank uses the next port, so the engine's publishing and replay ports must be at least \

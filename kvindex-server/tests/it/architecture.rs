@@ -60,6 +60,7 @@ fn no_crate_has_two_types_with_one_name() {
         "kvindex-cli",
         "kvindex-gateway",
         "crates/engines",
+        "crates/net",
     ] {
         let mut types = BTreeMap::new();
         read_types(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder).join("src"), &mut types);
@@ -171,14 +172,8 @@ fn background_tasks_are_supervised() {
     let (source, mut files) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), BTreeSet::new());
     read_spawners(&source, &mut files);
     // These tasks serve one call or one connection, whose other end notices a failure.
-    let allowed = [
-        "api/body_limits.rs",
-        "api/calls.rs",
-        "api/stream.rs",
-        "cluster/link.rs",
-        "cluster/service.rs",
-        "net/eager.rs",
-    ];
+    let allowed =
+        ["api/body_limits.rs", "api/calls.rs", "api/stream.rs", "cluster/link.rs", "cluster/service.rs"];
     assert_eq!(
         files,
         allowed.map(|file| source.join(file)).into(),

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvindex_core::replication::Transport;
+use kvindex_net::{TlsFile, TlsFiles};
 use kvindex_server::cluster::GrpcTransport;
 use kvindex_server::config::{PeerTlsConfig, TlsConfig};
-use kvindex_server::net::{TlsFile, TlsFiles};
 
 use crate::api_server::{self, batch, stored, worker};
 use crate::certificates::{Authority, Files as Folder};

@@ -14,8 +14,8 @@ use crate::ingest::limits::MAX_FRAME_BYTES;
 use crate::ingest::resolver::ResolvedEndpoint;
 use crate::ingest::supervisor::catch_panic;
 use crate::ingest::watchdog::{MeteredContext, MeteredSocket};
-use crate::net::Endpoint;
-use crate::net::HostPort;
+use kvindex_net::Endpoint;
+use kvindex_net::HostPort;
 
 /// Capacity of the receive queue for each publisher, in messages. It is small so that a burst fits into the byte budget:
 /// 512 MiB hold batches of 50 KB on 1,000 streams. More messages wait in the kernel and in the engine's own queue

@@ -29,7 +29,7 @@ use crate::ingest::status::SharedStatus;
 use crate::ingest::supervisor::{Heartbeat, catch_panic};
 use crate::ingest::warnings::Warning;
 use crate::ingest::watchdog::{MeteredContext, MeteredSocket};
-use crate::net::HostPort;
+use kvindex_net::HostPort;
 
 /// A payload, shared by the backlog, the sequencer and the decoder.
 pub(in crate::ingest) type Payload = Arc<[u8]>;

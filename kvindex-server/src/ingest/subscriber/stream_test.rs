@@ -13,7 +13,7 @@ use crate::ingest::limits::MAX_ROUND_SIZE;
 use crate::ingest::sequencer::{Arrival, SequencerConfig};
 use crate::ingest::service::Subscription;
 use crate::ingest::watchdog::MeteredContext;
-use crate::net::Endpoint;
+use kvindex_net::Endpoint;
 
 const LISTENS: ReadySockets =
     ReadySockets { monitor: false, subscription: false, replay: false, buffer_only: true };

@@ -19,9 +19,9 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use crate::ingest::{HashCheck, IngestCounters};
-use crate::net::NetMetrics;
 use crate::node::trust::{Trust, TrustState};
 pub(crate) use ingest::HistogramSnapshot;
+use kvindex_net::NetMetrics;
 use queries::QueryMetrics;
 
 /// Labels of a finished call.

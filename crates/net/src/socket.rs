@@ -20,7 +20,7 @@ const CLIENT_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(10));
 
 /// Sets the options of a connection between nodes.
-pub(crate) fn tune_peer(socket: &SockRef<'_>) -> io::Result<()> {
+pub fn tune_peer(socket: &SockRef<'_>) -> io::Result<()> {
     tune(socket, PEER_ACK_TIMEOUT)?;
     #[cfg(target_os = "linux")]
     socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;

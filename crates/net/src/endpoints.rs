@@ -16,18 +16,28 @@ const BIND: &str = "bind+";
 
 /// A checked endpoint of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Endpoint {
+pub enum Endpoint {
     /// `tcp://host:port` to connect to. The host is a name, an IPv4 address or a bracketed IPv6 address.
-    Tcp { host: String, port: u16 },
+    Tcp {
+        /// Host of the engine.
+        host: String,
+        /// Port of the engine.
+        port: u16,
+    },
     /// `ipc://path` to connect to; engines always bind these.
     Local(String),
     /// Address to bind, for an engine that connects to it: `*`, or an IP address of this machine, IPv6 in brackets.
-    Bind { host: String, port: u16 },
+    Bind {
+        /// Local address.
+        host: String,
+        /// Local port.
+        port: u16,
+    },
 }
 
 impl Endpoint {
     /// Parses the endpoint of a publisher. The error describes what is wrong.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, String> {
         if let Some(rest) = text.strip_prefix("ipc://") {
             return if rest.is_empty() {
                 Err(format!("{text:?} has no path after the scheme"))
@@ -61,7 +71,7 @@ impl Endpoint {
     }
 
     /// Parses the endpoint of a replay socket, which engines always bind.
-    pub(crate) fn parse_replay(text: &str) -> Result<Self, String> {
+    pub fn parse_replay(text: &str) -> Result<Self, String> {
         match Self::parse(text)? {
             Self::Bind { .. } => Err(format!(
                 "{text:?}: the engine always binds its replay socket, even if it connects to kvindex to publish; \
@@ -72,7 +82,7 @@ impl Endpoint {
     }
 
     /// Returns the address in ZeroMQ's syntax.
-    pub(crate) fn address(&self) -> String {
+    pub fn address(&self) -> String {
         match self {
             Self::Tcp { host, port } | Self::Bind { host, port } => format!("tcp://{host}:{port}"),
             Self::Local(text) => text.clone(),
@@ -80,7 +90,7 @@ impl Endpoint {
     }
 
     /// Returns a key that is equal for equal endpoints. Host names are case-insensitive, paths are not.
-    pub(crate) fn dedup_key(&self) -> String {
+    pub fn dedup_key(&self) -> String {
         match self {
             Self::Tcp { .. } | Self::Bind { .. } => self.to_string().to_ascii_lowercase(),
             Self::Local(text) => text.clone(),
@@ -88,7 +98,7 @@ impl Endpoint {
     }
 
     /// Returns the host that kvindex connects to; `None` for a port or a path of its own machine.
-    pub(crate) fn host_of(text: &str) -> Option<Host> {
+    pub fn host_of(text: &str) -> Option<Host> {
         match Self::parse(text) {
             Ok(Self::Tcp { host, .. }) => Host::parse(&host).ok(),
             _ => None,
@@ -96,13 +106,13 @@ impl Endpoint {
     }
 
     /// Returns the address that kvindex binds; `None` if it connects.
-    pub(crate) fn bound_address(text: &str) -> Option<SocketAddr> {
+    pub fn bound_address(text: &str) -> Option<SocketAddr> {
         let Ok(Self::Bind { host, port }) = Self::parse(text) else { return None };
         Some(SocketAddr::new(address_of(&host).unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port))
     }
 
     /// Returns the host and port if the host is a DNS name.
-    pub(crate) fn dns_address(&self) -> Option<HostPort> {
+    pub fn dns_address(&self) -> Option<HostPort> {
         match self {
             Self::Tcp { host, port } => match Host::parse(host) {
                 Ok(host @ Host::Name(_)) => Some(HostPort { host, port: *port }),
@@ -116,7 +126,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// Returns an error if the port would be above 65535, or if the endpoint has no port and `rank` is not 0.
-    pub(crate) fn for_rank(&self, rank: u32) -> Result<Self, String> {
+    pub fn for_rank(&self, rank: u32) -> Result<Self, String> {
         let port_of = |port: u16| {
             let number = u32::from(port) + rank;
             u16::try_from(number)
@@ -133,7 +143,7 @@ impl Endpoint {
     }
 
     /// Returns true if kvindex binds the endpoint.
-    pub(crate) fn binds(&self) -> bool {
+    pub fn binds(&self) -> bool {
         matches!(self, Self::Bind { .. })
     }
 }

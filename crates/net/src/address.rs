@@ -97,7 +97,7 @@ impl Host {
     }
 
     /// Formats the host for the resolver: without brackets, with the interface.
-    pub(crate) fn lookup_name(&self) -> String {
+    pub fn lookup_name(&self) -> String {
         match self {
             Self::Ip(ip) => ip.to_string(),
             Self::Zoned(ip, zone) => format!("{ip}%{zone}"),
@@ -133,7 +133,7 @@ impl HostPort {
     }
 
     /// Like [`Self::parse_or`], and also accepts `http://host:port/`.
-    pub(crate) fn from_http_url(text: &str, port: u16) -> Result<Self, AddressError> {
+    pub fn from_http_url(text: &str, port: u16) -> Result<Self, AddressError> {
         Self::parse_or(text.trim_start_matches("http://").trim_end_matches('/'), port)
     }
 

@@ -6,7 +6,7 @@ use std::io;
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError, InvalidMessage};
 
 /// Returns an explanation if `error` or one of its causes is a TLS error.
-pub(crate) fn explain_tls_error(error: &(dyn Error + 'static)) -> Option<String> {
+pub fn explain_tls_error(error: &(dyn Error + 'static)) -> Option<String> {
     let (mut next, mut texts) = (Some(error), String::new());
     while let Some(error) = next {
         let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);

@@ -144,7 +144,7 @@ impl HttpBody for ResponseBody {
 }
 
 /// Returns the size hint of a body from which `taken` bytes were read that are not passed on yet.
-pub(crate) fn size_hint_with(body: &SizeHint, taken: usize) -> SizeHint {
+pub fn size_hint_with(body: &SizeHint, taken: usize) -> SizeHint {
     let mut hint = SizeHint::new();
     hint.set_lower(body.lower().saturating_add(taken as u64));
     if let Some(upper) = body.upper() {

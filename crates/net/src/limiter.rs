@@ -31,7 +31,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Counts and limits the connections of a listener.
 #[derive(Debug)]
-pub(crate) struct ConnectionLimiter {
+pub struct ConnectionLimiter {
     listener: &'static str,
     limit: usize,
     open: Arc<Mutex<OpenConnections>>,
@@ -49,7 +49,7 @@ struct OpenConnections {
 
 /// Permit for a connection. Released when dropped.
 #[derive(Debug)]
-pub(crate) struct ConnectionPermit {
+pub struct ConnectionPermit {
     listener: &'static str,
     metrics: NetMetrics,
     address: IpAddr,
@@ -58,13 +58,13 @@ pub(crate) struct ConnectionPermit {
 
 impl ConnectionLimiter {
     /// Creates a limiter for the listener named `listener`.
-    pub(crate) fn new(listener: &'static str, limit: usize, metrics: NetMetrics) -> Self {
+    pub fn new(listener: &'static str, limit: usize, metrics: NetMetrics) -> Self {
         let (refusals, failures) = (LogThrottle::default(), LogThrottle::default());
         Self { listener, limit, open: Arc::default(), metrics, refusals, failures }
     }
 
     /// Returns the next connection within the limit, and the address of its client. Cancel safe.
-    pub(crate) async fn accept(&self, listener: &TcpListener) -> (TcpStream, SocketAddr, ConnectionPermit) {
+    pub async fn accept(&self, listener: &TcpListener) -> (TcpStream, SocketAddr, ConnectionPermit) {
         loop {
             match listener.accept().await {
                 Ok((stream, from)) => {
@@ -133,7 +133,7 @@ impl Drop for ConnectionPermit {
 
 /// Returns true if a holder of `held` items of a limited resource may get another one while `free` are left. The rest
 /// is reserved for holders with fewer.
-pub(crate) fn is_within_fair_share(held: usize, free: usize) -> bool {
+pub fn is_within_fair_share(held: usize, free: usize) -> bool {
     held < free.saturating_mul(MAX_HELD_PER_FREE)
 }
 
@@ -222,7 +222,7 @@ mod tests {
 
     #[tokio::test]
     async fn listener_continues_after_failed_accepts() {
-        let listener = crate::net::listen("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = crate::listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let limiter = ConnectionLimiter::new("public", 8, NetMetrics::default());
         // After a shutdown, each accept fails until the socket listens again.
         SockRef::from(&listener).shutdown(std::net::Shutdown::Both).unwrap();

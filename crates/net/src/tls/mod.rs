@@ -19,10 +19,10 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 use super::address::HostPort;
 use super::metrics::NetMetrics;
-use crate::tasks::Tasks;
-pub(crate) use explain::explain_tls_error;
+pub use explain::explain_tls_error;
 use files::{KeyMaterial, PemContents};
 pub use files::{TlsError, TlsFile, TlsFiles};
+pub use reload::CertificateReload;
 use reload::Reloadable;
 
 /// Whether clients need a certificate.
@@ -82,7 +82,7 @@ pub fn examine_certificates(
 
 /// TLS of the public and the metrics listener.
 #[derive(Debug, Clone)]
-pub(crate) struct PublicTls(Arc<Reloadable<ListenerConfigs>>);
+pub struct PublicTls(Arc<Reloadable<ListenerConfigs>>);
 
 #[derive(Debug)]
 struct ListenerConfigs {
@@ -91,25 +91,28 @@ struct ListenerConfigs {
 }
 
 impl PublicTls {
-    /// Loads the files, and starts a task that reloads them when they change.
-    pub(crate) fn load(
+    /// Loads the files.
+    ///
+    /// # Errors
+    /// Returns an error that names the setting if a file cannot be read or used.
+    pub fn load(
         files: &TlsFiles,
         auth: ClientAuth,
         metrics: &NetMetrics,
-        tasks: &mut Tasks,
-    ) -> Result<Self, TlsError> {
+    ) -> Result<(Self, CertificateReload), TlsError> {
         let build = move |contents: &PemContents| listener_configs(contents, auth);
-        Ok(Self(Reloadable::load("public", files, metrics, tasks, build)?))
+        let (configs, reload) = Reloadable::load("public", files, metrics, build)?;
+        Ok((Self(configs), reload))
     }
 
     /// Returns the acceptor for the next connection to the public listener.
-    pub(crate) fn public(&self) -> TlsAcceptor {
+    pub fn public(&self) -> TlsAcceptor {
         TlsAcceptor::from(Arc::clone(&self.0.current().public))
     }
 
     /// Returns the acceptor for the next connection to the metrics listener. It never requires a certificate, because
     /// probes and scrapers often have none.
-    pub(crate) fn metrics(&self) -> TlsAcceptor {
+    pub fn metrics(&self) -> TlsAcceptor {
         TlsAcceptor::from(Arc::clone(&self.0.current().metrics))
     }
 }
@@ -170,20 +173,23 @@ struct PeerConfigs {
 }
 
 impl PeerTls {
-    /// Loads the files, and starts a task that reloads them when they change.
-    pub(crate) fn load(
+    /// Loads the files.
+    ///
+    /// # Errors
+    /// Returns an error that names the setting if a file cannot be read or used.
+    pub fn load(
         files: &TlsFiles,
         name: Option<&str>,
         metrics: &NetMetrics,
-        tasks: &mut Tasks,
-    ) -> Result<Self, TlsError> {
+    ) -> Result<(Self, CertificateReload), TlsError> {
         let name = name.map(server_name).transpose()?;
-        Ok(Self { configs: Reloadable::load("peer", files, metrics, tasks, peer_configs)?, name })
+        let (configs, reload) = Reloadable::load("peer", files, metrics, peer_configs)?;
+        Ok((Self { configs, name }, reload))
     }
 
     /// Starts TLS on an outgoing connection. Verifies that the certificate contains the host of `address`, or the name
     /// that all peers share.
-    pub(crate) async fn connect(
+    pub async fn connect(
         &self,
         address: &str,
         stream: TcpStream,
@@ -198,7 +204,7 @@ impl PeerTls {
     }
 
     /// Starts TLS on an incoming connection and verifies the certificate of the other node.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<server::TlsStream<TcpStream>> {
+    pub async fn accept(&self, stream: TcpStream) -> io::Result<server::TlsStream<TcpStream>> {
         let acceptor = TlsAcceptor::from(Arc::clone(&self.configs.current().server));
         let stream = acceptor.accept(stream).await?;
         if let Some(name) = &self.name {

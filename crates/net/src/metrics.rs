@@ -48,7 +48,7 @@ const STATES: [PathState; 3] = [PathState::Normal, PathState::Limited, PathState
 
 impl NetMetrics {
     /// Registers the metrics.
-    pub(crate) fn register(&self, registry: &mut Registry) {
+    pub fn register(&self, registry: &mut Registry) {
         registry.register("connections", "Open connections by listener", self.connections.clone());
         registry.register(
             "connections_refused",
@@ -120,18 +120,19 @@ impl NetMetrics {
     }
 
     /// Adds a peer to which a link was opened.
-    pub(crate) fn add_path(&self, peer: &str) {
+    pub fn add_path(&self, peer: &str) {
         self.paths.get_or_create(&PeerLabels { peer: peer.to_owned() }).set(0);
     }
 
-    pub(crate) fn record_path_transition(&self, peer: &str, (from, to): (PathState, PathState)) {
+    /// Records that the path to a peer has changed its state.
+    pub fn record_path_transition(&self, peer: &str, (from, to): (PathState, PathState)) {
         self.paths.get_or_create(&PeerLabels { peer: peer.to_owned() }).set(to as i64);
         let labels = TransitionLabels { peer: peer.to_owned(), from: from.name(), to: to.name() };
         self.transitions.get_or_create(&labels).inc();
     }
 
     /// Removes a peer whose link was dropped, so that old addresses do not accumulate.
-    pub(crate) fn remove_path(&self, peer: &str) {
+    pub fn remove_path(&self, peer: &str) {
         self.paths.remove(&PeerLabels { peer: peer.to_owned() });
         for (from, to) in STATES.into_iter().flat_map(|from| STATES.map(|to| (from.name(), to.name()))) {
             self.transitions.remove(&TransitionLabels { peer: peer.to_owned(), from, to });

@@ -23,11 +23,11 @@ const MAX_TARGETS: usize = 8;
 /// Why no connection was made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
-pub(crate) struct DialError {
+pub struct DialError {
     /// The error of each address.
-    pub(crate) reason: String,
+    pub reason: String,
     /// True if an address did not respond. Then the network path may be broken, not the host.
-    pub(crate) timed_out: bool,
+    pub timed_out: bool,
 }
 
 impl DialError {
@@ -38,7 +38,7 @@ impl DialError {
 
 /// Connects to `host:port` with the socket options of a peer link. Resolves the name each time, because a pod that
 /// moved has a new address.
-pub(crate) async fn dial(address: &str, timeout: Duration) -> Result<TcpStream, DialError> {
+pub async fn dial(address: &str, timeout: Duration) -> Result<TcpStream, DialError> {
     let deadline = Instant::now() + timeout;
     let address = HostPort::parse(address).map_err(|error| DialError::new(format!("{address:?} {error}")))?;
     let targets = resolve(&address, deadline).await?;
@@ -46,7 +46,7 @@ pub(crate) async fn dial(address: &str, timeout: Duration) -> Result<TcpStream, 
 }
 
 /// Returns the addresses of a host, alternating between IPv6 and IPv4.
-pub(crate) async fn resolve(address: &HostPort, deadline: Instant) -> Result<Vec<SocketAddr>, DialError> {
+pub async fn resolve(address: &HostPort, deadline: Instant) -> Result<Vec<SocketAddr>, DialError> {
     let started = Instant::now();
     let host = address.host.lookup_name();
     let lookup = timeout_at(deadline, tokio::net::lookup_host((host.as_str(), address.port))).await;
@@ -85,7 +85,7 @@ fn interleaved(found: impl IntoIterator<Item = SocketAddr>) -> Vec<SocketAddr> {
 }
 
 /// Returns the first successful connection. The other attempts are dropped, which closes them.
-pub(crate) async fn race<T, F>(
+pub async fn race<T, F>(
     targets: Vec<SocketAddr>,
     deadline: Instant,
     connect: impl Fn(SocketAddr) -> F,

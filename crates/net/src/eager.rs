@@ -64,7 +64,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for EagerEx
 }
 
 /// Continues the call in its own task, if it has none yet.
-pub(crate) async fn detach() {
+pub async fn detach() {
     poll_fn(|cx| {
         if !IN_CONNECTION.get() {
             return Poll::Ready(());

@@ -7,10 +7,10 @@ use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::net::certificates::{Authority, Files as Folder};
-use crate::net::metrics::NetMetrics;
-use crate::net::test_clock::ignore_stalls;
-use crate::net::tls::{ClientAuth, TlsFile, TlsFiles};
+use crate::certificates::{Authority, Files as Folder};
+use crate::metrics::NetMetrics;
+use crate::test_clock::ignore_stalls;
+use crate::tls::{ClientAuth, TlsFile, TlsFiles};
 
 /// Size of a response with several pieces, the last of which is short.
 const LARGE: usize = 100_000;
@@ -24,7 +24,7 @@ const GET: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
 
 impl RequestHandler for axum::Router {
     async fn handle(&self, request: Request<Body>) -> Response<Body> {
-        let Ok(response) = tonic::codegen::Service::call(&mut self.clone(), request).await;
+        let Ok(response) = tower::Service::call(&mut self.clone(), request).await;
         response
     }
 }
@@ -46,7 +46,7 @@ fn open(listen: &str, limit: usize, tls: bool) -> Served {
 fn open_with(listen: &str, limit: usize, tls: bool, timeouts: Timeouts) -> Served {
     let (stop, stopping) = watch::channel(false);
     let metrics = NetMetrics::default();
-    let listener = crate::net::listen(listen.parse().unwrap()).unwrap();
+    let listener = crate::listen(listen.parse().unwrap()).unwrap();
     let address = listener.local_addr().unwrap();
     let folder = tls.then(|| {
         let ca = Authority::new("ca");
@@ -56,10 +56,7 @@ fn open_with(listen: &str, limit: usize, tls: bool, timeouts: Timeouts) -> Serve
         let named = |key, file| TlsFile::new(key, folder.path(file));
         let files =
             TlsFiles { cert: named("tls.cert", "cert.pem"), key: named("tls.key", "key.pem"), ca: None };
-        TlsMode::Public(
-            PublicTls::load(&files, ClientAuth::Require, &metrics, &mut crate::tasks::Tasks::default())
-                .unwrap(),
-        )
+        TlsMode::Public(PublicTls::load(&files, ClientAuth::Require, &metrics).map(|(tls, _)| tls).unwrap())
     });
     let limiter = ConnectionLimiter::new("public", limit, metrics.clone());
     let (begin, slow_call_began) = watch::channel(false);
@@ -104,7 +101,7 @@ impl Served {
 
 #[tokio::test]
 async fn dual_stack_listener_reports_ipv4_addresses_of_ipv4_clients() {
-    let listener = crate::net::listen("[::]:0".parse().unwrap()).unwrap();
+    let listener = crate::listen("[::]:0".parse().unwrap()).unwrap();
     let client = TcpStream::connect(("127.0.0.1", listener.local_addr().unwrap().port())).await.unwrap();
     let (_, from, _) = ConnectionLimiter::new("public", 1, NetMetrics::default()).accept(&listener).await;
     assert_eq!(from, client.local_addr().unwrap());

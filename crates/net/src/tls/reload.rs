@@ -2,33 +2,35 @@
 //! the old one kept.
 
 use arc_swap::ArcSwap;
+use futures_util::future::BoxFuture;
 use std::sync::Arc;
 
 use super::files::{PemContents, TlsError, TlsFiles};
 use crate::file_watcher::FileWatcher;
-use crate::net::metrics::NetMetrics;
-use crate::tasks::Tasks;
+use crate::metrics::NetMetrics;
+
+/// Reloads certificates when their files change. The caller must run it. It never returns; drop it to stop.
+pub type CertificateReload = BoxFuture<'static, ()>;
 
 /// TLS settings built from certificate files, which are reloaded.
 #[derive(Debug)]
 pub(super) struct Reloadable<T>(ArcSwap<T>);
 
 impl<T: Send + Sync + 'static> Reloadable<T> {
-    /// Loads the files, and starts a task that reloads them when they change. `build` makes the settings of
+    /// Loads the files. `build` makes the settings of
     /// connections, and returns them with the expiry of the certificate.
     pub(super) fn load(
         listener: &'static str,
         files: &TlsFiles,
         metrics: &NetMetrics,
-        tasks: &mut Tasks,
         build: impl Fn(&PemContents) -> Result<(T, i64), TlsError> + Send + Sync + 'static,
-    ) -> Result<Arc<Self>, TlsError> {
+    ) -> Result<(Arc<Self>, CertificateReload), TlsError> {
         let mut in_use = files.read()?;
         let (configs, expires_at) = build(&in_use)?;
         metrics.set_certificate_expiry(listener, expires_at);
         let current = Arc::new(Self(ArcSwap::from_pointee(configs)));
         let (shared, files, metrics) = (Arc::clone(&current), files.clone(), metrics.clone());
-        tasks.spawn("certificate reload", async move {
+        let reload = Box::pin(async move {
             let mut watcher = FileWatcher::new(Ok(in_use.clone()), move || files.read());
             // Last error that was logged, so that it is not logged every two seconds.
             let mut last_error = None;
@@ -58,7 +60,7 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
                 }
             }
         });
-        Ok(current)
+        Ok((current, reload))
     }
 
     /// Returns the current settings.

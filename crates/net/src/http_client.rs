@@ -9,17 +9,19 @@ use std::error::Error;
 
 /// A client that reuses its connections. It follows no redirects and has no timeout.
 #[derive(Debug)]
-pub(crate) struct HttpClient(Client<HttpConnector, Body>);
+pub struct HttpClient(Client<HttpConnector, Body>);
 
-impl HttpClient {
-    pub(crate) fn new() -> Self {
+impl Default for HttpClient {
+    fn default() -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         Self(Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector))
     }
+}
 
+impl HttpClient {
     /// Returns the status and a body of up to `max_bytes`, or the root cause of the failure.
-    pub(crate) async fn send(
+    pub async fn send(
         &self,
         request: Request<Body>,
         max_bytes: usize,

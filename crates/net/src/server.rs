@@ -55,7 +55,7 @@ const MAX_FRAME_BYTES: u32 = 64 << 10;
 struct Authorized(Arc<AtomicBool>);
 
 /// Marks the connection of a request as authenticated, so that it is not closed when [`Timeouts::idle`] is over.
-pub(crate) fn mark_authorized(request: &Extensions) {
+pub fn mark_authorized(request: &Extensions) {
     if let Some(authorized) = request.get::<Authorized>() {
         authorized.0.store(true, Ordering::Relaxed);
     }
@@ -63,44 +63,51 @@ pub(crate) fn mark_authorized(request: &Extensions) {
 
 /// The connection on which a request arrived; an extension of every request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ConnectionInfo {
+pub struct ConnectionInfo {
     /// Address by which the client is counted; for IPv6 usually a network.
-    pub(crate) client: IpAddr,
+    pub client: IpAddr,
     /// Whether both ends are loopback addresses. Sidecar proxies connect from loopback to the pod's address.
-    pub(crate) is_loopback: bool,
-    pub(crate) is_tls: bool,
+    pub is_loopback: bool,
+    /// Whether the connection is encrypted.
+    pub is_tls: bool,
 }
 
 impl ConnectionInfo {
-    pub(crate) fn new(from: SocketAddr, to: SocketAddr, is_tls: bool) -> Self {
+    /// Describes a connection from a client to a local address.
+    pub fn new(from: SocketAddr, to: SocketAddr, is_tls: bool) -> Self {
         let [from, to] = [from, to].map(|address| address.ip().to_canonical());
         Self { client: counted_address(from), is_loopback: from.is_loopback() && to.is_loopback(), is_tls }
     }
 }
 
 /// Handler for the requests that a listener receives.
-pub(crate) trait RequestHandler: Send + Sync + 'static {
+pub trait RequestHandler: Send + Sync + 'static {
+    /// Answers one request.
     fn handle(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + Send;
 }
 
 /// A listener with its limits.
 #[derive(Debug)]
-pub(crate) struct Server {
-    pub(crate) listener: TcpListener,
-    pub(crate) limiter: ConnectionLimiter,
-    pub(crate) tls_mode: TlsMode,
-    pub(crate) timeouts: Timeouts,
+pub struct Server {
+    /// The bound socket.
+    pub listener: TcpListener,
+    /// Limit on open connections.
+    pub limiter: ConnectionLimiter,
+    /// Whether connections use TLS.
+    pub tls_mode: TlsMode,
+    /// Time limits for clients.
+    pub timeouts: Timeouts,
 }
 
 /// Time limits for clients.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Timeouts {
+pub struct Timeouts {
     /// Until the first request, see [`HANDSHAKE_TIMEOUT`].
-    pub(crate) handshake: Duration,
+    pub handshake: Duration,
     /// On HTTP/1, between requests; on HTTP/2, until the first authenticated call.
-    pub(crate) idle: Duration,
+    pub idle: Duration,
     /// For reading the next piece of a response.
-    pub(crate) write: Duration,
+    pub write: Duration,
 }
 
 impl Default for Timeouts {
@@ -111,7 +118,7 @@ impl Default for Timeouts {
 
 /// Encryption of a listener.
 #[derive(Debug, Clone)]
-pub(crate) enum TlsMode {
+pub enum TlsMode {
     /// No encryption.
     Plaintext,
     /// TLS of the public listener.
@@ -132,7 +139,7 @@ impl TlsMode {
 
 /// Serves requests until `stopping` is true or its sender is dropped, then waits until open calls have ended. Dropping
 /// the future aborts them.
-pub(crate) async fn serve(server: Server, handler: impl RequestHandler, mut stopping: watch::Receiver<bool>) {
+pub async fn serve(server: Server, handler: impl RequestHandler, mut stopping: watch::Receiver<bool>) {
     let handler = Arc::new(handler);
     let Server { listener, limiter, tls_mode, timeouts } = server;
     let mut connections = JoinSet::new();

@@ -8,7 +8,7 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 use super::*;
-use crate::net::certificates::{Authority, Files as Folder, Signed};
+use crate::certificates::{Authority, Files as Folder, Signed};
 
 fn files(folder: &Folder, with_ca: bool) -> TlsFiles {
     TlsFiles {
@@ -20,11 +20,11 @@ fn files(folder: &Folder, with_ca: bool) -> TlsFiles {
 
 fn public(folder: &Folder, auth: Option<ClientAuth>) -> Result<PublicTls, TlsError> {
     let auth_or = auth.unwrap_or_default();
-    PublicTls::load(&files(folder, auth.is_some()), auth_or, &NetMetrics::default(), &mut Tasks::default())
+    PublicTls::load(&files(folder, auth.is_some()), auth_or, &NetMetrics::default()).map(|(tls, _)| tls)
 }
 
 fn peer(folder: &Folder, name: Option<&str>) -> PeerTls {
-    PeerTls::load(&files(folder, true), name, &NetMetrics::default(), &mut Tasks::default()).unwrap()
+    PeerTls::load(&files(folder, true), name, &NetMetrics::default()).unwrap().0
 }
 
 /// Returns a connector that trusts `ca` and sends the certificate `identity`.
@@ -151,8 +151,9 @@ async fn errors_name_the_invalid_file_and_the_reason() {
 async fn valid_certificates_are_reloaded_and_invalid_ones_rejected() {
     let (ca, next) = (Authority::new("ca"), Authority::new("next"));
     let folder = Folder::of(&ca.sign(&["index.test"]), &ca);
-    let (metrics, mut tasks) = (NetMetrics::default(), Tasks::default());
-    let tls = PublicTls::load(&files(&folder, false), ClientAuth::default(), &metrics, &mut tasks).unwrap();
+    let metrics = NetMetrics::default();
+    let (tls, reload) = PublicTls::load(&files(&folder, false), ClientAuth::default(), &metrics).unwrap();
+    tokio::spawn(reload);
     let works = async |ca: &Authority| exchange(tls.public(), client(ca, None), "index.test").await.1.is_ok();
     // Returns the numbers of taken and refused certificates after several checks. The clock only advances while no
     // check is running, so the files are not changed during one.

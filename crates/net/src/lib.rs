@@ -1,0 +1,45 @@
+//! Networking for kvindex: parsing addresses, listening, connecting, TLS, connection limits and the state of paths to other nodes.
+//! Knows HTTP and TLS, but not the services behind them.
+
+mod address;
+mod advertise;
+mod coalescing;
+mod dial;
+mod eager;
+mod endpoints;
+mod file_watcher;
+mod http_client;
+mod limiter;
+mod listen;
+mod metrics;
+mod path;
+mod protocol_detection;
+mod response_body;
+mod server;
+mod socket;
+#[cfg(test)]
+#[path = "../../../testing/support/test_clock.rs"]
+mod test_clock;
+mod tls;
+
+#[cfg(test)]
+#[path = "../../../testing/support/certificates.rs"]
+mod certificates;
+
+pub use address::{AddressError, AddressScope, Host, HostPort, canonical};
+pub use advertise::{IpFamily, advertised_address, own_address};
+pub use dial::{DialError, dial, race, resolve};
+pub use eager::detach;
+pub use endpoints::Endpoint;
+pub use file_watcher::FileWatcher;
+pub use http_client::HttpClient;
+pub use limiter::{ConnectionLimiter, ConnectionPermit, is_within_fair_share};
+pub use listen::listen;
+pub use metrics::NetMetrics;
+pub use path::{CallOutcome, PathHealth, PathState};
+pub use protocol_detection::{ClientProtocol, detect_protocol, reject_connection};
+pub use response_body::size_hint_with;
+pub use server::{ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve};
+pub use socket::tune_peer;
+pub use tls::{CertificateReload, ClientAuth, PeerTls, TlsError, TlsFile, TlsFiles, examine_certificates};
+pub use tls::{PublicTls, explain_tls_error};
