@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::{
-    BackendKind, Durability, FjallBackend, LogBackend, LogChange, LogError, LogStore, MemoryBackend,
-    SledBackend, WriteMode,
+    BackendKind, FjallBackend, LogBackend, LogChange, LogError, LogStore, MemoryBackend, SledBackend,
+    WriteMode,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,11 +17,11 @@ const ENGINES: [BackendKind; 2] = [BackendKind::Fjall, BackendKind::Sled];
 const MEASURED: Duration = Duration::from_secs(3);
 const SHARDS: u16 = 8;
 
-fn open(kind: BackendKind, folder: &Path, durability: Durability) -> Result<Arc<dyn LogBackend>, LogError> {
+fn open(kind: BackendKind, folder: &Path) -> Result<Arc<dyn LogBackend>, LogError> {
     let _ = std::fs::remove_dir_all(folder);
     Ok(match kind {
-        BackendKind::Fjall => Arc::new(FjallBackend::open(folder, durability)?),
-        BackendKind::Sled => Arc::new(SledBackend::open(folder, durability)?),
+        BackendKind::Fjall => Arc::new(FjallBackend::open(folder)?),
+        BackendKind::Sled => Arc::new(SledBackend::open(folder)?),
         BackendKind::Memory => Arc::new(MemoryBackend::default()),
     })
 }
@@ -53,7 +53,7 @@ fn used() -> (f64, u64) {
 /// Measures one writer with batches of 64 records of 4 KiB. Each batch is flushed.
 #[allow(clippy::cast_precision_loss)]
 async fn batches(kind: BackendKind, folder: &Path) -> Result<f64, LogError> {
-    let backend = open(kind, folder, Durability::Fsync)?;
+    let backend = open(kind, folder)?;
     let records: Vec<_> = (0..64).map(|seed| noise(4 << 10, seed)).collect();
     let (cpu, written) = used();
     let (begin, mut times, mut index) = (Instant::now(), Vec::new(), 0);
@@ -63,7 +63,7 @@ async fn batches(kind: BackendKind, folder: &Path) -> Result<f64, LogError> {
             index += 1;
             LogChange::Append { shard: ShardId(0), index, record: record.clone() }
         });
-        backend.commit(changes.collect(), true).await?;
+        backend.commit(changes.collect()).await?;
         times.push(started.elapsed());
     }
     let seconds = begin.elapsed().as_secs_f64();
@@ -87,8 +87,8 @@ async fn batches(kind: BackendKind, folder: &Path) -> Result<f64, LogError> {
 
 /// Measures eight shards, each of which always has one entry of 16 KiB in progress.
 #[allow(clippy::cast_precision_loss)]
-async fn group_commit(kind: BackendKind, folder: &Path, durability: Durability) -> Result<(), LogError> {
-    let store = LogStore::start(open(kind, folder, durability)?, durability);
+async fn group_commit(kind: BackendKind, folder: &Path) -> Result<(), LogError> {
+    let store = LogStore::start(open(kind, folder)?);
     let mut shards = tokio::task::JoinSet::new();
     let begin = Instant::now();
     for shard in (0..SHARDS).map(ShardId) {
@@ -97,7 +97,7 @@ async fn group_commit(kind: BackendKind, folder: &Path, durability: Durability) 
             let mut index = 0;
             while begin.elapsed() < MEASURED {
                 let change = LogChange::Append { shard, index, record: record.clone() };
-                store.write(vec![change], WriteMode::Normal).await?;
+                store.write(vec![change], WriteMode::Flushed).await?;
                 index += 1;
             }
             Ok::<_, LogError>(index)
@@ -109,7 +109,7 @@ async fn group_commit(kind: BackendKind, folder: &Path, durability: Durability) 
     }
     let rate = entries as f64 / begin.elapsed().as_secs_f64();
     store.close().await?;
-    println!("| {kind} | {} | {rate:.0} | {:.0} |", durability.name(), rate / 64.0);
+    println!("| {kind} | {rate:.0} | {:.0} |", rate / 64.0);
     Ok(())
 }
 
@@ -117,7 +117,7 @@ async fn group_commit(kind: BackendKind, folder: &Path, durability: Durability) 
 async fn purged(kind: BackendKind, folder: &Path) -> Result<(), LogError> {
     const KEPT: u64 = 512;
     let begin = Instant::now();
-    let backend = open(kind, folder, Durability::Fsync)?;
+    let backend = open(kind, folder)?;
     let record = noise(16 << 10, 1);
     let (mut most, rounds) = (0, 8192 / 32);
     for round in 0..rounds {
@@ -129,7 +129,7 @@ async fn purged(kind: BackendKind, folder: &Path) -> Result<(), LogError> {
                 let first = from - KEPT;
                 changes.push(LogChange::Remove { shard, first, last: first + 31 });
             }
-            backend.commit(changes, round % 8 == 0).await?;
+            backend.commit(changes).await?;
         }
         most = most.max(folder_bytes(folder));
     }
@@ -166,11 +166,9 @@ async fn main() -> Result<(), LogError> {
             batches(kind, &folder).await?;
         }
     }
-    println!("\n| engine | durability | entries/s | MiB/s |\n|---|---|---|---|");
-    for durability in [Durability::Fsync, Durability::ASYNC] {
-        for kind in ENGINES {
-            group_commit(kind, &folder, durability).await?;
-        }
+    println!("\n| engine | entries/s | MiB/s |\n|---|---|---|");
+    for kind in ENGINES {
+        group_commit(kind, &folder).await?;
     }
     println!("\n| engine | most MiB on disk | MiB left | seconds |\n|---|---|---|---|");
     for kind in ENGINES {

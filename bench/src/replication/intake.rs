@@ -18,9 +18,9 @@ pub(super) enum Topology {
     Alone,
     /// Three nodes with this `durability`.
     Three(&'static str),
-    /// Three nodes with `standby = false`, so that followers do not subscribe to the engines; `async`.
+    /// Three nodes with `standby = false`, so that followers do not subscribe to the engines; `memory`.
     NoStandby,
-    /// Three nodes with one shard, so that one node leads everything; `async`.
+    /// Three nodes with one shard, so that one node leads everything; `memory`.
     OneShard,
 }
 
@@ -67,11 +67,11 @@ impl Topology {
                 Cluster::start(bench.options(&["--cluster-durability", durability]), durability, NODES)
             }
             Self::NoStandby => {
-                let flags = ["--cluster-durability", "async", "--cluster-standby", "false"];
+                let flags = ["--cluster-durability", "memory", "--cluster-standby", "false"];
                 Cluster::start(bench.options(&flags), "no-standby", NODES)
             }
             Self::OneShard => {
-                let flags = ["--cluster-durability", "async", "--cluster-shards", "1"];
+                let flags = ["--cluster-durability", "memory", "--cluster-shards", "1"];
                 Cluster::start(bench.options(&flags), "one-shard", NODES)
             }
         }

@@ -136,7 +136,7 @@ struct ReplicationResults {
 fn settings(scale: &Scale) -> Vec<Topology> {
     let all = [
         Topology::Alone,
-        Topology::Three("async"),
+        Topology::Three("memory"),
         Topology::Three("fsync"),
         Topology::NoStandby,
         Topology::OneShard,

@@ -92,7 +92,7 @@ fn targets(page: &mut String, measured: &ReplicationResults) {
         let _ = writeln!(page, "| {name} | {} | {sign} {target} | {reached} |", value.show(digits));
     };
     if !measured.ingest.is_empty() {
-        row("ingest, three nodes ÷ one, `async`", ratios(&measured.ingest, 1), 2, ("≥", 0.5));
+        row("ingest, three nodes ÷ one, `memory`", ratios(&measured.ingest, 1), 2, ("≥", 0.5));
     }
     if measured.ingest.iter().any(|round| round.len() > 2) {
         row("ingest, three nodes ÷ one, `fsync`", ratios(&measured.ingest, 2), 2, ("≥", 0.35));
@@ -118,9 +118,9 @@ fn setting(takers: Topology) -> &'static str {
     match takers {
         Topology::Alone => "one node, no cluster",
         Topology::Three("fsync") => "three nodes, `fsync`",
-        Topology::Three(_) => "three nodes, `async`",
-        Topology::NoStandby => "three nodes, `async`, `cluster.standby = false`",
-        Topology::OneShard => "three nodes, `async`, one shard",
+        Topology::Three(_) => "three nodes, `memory`",
+        Topology::NoStandby => "three nodes, `memory`, `cluster.standby = false`",
+        Topology::OneShard => "three nodes, `memory`, one shard",
     }
 }
 
@@ -183,8 +183,8 @@ fn own_machines(page: &mut String, rounds: &[Vec<IngestRound>]) {
     let _ = write!(
         page,
         "\nEach of three nodes does the work of a single one, a third of it as the leader, and also writes the log. \
-         With `async`, all processes together kept the machine {:.0} % busy. If each node has its own machine, the \
-         expected throughput ratio is that of the CPU times, single node ÷ replicating node: **{}** with `async`",
+         With `memory`, all processes together kept the machine {:.0} % busy. If each node has its own machine, the \
+         expected throughput ratio is that of the CPU times, single node ÷ replicating node: **{}** with `memory`",
         shares.middle,
         ratio(1).show(2),
     );

@@ -1,2 +1,2 @@
-# refused with: value must be one of 'fsync', 'async', 'memory'
+# refused with: value must be one of 'fsync', 'memory'
 config: {cluster: {durability: always}}

@@ -81,7 +81,7 @@ fn disk(folder: &Path) -> Vec<Finding> {
     match median_flush_time(existing) {
         Ok(median) if median > SLOW_FLUSH => {
             let what = format!("{name}: a flush takes {} ms (median of {FLUSHES})", median.as_millis());
-            findings.push(Finding::warning("disk", what, "use a faster disk, or cluster.durability = async"));
+            findings.push(Finding::warning("disk", what, "use a faster disk for server.data_dir"));
         }
         Ok(median) => {
             let state =

@@ -110,11 +110,6 @@ impl Replica {
 
     async fn start_shards(&mut self, settings: RaftSettings, deps: ReplicaDeps) -> Result<(), StartError> {
         let ReplicaDeps { logs, snapshots, machine, transport } = deps;
-        if logs.tail_may_be_lost() {
-            let why = "the machine restarted before the log was flushed (cluster.durability), so acknowledged \
-                       entries may be missing. The node must rejoin with an empty data directory and a new id";
-            return Err(StartError::Damaged(why.into()));
-        }
         let build_lock = Arc::default();
         for shard in (0..self.identity.shards).map(ShardId) {
             let shard_deps = ShardDeps {

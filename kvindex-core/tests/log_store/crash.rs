@@ -1,13 +1,13 @@
 //! Crash tests: after a killed process or a power loss, no acknowledged entry may be missing.
 //!
 //! A child process appends to three shards and prints what was acknowledged. It is killed, or stopped by `powerloss.c`,
-//! which discards unflushed writes. Then the log is opened and compared with the child's output. A child that does not
-//! flush serves as control: it must lose entries.
+//! which discards unflushed writes. Then the log is opened and compared with the child's output. A child whose flushes
+//! are ignored serves as control: it must lose entries.
 
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::{
-    BackendKind, Durability, LogChange, LogStore, StateField, StoredShard, WriteMode,
+    BackendKind, LogChange, LogStore, StateField, StoredShard, WriteMode,
 };
 use std::collections::BTreeMap;
 use std::fmt;
@@ -46,6 +46,8 @@ enum Fault {
     Power,
     /// A random half of the unflushed data survives, in pieces of 4 KiB.
     Torn,
+    /// A power loss on a disk that ignores flushes.
+    Control,
 }
 
 impl fmt::Display for Fault {
@@ -54,6 +56,7 @@ impl fmt::Display for Fault {
             Self::Kill => "SIGKILL",
             Self::Power => "power loss",
             Self::Torn => "power loss, torn",
+            Self::Control => "power loss, flushes ignored (control)",
         })
     }
 }
@@ -80,39 +83,32 @@ fn purged(stored: &StoredShard) -> u64 {
 #[ignore = "a child process of the crash rounds"]
 fn child() {
     let Ok(spec) = std::env::var(CHILD) else { return };
-    let [engine, durability, folder] = spec.splitn(3, ' ').collect::<Vec<_>>().try_into().unwrap();
-    let durability = match durability {
-        "fsync" => Durability::Fsync,
-        "async" => Durability::ASYNC,
-        _ => Durability::Memory,
-    };
+    let (engine, folder) = spec.split_once(' ').unwrap();
     Runtime::new().unwrap().block_on(async {
-        let backend = open(engine.parse().unwrap(), Path::new(folder), durability).unwrap();
-        let store = LogStore::start(backend.clone(), durability);
+        let backend = open(engine.parse().unwrap(), Path::new(folder)).unwrap();
+        let store = LogStore::start(backend.clone());
         print_line(READY);
         let mut shards = tokio::task::JoinSet::new();
         for shard in (0..SHARDS).map(ShardId) {
             let stored = backend.shard(shard).await.unwrap();
             let next = stored.last.map_or(0, |last| last + 1);
-            // Votes are always flushed, with everything before them, so the control must write few.
-            let votes_every = if durability == Durability::Memory { 60 } else { 10 };
             let begin = stored.first.unwrap_or(0).max(purged(&stored));
-            shards.spawn(work(store.clone(), shard, begin..next, votes_every * BATCH));
+            shards.spawn(work(store.clone(), shard, begin..next));
         }
         shards.join_all().await;
     });
 }
 
 /// Appends, purges and votes for one shard.
-async fn work(store: LogStore, shard: ShardId, log: Range<u64>, votes_every: u64) {
+async fn work(store: LogStore, shard: ShardId, log: Range<u64>) {
     let (mut first, mut next) = (log.start, log.end);
     let mut votes = next;
     loop {
         let append = |index| LogChange::Append { shard, index, record: record(shard, index, size(index)) };
-        store.write((next..next + BATCH).map(append).collect(), WriteMode::Normal).await.unwrap();
+        store.write((next..next + BATCH).map(append).collect(), WriteMode::Flushed).await.unwrap();
         next += BATCH;
         print_line(&format!("entries {} {next}", shard.0));
-        if next.is_multiple_of(votes_every) {
+        if next.is_multiple_of(10 * BATCH) {
             votes += 1;
             let change = LogChange::SetField { shard, field: StateField::Vote, record: vote(votes) };
             store.write(vec![change], WriteMode::Flushed).await.unwrap();
@@ -124,7 +120,7 @@ async fn work(store: LogStore, shard: ShardId, log: Range<u64>, votes_every: u64
             let record = Bytes::copy_from_slice(&(last + 1).to_le_bytes());
             let field = LogChange::SetField { shard, field: StateField::Purged, record };
             let purge = vec![field, LogChange::Remove { shard, first, last }];
-            store.write(purge, WriteMode::Normal).await.unwrap();
+            store.write(purge, WriteMode::Flushed).await.unwrap();
             first = last + 1;
         }
     }
@@ -140,12 +136,12 @@ fn print_line(line: &str) {
 fn run_child(
     known: &mut BTreeMap<u16, Acknowledged>,
     folder: &Path,
-    (engine, durability, fault): (BackendKind, &str, Fault),
+    (engine, fault): (BackendKind, Fault),
     (shim, after, opening): (&Path, Duration, bool),
 ) -> bool {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "crash::child", "--ignored", "--nocapture"]);
-    command.env(CHILD, format!("{engine} {durability} {}", folder.display()));
+    command.env(CHILD, format!("{engine} {}", folder.display()));
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     if fault != Fault::Kill {
         // The shim compares canonical paths.
@@ -153,8 +149,11 @@ fn run_child(
         command.env("LD_PRELOAD", shim).env("PL_DIR", folder).env("PL_SFR", "none");
         command.env("PL_KEEP", if fault == Fault::Torn { "50" } else { "0" });
         command.env("PL_MS", after.as_millis().to_string());
+        if fault == Fault::Control {
+            command.env("PL_IGNORE_SYNC", "1");
+        }
         if !opening {
-            command.env("PL_FIELD", READY);
+            command.env("PL_MARK", READY);
         }
     }
     let mut child = command.spawn().unwrap();
@@ -222,7 +221,7 @@ async fn check(
     folder: &Path,
     engine: BackendKind,
 ) {
-    let backend = match open(engine, folder, Durability::Fsync) {
+    let backend = match open(engine, folder) {
         Ok(backend) => backend,
         Err(error) => {
             println!("{engine}: {error}");
@@ -261,7 +260,7 @@ async fn check(
     }
 }
 
-fn rounds(engine: BackendKind, durability: &str, fault: Fault, rounds: u32, shim: &Path) -> Found {
+fn rounds(engine: BackendKind, fault: Fault, rounds: u32, shim: &Path) -> Found {
     let folder = TempDir::new().unwrap();
     let runtime = Runtime::new().unwrap();
     let (mut found, mut known) = (Found::default(), BTreeMap::new());
@@ -272,13 +271,12 @@ fn rounds(engine: BackendKind, durability: &str, fault: Fault, rounds: u32, shim
         // Each additional round gives the child one more second.
         let extra_ms = (round + 1).saturating_sub(rounds) * 1000;
         let after = Duration::from_millis(u64::from(100 + round * 173 % 500 + extra_ms));
-        let wrote =
-            run_child(&mut known, folder.path(), (engine, durability, fault), (shim, after, round % 4 == 3));
+        let wrote = run_child(&mut known, folder.path(), (engine, fault), (shim, after, round % 4 == 3));
         let acknowledged: u64 = known.values().map(|known| known.next).sum();
         found.rounds += u32::from(wrote);
         found.acknowledged += acknowledged.saturating_sub(before);
         runtime.block_on(check(&mut found, &mut known, folder.path(), engine));
-        let conclusive = found.acknowledged > 0 && (durability != "none" || found.lost > 0);
+        let conclusive = found.acknowledged > 0 && (fault != Fault::Control || found.lost > 0);
         if found.refused > 0 || (found.rounds >= rounds && conclusive) {
             break;
         }
@@ -305,37 +303,32 @@ fn shim(folder: &TempDir) -> PathBuf {
     target
 }
 
-fn print_row(engine: BackendKind, durability: &str, fault: Fault, found: &Found) {
+fn print_row(engine: BackendKind, fault: Fault, found: &Found) {
     let Found { rounds, acknowledged, lost, lost_votes, refused } = found;
-    println!(
-        "| {engine} | {durability} | {fault} | {rounds} | {acknowledged} | {lost} | {lost_votes} | {refused} |"
-    );
+    println!("| {engine} | {fault} | {rounds} | {acknowledged} | {lost} | {lost_votes} | {refused} |");
 }
 
 /// Runs all faults on both engines, and the control.
 fn table(count: u32) {
     let folder = TempDir::new().unwrap();
     let shim = shim(&folder);
-    println!("| engine | durability | fault | rounds | acknowledged entries | lost | votes lost | refused |");
-    println!("|---|---|---|---|---|---|---|---|");
-    let cases =
-        [("fsync", Fault::Kill), ("fsync", Fault::Power), ("fsync", Fault::Torn), ("async", Fault::Kill)];
+    println!("| engine | fault | rounds | acknowledged entries | lost | votes lost | refused |");
+    println!("|---|---|---|---|---|---|---|");
     let mut failed = Vec::new();
     for engine in ON_DISK {
-        for (durability, fault) in cases {
-            let found = rounds(engine, durability, fault, count, &shim);
-            print_row(engine, durability, fault, &found);
+        for fault in [Fault::Kill, Fault::Power, Fault::Torn] {
+            let found = rounds(engine, fault, count, &shim);
+            print_row(engine, fault, &found);
             if found.lost + found.lost_votes + u64::from(found.refused) > 0 || found.acknowledged == 0 {
-                failed.push((engine, durability, fault));
+                failed.push((engine, fault));
             }
         }
-        let found = rounds(engine, "none", Fault::Power, count, &shim);
-        print_row(engine, "none (control)", Fault::Power, &found);
+        let found = rounds(engine, Fault::Control, count, &shim);
+        print_row(engine, Fault::Control, &found);
         assert!(
             found.lost > 0 || found.refused > 0,
             "{engine}: the control lost nothing, so the test proves nothing"
         );
-        assert_eq!(found.lost_votes, 0, "{engine}: votes are flushed always");
     }
     assert!(failed.is_empty(), "{failed:?}");
 }

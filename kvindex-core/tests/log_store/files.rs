@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
-use kvindex_core::replication::log_store::{BackendKind, Durability, LogBackend, LogChange, StateField};
+use kvindex_core::replication::log_store::{BackendKind, LogBackend, LogChange, StateField};
 use std::fs::{self, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -18,11 +18,11 @@ const BATCHES: u64 = 12;
 /// Writes a log in batches of three entries. Returns it with the end of its journal after each batch.
 async fn written(kind: BackendKind, bytes: usize) -> (TempDir, Vec<u64>) {
     let folder = TempDir::new().unwrap();
-    let backend = open(kind, folder.path(), Durability::Fsync).unwrap();
+    let backend = open(kind, folder.path()).unwrap();
     let mut ends = Vec::new();
     for batch in 0..BATCHES {
         let changes = (batch * 3..batch * 3 + 3).map(|index| append(SHARD, index, bytes)).collect();
-        backend.commit(changes, true).await.unwrap();
+        backend.commit(changes).await.unwrap();
         ends.push(end_of_data(&journal(kind, folder.path())));
     }
     drop(backend);
@@ -79,7 +79,7 @@ fn zero(file: &Path, from: u64, bytes: usize) {
 async fn entries_of_usable(kind: BackendKind, folder: &Path, bytes: usize) -> u64 {
     let backend = opened_again(kind, folder);
     let length = checked_length(&*backend, SHARD, bytes).await.unwrap();
-    backend.commit(vec![append(SHARD, length, bytes)], true).await.unwrap();
+    backend.commit(vec![append(SHARD, length, bytes)]).await.unwrap();
     drop(backend);
     let backend = opened_again(kind, folder);
     assert_eq!(checked_length(&*backend, SHARD, bytes).await, Ok(length + 1));
@@ -89,7 +89,7 @@ async fn entries_of_usable(kind: BackendKind, folder: &Path, bytes: usize) -> u6
 /// The engines' threads release the files shortly after the last handle is dropped.
 fn opened_again(kind: BackendKind, folder: &Path) -> Arc<dyn LogBackend> {
     for _ in 0..100 {
-        match open(kind, folder, Durability::Fsync) {
+        match open(kind, folder) {
             Err(error) if error.to_string().contains("has this log open") => {
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -111,7 +111,7 @@ async fn truncated_files_open_or_are_refused() {
         for cut in edges.chain((0..last).step_by(1997)).filter(|cut| *cut <= last) {
             let folder = copy(whole.path());
             OpenOptions::new().write(true).open(journal(kind, folder.path())).unwrap().set_len(cut).unwrap();
-            match open(kind, folder.path(), Durability::Fsync) {
+            match open(kind, folder.path()) {
                 Ok(backend) => {
                     drop(backend);
                     opened += 1;
@@ -156,7 +156,7 @@ async fn damage_inside_fjalls_journal_is_refused() {
     for from in (0..ends[ends.len() - 2]).step_by(211) {
         let folder = copy(whole.path());
         zero(&journal(BackendKind::Fjall, folder.path()), from, 16);
-        match open(BackendKind::Fjall, folder.path(), Durability::Fsync) {
+        match open(BackendKind::Fjall, folder.path()) {
             // The sixteen bytes may have been zero before.
             Ok(backend) => assert_eq!(checked_length(&*backend, SHARD, 700).await, Ok(BATCHES * 3)),
             Err(error) => {
@@ -182,7 +182,7 @@ async fn corruption_never_returns_wrong_entries() {
             let mut bytes = fs::read(&file).unwrap();
             bytes[usize::try_from(from).unwrap()] ^= 0x41;
             fs::write(&file, bytes).unwrap();
-            let Ok(backend) = open(kind, folder.path(), Durability::Fsync) else {
+            let Ok(backend) = open(kind, folder.path()) else {
                 found += 1;
                 continue;
             };
@@ -219,9 +219,9 @@ async fn wrong_byte_in_fjalls_journal_is_refused_or_harmless() {
         }],
     ];
     let whole = TempDir::new().unwrap();
-    let backend = open(kind, whole.path(), Durability::Fsync).unwrap();
+    let backend = open(kind, whole.path()).unwrap();
     for changes in commits {
-        backend.commit(changes, true).await.unwrap();
+        backend.commit(changes).await.unwrap();
     }
     let expected = backend.shard(SHARD).await.unwrap();
     backend.close().await.unwrap();
@@ -240,7 +240,7 @@ async fn wrong_byte_in_fjalls_journal_is_refused_or_harmless() {
         bytes[offset] = wrong;
         fs::write(journal(kind, folder.path()), bytes).unwrap();
         let case = format!("byte {offset} set to {wrong}");
-        match open(kind, folder.path(), Durability::Fsync) {
+        match open(kind, folder.path()) {
             Ok(backend) => {
                 assert_eq!(backend.shard(SHARD).await.unwrap(), expected, "{case}");
                 drop(backend);

@@ -5,6 +5,7 @@
 // $PL_KEEP percent of the unsynced 4 KiB pieces (torn, reordered writes), and exits with 77.
 // $PL_SFR: how sync_file_range counts: "none" (as its man page warns: no guarantee), "data" (the bytes are
 // safe, a new file size is not: ext4 with a non-volatile device cache), "full" (as fdatasync).
+// $PL_IGNORE_SYNC: fdatasync and syncfs, which flush commits, count for nothing. For the control, which must lose data.
 // Directory entries are assumed durable at once (kind to the store). Not modelled: mmap writes, io_uring.
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -27,7 +28,7 @@ static file F[MAXF];
 static int nf, started;
 static pthread_mutex_t M = PTHREAD_MUTEX_INITIALIZER;
 static char dirp[512];
-static int keep, sfr; // sfr 0 none 1 data 2 full
+static int ignore_sync, keep, sfr; // sfr 0 none 1 data 2 full
 static const char *mark;
 static long ms;
 static volatile int armed;
@@ -76,6 +77,7 @@ static void init(void) {
   if (!d) { started = 2; return; }
   snprintf(dirp, sizeof dirp, "%s", d);
   keep = getenv("PL_KEEP") ? atoi(getenv("PL_KEEP")) : 0;
+  ignore_sync = getenv("PL_IGNORE_SYNC") != 0;
   mark = getenv("PL_MARK");
   ms = getenv("PL_MS") ? atol(getenv("PL_MS")) : 1000;
   const char *s = getenv("PL_SFR");
@@ -177,12 +179,12 @@ FT(ftruncate)
 FT(ftruncate64)
 int fallocate(int fd, int mode, off_t o, off_t n) { REAL(int, fallocate, int, int, off_t, off_t); if (started == 1) { pthread_mutex_lock(&M); file *f = look(fd); if (f) f->trunc = 1; int r = real_fallocate(fd, mode, o, n); pthread_mutex_unlock(&M); return r; } return real_fallocate(fd, mode, o, n); }
 int fallocate64(int fd, int mode, off_t o, off_t n) { return fallocate(fd, mode, o, n); }
-#define FS(name) int name(int fd) { REAL(int, name, int); if (started != 1) return real_##name(fd); \
-  int r = real_##name(fd); pthread_mutex_lock(&M); n_sync++; if (!r) synced(fd, 0); pthread_mutex_unlock(&M); return r; }
-FS(fsync)
-FS(fdatasync)
+#define FS(name, counts) int name(int fd) { REAL(int, name, int); if (started != 1) return real_##name(fd); \
+  int r = real_##name(fd); pthread_mutex_lock(&M); n_sync++; if (!r && (counts)) synced(fd, 0); pthread_mutex_unlock(&M); return r; }
+FS(fsync, 1)
+FS(fdatasync, !ignore_sync)
 int syncfs(int fd) { REAL(int, syncfs, int); int r = real_syncfs(fd); // every tracked file is durable
-  if (started == 1 && !r) { pthread_mutex_lock(&M); n_sync++; for (int k = 0; k < nf; k++) synced(F[k].fd, 0); pthread_mutex_unlock(&M); } return r; }
+  if (started == 1 && !r && !ignore_sync) { pthread_mutex_lock(&M); n_sync++; for (int k = 0; k < nf; k++) synced(F[k].fd, 0); pthread_mutex_unlock(&M); } return r; }
 int sync_file_range(int fd, off_t o, off_t n, unsigned fl) {
   REAL(int, sync_file_range, int, off_t, off_t, unsigned);
   int r = real_sync_file_range(fd, o, n, fl);

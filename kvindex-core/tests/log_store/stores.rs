@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::{
-    BackendKind, Durability, FjallBackend, LogBackend, LogChange, LogError, SledBackend,
+    BackendKind, FjallBackend, LogBackend, LogChange, LogError, SledBackend,
 };
 use std::path::Path;
 use std::sync::Arc;
@@ -12,14 +12,10 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Engines that store files.
 pub(crate) const ON_DISK: [BackendKind; 2] = [BackendKind::Fjall, BackendKind::Sled];
 
-pub(crate) fn open(
-    kind: BackendKind,
-    folder: &Path,
-    durability: Durability,
-) -> Result<Arc<dyn LogBackend>, LogError> {
+pub(crate) fn open(kind: BackendKind, folder: &Path) -> Result<Arc<dyn LogBackend>, LogError> {
     Ok(match kind {
-        BackendKind::Fjall => Arc::new(FjallBackend::open(folder, durability)?),
-        BackendKind::Sled => Arc::new(SledBackend::open(folder, durability)?),
+        BackendKind::Fjall => Arc::new(FjallBackend::open(folder)?),
+        BackendKind::Sled => Arc::new(SledBackend::open(folder)?),
         BackendKind::Memory => unreachable!("keeps no files"),
     })
 }

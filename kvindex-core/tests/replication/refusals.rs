@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use kvindex_core::replication::{
     ClusterId, MemorySnapshotStore, NodeId, NodeIdentity, RaftSettings, Replica, ReplicaDeps, Transport,
     TransportError,
-    log_store::{Durability, LogStore, MemoryBackend},
+    log_store::{LogStore, MemoryBackend},
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +55,7 @@ impl Transport for Nowhere {
 
 async fn replica(identity: NodeIdentity, transport: Arc<dyn Transport>) -> Arc<Replica> {
     let deps = ReplicaDeps {
-        logs: LogStore::start(Arc::new(MemoryBackend::default()), Durability::Fsync),
+        logs: LogStore::start(Arc::new(MemoryBackend::default())),
         snapshots: Arc::new(MemorySnapshotStore::default()),
         machine: Arc::new(Counting::default()),
         transport,

@@ -1,6 +1,6 @@
 //! A cluster in one process.
 
-use kvindex_core::replication::log_store::{Durability, LogBackend, LogStore, MemoryBackend};
+use kvindex_core::replication::log_store::{LogBackend, LogStore, MemoryBackend};
 use kvindex_core::replication::{
     ClusterId, MemorySnapshotStore, NodeAddress, NodeId, NodeIdentity, RaftSettings, Replica, ReplicaDeps,
     Role, ShardId,
@@ -88,7 +88,7 @@ impl Rig {
         let own = own.to_owned();
         let machine = Arc::new(Counting::default());
         let deps = ReplicaDeps {
-            logs: LogStore::start(Arc::clone(&disk.backend) as Arc<dyn LogBackend>, Durability::Fsync),
+            logs: LogStore::start(Arc::clone(&disk.backend) as Arc<dyn LogBackend>),
             snapshots: Arc::clone(&disk.snapshots) as _,
             machine: Arc::clone(&machine) as _,
             transport: Arc::new(Wire { wires: Arc::clone(&self.wires), own: own.clone() }),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvindex_core::WorkerId;
-use kvindex_core::replication::log_store::{Durability, LogStore};
+use kvindex_core::replication::log_store::LogStore;
 use kvindex_core::replication::{
     ClusterId, FileSnapshotStore, LogPosition, MemorySnapshotStore, NodeId, NodeIdentity, Piece,
     RaftSettings, Replica, ReplicaDeps, ShardCommand, ShardId, SnapshotFile, SnapshotStore, StateMachine,
@@ -119,7 +119,7 @@ impl SnapshotFile for Slow<dyn SnapshotFile> {
 async fn start(disk: &Disk) -> (Replica, Arc<Recording>) {
     let machine = Arc::new(Recording::default());
     let deps = ReplicaDeps {
-        logs: LogStore::start(Arc::clone(&disk.backend) as _, Durability::Fsync),
+        logs: LogStore::start(Arc::clone(&disk.backend) as _),
         snapshots: Arc::new(Slow(Arc::clone(&disk.snapshots))),
         machine: Arc::clone(&machine) as _,
         transport: Arc::new(Wire { wires: Arc::default(), own: address(1).peer }),

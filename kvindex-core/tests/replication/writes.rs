@@ -150,7 +150,7 @@ async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
     }
     for (node, record) in known {
         let change = LogChange::SetField { shard: ShardId(0), field: StateField::Committed, record };
-        rig.disks[&node].backend.commit(vec![change], true).await.unwrap();
+        rig.disks[&node].backend.commit(vec![change]).await.unwrap();
         rig.start(node).await;
     }
     let nodes: Vec<_> =

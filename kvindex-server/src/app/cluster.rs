@@ -163,8 +163,7 @@ fn cluster_deps(
         None => Arc::new(InMemory),
         Some(path) => Arc::new(DataDirectory {
             path,
-            backend: config.log_store,
-            durability: config.durability,
+            backend: config.log_backend(),
             shards: config.shards,
         }),
     };
@@ -182,7 +181,6 @@ fn cluster_deps(
         },
         node: Arc::clone(node),
         storage,
-        durability: config.durability,
         transport,
         streams: Arc::new(EngineStreams::new(Arc::clone(node))),
         observer: None,

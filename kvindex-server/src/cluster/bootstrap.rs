@@ -19,7 +19,7 @@ use super::{Cluster, NodeRecord, discovery};
 use crate::config::DEFAULT_SHARDS;
 
 /// Delay between two rounds.
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Timeout of a greeting.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of the check whether this node still belongs to the cluster.

@@ -52,7 +52,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
-use kvindex_core::replication::log_store::{Durability, LogStore};
+use kvindex_core::replication::log_store::LogStore;
 use kvindex_core::replication::{
     ClusterId, NodeId, ReadError, ReadLevel, Replica, ReplicaDeps, ShardId, ShardStatus, StartError,
     Transport,
@@ -112,8 +112,6 @@ pub struct ClusterDeps {
     pub node: Arc<Node>,
     /// Persistent storage: identity, log and snapshots.
     pub storage: Arc<dyn NodeStorage>,
-    /// When a log entry counts as durable.
-    pub durability: Durability,
     /// Calls to other nodes.
     pub transport: Arc<dyn Transport>,
     /// Subscriptions to the engines' event streams.
@@ -132,7 +130,6 @@ pub struct Cluster {
     settings: ClusterSettings,
     node: Arc<Node>,
     storage: Arc<dyn NodeStorage>,
-    durability: Durability,
     transport: Arc<dyn Transport>,
     observer: Option<Arc<dyn ApplyObserver>>,
     process_nonce: u64,
@@ -201,24 +198,14 @@ impl Cluster {
     /// Creates a node that is not a member yet.
     #[must_use]
     pub fn new(deps: ClusterDeps) -> Arc<Self> {
-        let ClusterDeps {
-            settings,
-            node,
-            storage,
-            durability,
-            transport,
-            streams,
-            observer,
-            process_nonce,
-            clock,
-        } = deps;
+        let ClusterDeps { settings, node, storage, transport, streams, observer, process_nonce, clock } =
+            deps;
         let (joined, _) = watch::channel(false);
         Arc::new(Self {
             assignment: StreamAssignment::new(streams, settings.standby),
             settings,
             node,
             storage,
-            durability,
             transport,
             observer,
             process_nonce,
@@ -282,14 +269,7 @@ impl Cluster {
             identity.shards,
             self.settings.keeps_snapshots,
         ));
-        let logs = LogStore::start(self.storage.logs()?, self.durability);
-        if logs.tail_may_be_lost() && self.may_continue_without_tail(identity).await {
-            tracing::warn!(
-                "the host restarted before the log was flushed; continuing with the remaining log, the last \
-                 acknowledged changes may be lost (see cluster.durability)"
-            );
-            logs.accept_tail().map_err(StorageError::from)?;
-        }
+        let logs = LogStore::start(self.storage.logs()?);
         let observed = match &self.observer {
             Some(observer) => observer.wrap(Arc::clone(&machine)),
             None => Arc::clone(&machine) as _,

@@ -1,16 +1,9 @@
 //! Rejoining with the data of an earlier run. If this data is not reliable, the node joins as a new one.
 
-use std::time::Duration;
-use tokio::time::Instant;
-
 use kvindex_core::replication::{NodeIdentity, StartError};
 
-use super::bootstrap::RETRY_DELAY;
 use super::messages::Greeting;
 use super::{Cluster, JoinError, StorageError};
-
-/// How long a node whose log may lack its end looks for a cluster that continued without it.
-const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
     /// Rejoins under the stored identity, unless another process uses it or the cluster has removed the node.
@@ -41,29 +34,6 @@ impl Cluster {
         match self.start_shards(&record).await {
             Err(error) if error.is_damage() => self.reset_after_damage(&error),
             result => result,
-        }
-    }
-
-    /// Returns true if the node may continue with a log that may have lost its end in a power failure. If the cluster
-    /// continued meanwhile, the node must join as a new one, because it may have lost votes and acknowledged entries.
-    /// If no shard has a leader, as after a power failure of all nodes, the remaining log is the best copy.
-    pub(super) async fn may_continue_without_tail(&self, identity: NodeIdentity) -> bool {
-        let NodeIdentity { cluster, node, shards } = identity;
-        let deadline = Instant::now() + LEADER_SEARCH_TIMEOUT;
-        loop {
-            let replies =
-                self.greet(Greeting { member: Some((cluster, node)), shards, ..self.greeting() }).await;
-            let has_leaders = |(_, other): &(String, Greeting)| {
-                other.led && other.member.is_some_and(|(theirs, _)| theirs == cluster)
-            };
-            if replies.greetings.values().any(has_leaders) {
-                return false;
-            }
-            let alone = replies.greetings.is_empty() && replies.errors.is_empty();
-            if alone || Instant::now() >= deadline {
-                return true;
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use kvindex_core::replication::log_store::{
-    BackendKind, Durability, FjallBackend, LogBackend, LogError, MemoryBackend, SledBackend,
+    BackendKind, FjallBackend, LogBackend, LogError, MemoryBackend, SledBackend,
 };
 use kvindex_core::replication::{FileSnapshotStore, MemorySnapshotStore, SnapshotStore};
 
@@ -98,8 +98,6 @@ pub struct DataDirectory {
     pub path: PathBuf,
     /// Storage engine of the log.
     pub backend: BackendKind,
-    /// When a log entry counts as durable.
-    pub durability: Durability,
     /// Configured number of shards, if any.
     pub shards: Option<u16>,
 }
@@ -131,8 +129,8 @@ impl NodeStorage for DataDirectory {
     fn logs(&self) -> Result<Arc<dyn LogBackend>, StorageError> {
         let folder = self.path.join("log");
         Ok(match self.backend {
-            BackendKind::Fjall => Arc::new(FjallBackend::open(&folder, self.durability)?),
-            BackendKind::Sled => Arc::new(SledBackend::open(&folder, self.durability)?),
+            BackendKind::Fjall => Arc::new(FjallBackend::open(&folder)?),
+            BackendKind::Sled => Arc::new(SledBackend::open(&folder)?),
             BackendKind::Memory => Arc::new(MemoryBackend::default()),
         })
     }

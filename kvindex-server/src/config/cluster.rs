@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvindex_core::replication::log_store::{BackendKind, Durability};
+use kvindex_core::replication::log_store::BackendKind;
 
 use super::forms::{ByteSize, Count, FilePath, Listen, OneOf, Optional, Switch, TIMEOUT, Text, ValueSyntax};
 use super::keys::{Key, Section, Shown, section};
@@ -18,8 +18,16 @@ pub const DEFAULT_SHARDS: u16 = 8;
 const LOG_STORES: [(&str, BackendKind); 3] =
     [("fjall", BackendKind::Fjall), ("sled", BackendKind::Sled), ("memory", BackendKind::Memory)];
 
-const DURABILITIES: [(&str, Durability); 3] =
-    [("fsync", Durability::Fsync), ("async", Durability::ASYNC), ("memory", Durability::Memory)];
+const DURABILITIES: [(&str, Durability); 2] = [("fsync", Durability::Fsync), ("memory", Durability::Memory)];
+
+/// When a log entry counts as stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Durability {
+    /// After it is flushed to disk.
+    Fsync,
+    /// Once it is in memory. A restarted node has to rejoin.
+    Memory,
+}
 
 section! {
     /// Configuration of a node's cluster and storage.
@@ -43,7 +51,7 @@ section! {
         pub data_dir: Option<PathBuf> = "server.data_dir", "", Optional("", FilePath), essential;
         /// Storage engine of the log: fjall, sled or memory.
         pub log_store: BackendKind = "cluster.log_store", "fjall", OneOf(&LOG_STORES);
-        /// When log entries count as durable: fsync, async or memory.
+        /// When log entries count as durable: fsync or memory.
         pub durability: Durability = "cluster.durability", "fsync", OneOf(&DURABILITIES);
         /// Followers also receive the engines' events, so that a failover loses none.
         pub standby: bool = "cluster.standby", "true", Switch;
@@ -82,6 +90,15 @@ impl ValueSyntax<Vec<String>> for PeerList {
 }
 
 impl ClusterConfig {
+    /// Returns the storage engine that the node uses for its log.
+    #[must_use]
+    pub fn log_backend(&self) -> BackendKind {
+        match self.durability {
+            Durability::Fsync => self.log_store,
+            Durability::Memory => BackendKind::Memory,
+        }
+    }
+
     /// Checks the values that depend on others.
     pub(super) fn check(&self, all: &Config, from: &Reader) -> Result<(), ConfigError> {
         if self.listen.is_none() && !self.peers.is_empty() {

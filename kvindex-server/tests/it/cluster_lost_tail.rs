@@ -1,10 +1,7 @@
-//! Logs that lost their last entries: an old copy of a node's data, and a power loss with a durability that does not
-//! flush. A node whose log lacks acknowledged entries joins again; if no node has them, all continue.
+//! A node that starts from an old copy of its data lacks acknowledged entries, so it joins again.
 
 use std::fs;
 use std::path::Path;
-
-use kvindex_core::replication::log_store::Durability;
 
 use crate::api_server::stored;
 use crate::cluster_rig::Rig;
@@ -61,50 +58,4 @@ async fn restored_backup_is_put_aside_and_cluster_continues() {
     assert_ne!(rig.id(2), old_id);
     fill(&mut rig, 3).await;
     rig.wait_equal().await;
-}
-
-/// Changes the data to what a power loss leaves: a log from an earlier boot that was not closed.
-fn lose_power(data: &Path) {
-    let path = data.join("log/log-store");
-    let marker = fs::read_to_string(&path).unwrap();
-    assert!(marker.contains("\nfsync no\n") && marker.contains("\nphase closed\n"), "{marker}");
-    let boot = marker.lines().find(|line| line.starts_with("boot ")).unwrap();
-    fs::write(&path, marker.replace("phase closed", "phase open").replace(boot, "boot an-earlier-one"))
-        .unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn power_loss_requires_rejoining_only_if_other_nodes_continued() {
-    let asynchronous =
-        |cluster: &mut kvindex_server::config::ClusterConfig| cluster.durability = Durability::ASYNC;
-    let mut rig = Rig::of(3);
-    rig.start_all(asynchronous).await;
-    rig.wait_ready().await;
-    fill(&mut rig, 0).await;
-    let before = rig.wait_equal().await;
-    let ids: Vec<u64> = (0..3).map(|slot| rig.id(slot)).collect();
-    rig.stop_all().await;
-    (0..3).for_each(|slot| lose_power(rig.slots[slot].data.path()));
-    rig.start_all(asynchronous).await;
-    rig.wait_ready().await;
-    // A node that stalls until the other two have elected a leader must join as a new one.
-    assert!((0..3).filter(|slot| rig.id(*slot) == ids[*slot]).count() >= 2);
-    let ids: Vec<u64> = (0..3).map(|slot| rig.id(slot)).collect();
-    let mut voters: Vec<_> = ids.iter().map(|id| (*id, true)).collect();
-    voters.sort_unstable();
-    rig.wait_members(&voters).await;
-    assert_eq!(rig.wait_equal().await, before);
-
-    rig.stop(1).await;
-    lose_power(rig.slots[1].data.path());
-    fill(&mut rig, 1).await;
-    rig.start_as(1, asynchronous).await.unwrap();
-    rig.wait_ready().await;
-    assert!(!ids.contains(&rig.id(1)));
-    assert!(rig.slots[1].data.path().join("aside-1/log").exists());
-    rig.wait_equal().await;
-    // Later restarts need no check any more: the nodes start at once with the same ids.
-    rig.stop(0).await;
-    rig.start_as(0, asynchronous).await.unwrap();
-    assert_eq!(rig.id(0), ids[0]);
 }

@@ -263,14 +263,14 @@ impl OpenDisk {
         if self.process.is_killed() { Err(self.failed("the process was killed")) } else { Ok(()) }
     }
 
-    async fn put(&self, write: Write, durable: bool) -> Result<(), LogError> {
+    async fn put(&self, write: Write) -> Result<(), LogError> {
         self.process.pause.wait().await;
         self.alive()?;
         let full = || self.failed("no space left on device");
         let queue = if matches!(write, Write::Log(_)) { LOG } else { SNAPSHOTS };
         let number = self.disk.write(write).ok_or_else(full)?;
         self.wait_for_write().await?;
-        if durable && self.disk.mutation != Mutation::SkipFlush && !self.disk.flush(queue, number) {
+        if self.disk.mutation != Mutation::SkipFlush && !self.disk.flush(queue, number) {
             return Err(full());
         }
         Ok(())
@@ -278,19 +278,13 @@ impl OpenDisk {
 }
 
 impl LogBackend for OpenDisk {
-    fn commit(&self, mut changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
+    fn commit(&self, mut changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
         async move {
             if self.disk.mutation == Mutation::SkipVote {
                 changes
                     .retain(|change| !matches!(change, LogChange::SetField { field: StateField::Vote, .. }));
             }
-            if changes.is_empty() {
-                self.alive()?;
-                self.wait_for_write().await?;
-                let flushed = !durable || self.disk.flush(LOG, self.disk.last_write());
-                return if flushed { Ok(()) } else { Err(self.failed("no space left on device")) };
-            }
-            self.put(Write::Log(changes), durable).await
+            self.put(Write::Log(changes)).await
         }
         .boxed()
     }
@@ -345,14 +339,6 @@ impl LogBackend for OpenDisk {
         .boxed()
     }
 
-    fn tail_may_be_lost(&self) -> bool {
-        false
-    }
-
-    fn accept_tail(&self) -> Result<(), LogError> {
-        Ok(())
-    }
-
     fn location(&self) -> String {
         self.disk.place.clone()
     }
@@ -404,6 +390,6 @@ impl SnapshotFile for OpenSnapshot {
 
     fn commit(&self) -> BoxFuture<'_, io::Result<()>> {
         let write = Write::Snapshot(self.shard, self.content.lock().clone().into());
-        async move { self.disk.put(write, true).await.map_err(io::Error::other) }.boxed()
+        async move { self.disk.put(write).await.map_err(io::Error::other) }.boxed()
     }
 }

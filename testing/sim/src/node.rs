@@ -156,7 +156,6 @@ fn build(world: &Arc<World>, node: &Node, process: &Arc<ProcessRun>, streams: in
         },
         node: Arc::clone(&server),
         storage: Arc::new(SimStorage { disk, checker }),
-        durability: plan.durability,
         transport: Arc::new(SimTransport {
             network: Arc::clone(&world.network),
             process: Arc::clone(process),

@@ -1,7 +1,7 @@
 //! Derives the parameters of a run from its seed: cluster size, engines, quality of network and disks, and the faults
 //! with their times.
 
-use kvindex_core::replication::{RaftSettings, log_store::Durability};
+use kvindex_core::replication::RaftSettings;
 use kvindex_core::{DpRank, StreamId, WorkerId};
 use std::fmt;
 use std::time::Duration;
@@ -51,8 +51,6 @@ pub(crate) struct Plan {
     pub link: Link,
     /// Duration of a disk write in milliseconds: minimum and exclusive maximum.
     pub disk_ms: (u64, u64),
-    /// When a log entry is acknowledged.
-    pub durability: Durability,
     /// True if followers also subscribe to the engines.
     pub standby: bool,
     /// True if faults start during the cluster's bootstrap.
@@ -99,7 +97,7 @@ impl Caps {
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (nodes, shards, streams) = (self.nodes, self.shards, self.engines.len());
-        write!(f, "{nodes} nodes, {shards} shards, {streams} streams, {}", self.durability.name())?;
+        write!(f, "{nodes} nodes, {shards} shards, {streams} streams")?;
         let options = [
             (!self.standby, ", no standby"),
             (self.faults_during_bootstrap, ", faults during bootstrap"),
@@ -126,13 +124,12 @@ impl Plan {
             duplicated: if lossy { 20 } else { 0 },
             cut: false,
         };
-        let durability = if rng.percent(85) { Durability::Fsync } else { Durability::ASYNC };
         let snapshot_after = [2 << 10, 8 << 10, 64 << 10][rng.below(3)];
         let (keep_entries, clients) = (rng.within(0..20), rng.within(1..4));
         let disk_ms = [(0, 1), (0, 3), (1, 8)][rng.below(3)];
         let (standby, faults_during_bootstrap) = (rng.percent(85), rng.percent(20));
         let first_fault_ms = if faults_during_bootstrap { 0 } else { FIRST_FAULT_MS };
-        let faults = faults(&mut rng, only, durability, first_fault_ms);
+        let faults = faults(&mut rng, only, first_fault_ms);
         let faults_end_ms = faults
             .iter()
             .map(|fault| fault.at_ms + fault.duration_ms)
@@ -147,7 +144,6 @@ impl Plan {
             prompts,
             link,
             disk_ms,
-            durability,
             standby,
             faults_during_bootstrap,
             clients,
@@ -224,12 +220,10 @@ fn engines(rng: &mut Rng) -> Vec<EnginePlan> {
     engines
 }
 
-fn faults(rng: &mut Rng, only: &[Kind], durability: Durability, first_fault_ms: u64) -> Vec<PlannedFault> {
-    // Without fsync a power loss can lose acknowledged entries, which would violate the invariants.
-    let fits = |kind: &Kind| durability == Durability::Fsync || *kind != Kind::PowerLoss;
+fn faults(rng: &mut Rng, only: &[Kind], first_fault_ms: u64) -> Vec<PlannedFault> {
     let kinds: Vec<Kind> = match only {
-        [] => Kind::ALL.iter().map(|(kind, _)| *kind).filter(fits).collect(),
-        only => only.iter().copied().filter(fits).collect(),
+        [] => Kind::ALL.iter().map(|(kind, _)| *kind).collect(),
+        only => only.to_vec(),
     };
     let mut faults = Vec::new();
     for _ in 0..1 + rng.below(8) {

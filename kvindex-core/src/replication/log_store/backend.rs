@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use std::fmt::{self, Debug};
 use std::str::FromStr;
-use std::time::Duration;
 
 use super::super::ids::ShardId;
 use super::error::LogError;
@@ -54,37 +53,6 @@ impl FromStr for BackendKind {
         found
             .map(|(kind, _)| *kind)
             .ok_or_else(|| format!("unknown log store \"{text}\", must be fjall, sled or memory"))
-    }
-}
-
-/// When an entry may be acknowledged. Votes and changes of membership are always flushed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Durability {
-    /// After it is flushed. A power failure loses no acknowledged entry.
-    #[default]
-    Fsync,
-    /// After it is written to the operating system, and flushed at an interval. A killed process loses nothing; a power
-    /// failure loses the entries since the last flush.
-    Async {
-        /// Time between flushes.
-        interval: Duration,
-    },
-    /// After it is written to the operating system. Entries are not flushed explicitly.
-    Memory,
-}
-
-impl Durability {
-    /// [`Self::Async`] with the default interval.
-    pub const ASYNC: Self = Self::Async { interval: Duration::from_millis(100) };
-
-    /// Returns the name used in the configuration.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Fsync => "fsync",
-            Self::Async { .. } => "async",
-            Self::Memory => "memory",
-        }
     }
 }
 
@@ -189,11 +157,10 @@ impl StoredShard {
 
 /// Stores the logs of all shards of a node.
 pub trait LogBackend: Debug + Send + Sync + 'static {
-    /// Applies all changes in order. Once the future completes, they survive the end of this process and, if `durable`,
-    /// a power failure, together with all earlier changes. After a crash, possibly only the first of the changes are
-    /// stored, and a removal may be incomplete: it starts at its last index. Calls do not overlap, and there are none
-    /// after an error.
-    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>>;
+    /// Applies all changes in order and flushes them. Once the future completes, they survive a power failure. After a
+    /// crash during a commit, possibly only the first of the changes are stored, and a removal may be incomplete: it
+    /// starts at its last index. Calls do not overlap, and there are none after an error.
+    fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>>;
 
     /// Returns the stored records from index `first` to `last` (inclusive), in order. Returns up to `max_bytes`, but at
     /// least one record.
@@ -208,18 +175,9 @@ pub trait LogBackend: Debug + Send + Sync + 'static {
     /// Returns the stored state of a shard, which is empty if the shard was never written.
     fn shard(&self, shard: ShardId) -> BoxFuture<'_, Result<StoredShard, LogError>>;
 
-    /// Makes all changes durable and marks the log as cleanly closed. No other call follows.
+    /// Records that the last commit is complete, so that damage to it is not taken for a torn write. No other call
+    /// follows.
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>>;
-
-    /// Returns whether acknowledged entries may be missing: the log was not closed, its entries were not flushed before
-    /// they were acknowledged, and the machine has rebooted since. Such a node must rejoin under a new id.
-    fn tail_may_be_lost(&self) -> bool;
-
-    /// Accepts the log as it is and clears [`Self::tail_may_be_lost`]. Used if no other node has more entries.
-    ///
-    /// # Errors
-    /// Returns an error if the decision cannot be stored.
-    fn accept_tail(&self) -> Result<(), LogError>;
 
     /// Returns the location of the log, for messages.
     fn location(&self) -> String;

@@ -23,8 +23,6 @@ const NAME: &str = "commits";
 pub(super) struct CommitCounter {
     commit_file: CommitFile,
     last: u64,
-    /// Number of the last commit known to be flushed.
-    flushed: u64,
 }
 
 impl CommitCounter {
@@ -35,7 +33,7 @@ impl CommitCounter {
     /// Starts with a new log.
     pub(super) fn create(folder: &Path) -> Result<Self, String> {
         let commit_file = CommitFile::create(&folder.join(NAME)).map_err(|error| error.to_string())?;
-        Ok(Self { commit_file, last: 0, flushed: 0 })
+        Ok(Self { commit_file, last: 0 })
     }
 
     /// Continues an existing log. `stored` is the last commit number that the engine found. The caller must flush the
@@ -49,25 +47,19 @@ impl CommitCounter {
         if last < known {
             return Err(format!("the last {} flushed commits are missing", known - last));
         }
-        Ok(Self { commit_file, last, flushed: last })
+        Ok(Self { commit_file, last })
     }
 
-    /// Writes the number of the last flushed commit to the file. Returns the number of the next commit, which must be
-    /// stored under [`Self::KEY`] with it.
+    /// Writes the number of the last commit, which must be flushed, to the file. Returns the number of the next commit,
+    /// which must be stored under [`Self::KEY`] with it.
     pub(super) fn next(&mut self) -> io::Result<[u8; 8]> {
-        self.commit_file.write(self.flushed)?;
+        self.commit_file.write(self.last)?;
         self.last += 1;
         Ok(self.last.to_be_bytes())
     }
 
-    /// Records that all commits so far are flushed.
-    pub(super) fn all_flushed(&mut self) {
-        self.flushed = self.last;
-    }
-
     /// Writes the final number durably. Requires that all commits are flushed, and that none follows.
     pub(super) fn close(&mut self) -> io::Result<()> {
-        self.all_flushed();
         self.commit_file.write(self.last)?;
         self.commit_file.file.sync_all()
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::backend::{Durability, LogBackend, LogChange};
+use super::backend::{LogBackend, LogChange};
 use super::error::LogError;
 use crate::replication::counters::LogCounters;
 
@@ -22,9 +22,7 @@ const MAX_LAZY_DELAY: Duration = Duration::from_millis(100);
 pub enum WriteMode {
     /// None. The change is written with the next commit, or after 100 ms if there is none.
     Lazy,
-    /// The durability configured for the log ([`Durability`]).
-    Normal,
-    /// A flush, independent of the configured durability. Used for votes and membership.
+    /// The change is flushed to disk.
     Flushed,
 }
 
@@ -75,18 +73,16 @@ impl LogStore {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     #[must_use]
-    pub fn start(backend: Arc<dyn LogBackend>, durability: Durability) -> Self {
+    pub fn start(backend: Arc<dyn LogBackend>) -> Self {
         let (messages, queue) = mpsc::channel(QUEUE_CAPACITY);
         let (failure, counters) = (Arc::new(OnceLock::new()), Arc::new(LogCounters::default()));
         let committer = Committer {
             backend: backend.clone(),
-            durability,
             failure: failure.clone(),
             counters: Arc::clone(&counters),
             queue,
             lazy: Vec::new(),
             lazy_until: None,
-            flush_at: None,
         };
         tokio::spawn(committer.run());
         Self { backend, messages, failure, counters }
@@ -104,7 +100,7 @@ impl LogStore {
         receiver.await.unwrap_or_else(|_| Err(self.stopped()))
     }
 
-    /// Writes and flushes all earlier requests, and marks the log as cleanly closed. Later writes fail. The directory
+    /// Writes and flushes all earlier requests, and closes the log. Later writes fail. The directory
     /// stays locked until all handles are dropped, including those of the shards' logs.
     ///
     /// # Errors
@@ -115,20 +111,6 @@ impl LogStore {
             return Err(self.stopped());
         }
         receiver.await.unwrap_or_else(|_| Err(self.stopped()))
-    }
-
-    /// See [`LogBackend::tail_may_be_lost`].
-    #[must_use]
-    pub fn tail_may_be_lost(&self) -> bool {
-        self.backend.tail_may_be_lost()
-    }
-
-    /// See [`LogBackend::accept_tail`].
-    ///
-    /// # Errors
-    /// Returns an error if the decision cannot be stored.
-    pub fn accept_tail(&self) -> Result<(), LogError> {
-        self.backend.accept_tail()
     }
 
     /// Returns the counters of writes since the start.
@@ -170,15 +152,12 @@ impl LogStore {
 
 struct Committer {
     backend: Arc<dyn LogBackend>,
-    durability: Durability,
     failure: Arc<OnceLock<LogError>>,
     counters: Arc<LogCounters>,
     queue: mpsc::Receiver<Message>,
     /// Lazy changes, in order. A later value of a state field replaces an earlier one.
     lazy: Vec<LogChange>,
     lazy_until: Option<Instant>,
-    /// When to flush changes that are written but not flushed.
-    flush_at: Option<Instant>,
 }
 
 /// Requests of one commit.
@@ -186,7 +165,6 @@ struct Committer {
 struct CommitBatch {
     changes: Vec<LogChange>,
     done: Vec<WriteCallback>,
-    flushed: bool,
     bytes: usize,
     close: Option<oneshot::Sender<Result<(), LogError>>>,
 }
@@ -211,7 +189,7 @@ impl Committer {
             let mut batch = CommitBatch::default();
             match self.next().await {
                 Some(Some(message)) => self.add_to_batch(message, &mut batch),
-                // A timer expired: `commit` flushes, or writes the lazy changes.
+                // The timer expired: `commit` writes the lazy changes.
                 Some(None) => {}
                 // All handles are dropped.
                 None => {
@@ -239,9 +217,9 @@ impl Committer {
         }
     }
 
-    /// Returns the next message, `Some(None)` if a timer has expired, or `None` if no more messages can arrive.
+    /// Returns the next message, `Some(None)` if the timer has expired, or `None` if no more messages can arrive.
     async fn next(&mut self) -> Option<Option<Message>> {
-        let Some(at) = self.lazy_until.into_iter().chain(self.flush_at).min() else {
+        let Some(at) = self.lazy_until else {
             return self.queue.recv().await.map(Some);
         };
         // `biased` makes the order deterministic: if both are ready, the message comes first.
@@ -261,10 +239,9 @@ impl Committer {
                 self.lazy_until.get_or_insert_with(|| Instant::now() + MAX_LAZY_DELAY);
                 done(Ok(()));
             }
-            Message::Write(WriteRequest { changes, mode, done }) => {
+            Message::Write(WriteRequest { changes, mode: WriteMode::Flushed, done }) => {
                 batch.bytes += changes.iter().map(LogChange::weight).sum::<usize>();
                 batch.changes.extend(changes);
-                batch.flushed |= mode == WriteMode::Flushed;
                 batch.done.push(done);
             }
         }
@@ -287,42 +264,28 @@ impl Committer {
         }
     }
 
-    /// Commits a batch and all lazy changes, notifies the senders, and flushes if a flush is due.
+    /// Commits a batch and all lazy changes, and notifies the senders.
     async fn commit(&mut self, batch: CommitBatch) {
         if let Some(failure) = self.failure.get() {
             batch.done.into_iter().for_each(|done| done(Err(failure.clone())));
-            // There are no more writes or flushes. A timer that stays expired would fire again immediately.
-            (self.lazy_until, self.flush_at) = (None, None);
+            // There are no more writes. A timer that stays expired would fire again immediately.
+            self.lazy_until = None;
             return;
         }
         let now = Instant::now();
         let lazy_due = self.lazy_until.is_some_and(|at| at <= now);
-        let flush_due = self.flush_at.is_some_and(|at| at <= now);
         let mut changes = batch.changes;
         if !changes.is_empty() || lazy_due {
             changes.append(&mut self.lazy);
             self.lazy_until = None;
         }
-        // A periodic flush runs after the senders are notified, because they only wait for the write.
-        let durable = batch.flushed || self.durability == Durability::Fsync && !changes.is_empty();
-        let wrote = !changes.is_empty();
         let mut result = Ok(());
-        if wrote || durable {
-            result = self.backend.commit(changes, durable).await;
+        if !changes.is_empty() {
+            result = self.backend.commit(changes).await;
             self.counters.committed(batch.bytes, now.elapsed());
         }
         self.record_failure(&result);
         batch.done.into_iter().for_each(|done| done(result.clone()));
-        if durable {
-            self.flush_at = None;
-        } else if wrote && let Durability::Async { interval } = self.durability {
-            self.flush_at.get_or_insert(now + interval);
-        }
-        if result.is_ok() && flush_due && !durable {
-            let flushed = self.backend.commit(Vec::new(), true).await;
-            self.record_failure(&flushed);
-            self.flush_at = None;
-        }
     }
 
     async fn finish(&mut self) -> Result<(), LogError> {
@@ -330,7 +293,7 @@ impl Committer {
             return Err(failure.clone());
         }
         let lazy = std::mem::take(&mut self.lazy);
-        let mut result = self.backend.commit(lazy, true).await;
+        let mut result = if lazy.is_empty() { Ok(()) } else { self.backend.commit(lazy).await };
         if result.is_ok() {
             result = self.backend.close().await;
         }

@@ -13,9 +13,7 @@ use std::time::Duration;
 
 use super::super::ids::{NodeId, ShardId};
 use super::super::raft::{LogEntry, LogId, Vote};
-use super::{
-    Durability, LogBackend, LogChange, LogError, LogStore, MemoryBackend, StateField, StoredShard, WriteMode,
-};
+use super::{LogBackend, LogChange, LogError, LogStore, MemoryBackend, StateField, StoredShard, WriteMode};
 
 fn blank(index: u64) -> LogEntry {
     LogEntry { log_id: LogId::new_term_index(1, index), payload: EntryPayload::Blank }
@@ -25,11 +23,11 @@ fn blank(index: u64) -> LogEntry {
 #[tokio::test]
 async fn first_failure_stops_the_store() {
     let backend = FailsOnce::default();
-    let store = LogStore::start(Arc::new(backend), Durability::Fsync);
+    let store = LogStore::start(Arc::new(backend));
     let mut log = store.shard_log(ShardId(0)).await.unwrap();
-    let failed = store.write(vec![commit_field()], WriteMode::Normal).await.unwrap_err();
+    let failed = store.write(vec![commit_field()], WriteMode::Flushed).await.unwrap_err();
     assert!(matches!(failed, LogError::Engine { .. }));
-    assert_eq!(store.write(vec![commit_field()], WriteMode::Normal).await, Err(failed.clone()));
+    assert_eq!(store.write(vec![commit_field()], WriteMode::Flushed).await, Err(failed.clone()));
     assert!(log.append(vec![blank(0)], IOFlushed::noop()).await.is_err());
     assert!(log.try_get_log_entries(..).await.is_err());
     assert!(log.save_vote(&Vote::new(1, NodeId(1))).await.is_err());
@@ -39,21 +37,21 @@ async fn first_failure_stops_the_store() {
 
 #[tokio::test]
 async fn panic_of_the_writing_task_is_a_failure() {
-    let store =
-        LogStore::start(Arc::new(FailsOnce { panics: true, ..FailsOnce::default() }), Durability::Fsync);
-    store.write(vec![commit_field()], WriteMode::Normal).await.unwrap_err();
+    let store = LogStore::start(Arc::new(FailsOnce { panics: true, ..FailsOnce::default() }));
+    store.write(vec![commit_field()], WriteMode::Flushed).await.unwrap_err();
     assert_eq!(store.failure(), Some(LogError::Panicked));
 }
 
-/// Regression test: after a failure, an expired flush timer stayed set, and the writer task looped without a pause.
+/// Regression test: after a failure, an expired timer stayed set, and the writer task looped without a pause.
 #[test]
 fn failed_log_does_not_busy_loop() {
     let (done, finished) = std::sync::mpsc::sync_channel(1);
     std::thread::spawn(move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
-            let store = LogStore::start(Arc::new(FailsOnce::default()), Durability::ASYNC);
-            store.write(vec![commit_field()], WriteMode::Normal).await.unwrap_err();
+            let store = LogStore::start(Arc::new(FailsOnce::default()));
+            store.write(vec![commit_field()], WriteMode::Lazy).await.unwrap();
+            store.fail(&LogError::Panicked);
             // A paused clock advances only while all tasks are idle.
             tokio::time::sleep(Duration::from_secs(10)).await;
         });
@@ -76,9 +74,9 @@ struct FailsOnce {
 }
 
 impl LogBackend for FailsOnce {
-    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
+    fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
         if self.failed.swap(true, Ordering::Relaxed) {
-            return self.memory.commit(changes, durable);
+            return self.memory.commit(changes);
         }
         assert!(!self.panics, "a bug");
         let error = LogError::Engine { doing: "writing", place: self.location(), why: "no space".into() };
@@ -103,33 +101,24 @@ impl LogBackend for FailsOnce {
         self.memory.close()
     }
 
-    fn tail_may_be_lost(&self) -> bool {
-        false
-    }
-
-    fn accept_tail(&self) -> Result<(), LogError> {
-        Ok(())
-    }
-
     fn location(&self) -> String {
         "a failing disk".into()
     }
 }
 
-/// A backend that takes 10 ms of virtual time. Records the number of changes of each commit, and whether it was
-/// flushed.
+/// A backend that takes 10 ms of virtual time. Records the number of changes of each commit.
 #[derive(Debug, Clone, Default)]
 struct Slow {
     memory: MemoryBackend,
-    commits: Arc<Mutex<Vec<(usize, bool)>>>,
+    commits: Arc<Mutex<Vec<usize>>>,
 }
 
 impl LogBackend for Slow {
-    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
+    fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
         async move {
-            self.commits.lock().push((changes.len(), durable));
+            self.commits.lock().push(changes.len());
             tokio::time::sleep(Duration::from_millis(10)).await;
-            self.memory.commit(changes, durable).await
+            self.memory.commit(changes).await
         }
         .boxed()
     }
@@ -152,14 +141,6 @@ impl LogBackend for Slow {
         self.memory.close()
     }
 
-    fn tail_may_be_lost(&self) -> bool {
-        false
-    }
-
-    fn accept_tail(&self) -> Result<(), LogError> {
-        Ok(())
-    }
-
     fn location(&self) -> String {
         "a slow disk".into()
     }
@@ -173,55 +154,41 @@ fn append(shard: u16) -> Vec<LogChange> {
 #[tokio::test(start_paused = true)]
 async fn shards_share_a_flush() {
     let disk = Slow::default();
-    let store = LogStore::start(Arc::new(disk.clone()), Durability::Fsync);
+    let store = LogStore::start(Arc::new(disk.clone()));
     let shards = (0..9).map(|shard| {
         let store = store.clone();
-        async move { store.write(append(shard), WriteMode::Normal).await.unwrap() }
+        async move { store.write(append(shard), WriteMode::Flushed).await.unwrap() }
     });
     futures_util::future::join_all(shards).await;
-    let sizes: usize = disk.commits.lock().iter().map(|(size, _)| size).sum();
+    let sizes: usize = disk.commits.lock().iter().sum();
     assert_eq!(sizes, 9);
     assert!(disk.commits.lock().len() <= 2);
-    assert!(disk.commits.lock().iter().all(|(_, durable)| *durable));
-}
-
-/// With `async`, an entry does not wait for the flush, which runs once within the interval. A vote waits for its flush.
-#[tokio::test(start_paused = true)]
-async fn only_votes_wait_for_the_flush() {
-    let disk = Slow::default();
-    let store = LogStore::start(Arc::new(disk.clone()), Durability::ASYNC);
-    store.write(append(0), WriteMode::Normal).await.unwrap();
-    assert_eq!(*disk.commits.lock(), [(1, false)]);
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    assert_eq!(*disk.commits.lock(), [(1, false), (0, true)]);
-    store.write(append(1), WriteMode::Flushed).await.unwrap();
-    assert_eq!(disk.commits.lock().last(), Some(&(1, true)));
 }
 
 /// A lazy field is written with the next commit, or alone if there is none. Only the latest value is written.
 #[tokio::test(start_paused = true)]
 async fn lazy_fields_are_written_with_the_next_commit() {
     let disk = Slow::default();
-    let store = LogStore::start(Arc::new(disk.clone()), Durability::Fsync);
+    let store = LogStore::start(Arc::new(disk.clone()));
     for _ in 0..5 {
         store.write(vec![commit_field()], WriteMode::Lazy).await.unwrap();
     }
     assert!(disk.commits.lock().is_empty());
-    store.write(append(0), WriteMode::Normal).await.unwrap();
-    assert_eq!(*disk.commits.lock(), [(2, true)]);
+    store.write(append(0), WriteMode::Flushed).await.unwrap();
+    assert_eq!(*disk.commits.lock(), [2]);
     store.write(vec![commit_field()], WriteMode::Lazy).await.unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(*disk.commits.lock(), [(2, true), (1, true)]);
+    assert_eq!(*disk.commits.lock(), [2, 1]);
 }
 
 /// Requests queued before the store is closed are written; later ones are rejected.
 #[tokio::test(start_paused = true)]
 async fn closing_writes_queued_requests() {
     let disk = Slow::default();
-    let store = LogStore::start(Arc::new(disk.clone()), Durability::ASYNC);
-    let early = store.write(append(0), WriteMode::Normal);
+    let store = LogStore::start(Arc::new(disk.clone()));
+    let early = store.write(append(0), WriteMode::Flushed);
     let (early, closed) = tokio::join!(early, store.close());
     assert_eq!((early, closed), (Ok(()), Ok(())));
-    assert_eq!(disk.commits.lock().last(), Some(&(0, true)));
-    assert_eq!(store.write(append(1), WriteMode::Normal).await, Err(LogError::Closed));
+    assert_eq!(*disk.commits.lock(), [1]);
+    assert_eq!(store.write(append(1), WriteMode::Flushed).await, Err(LogError::Closed));
 }

@@ -1,15 +1,13 @@
-//! Directory of a log on disk: its lock, and how the log was closed.
+//! Directory of a log on disk: its lock and its marker.
 //!
-//! The file `log-store`, next to the engine's own directory, stores which engine wrote the log, whether entries were
-//! flushed before they were acknowledged, the boot id of the machine, and whether the log was closed. It is replaced
-//! atomically and flushed whenever the log is opened or closed.
+//! The marker `log-store`, next to the engine's own directory, stores which engine wrote the log and whether the engine
+//! has created its files. It is replaced atomically and flushed whenever the log is opened.
 
-use std::fmt::Write as _;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use super::backend::{BackendKind, Durability};
+use super::backend::BackendKind;
 use super::error::LogError;
 use crate::replication::atomic_file::replace_file;
 
@@ -20,55 +18,18 @@ const FORMAT: &str = "1";
 /// Last line of the file. Without it, the file is incomplete.
 const END: &str = "end";
 
-/// State of a log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    /// The engine has not created its files yet, so no entry was acknowledged.
-    Creating,
-    Open,
-    Closed,
-}
-
-impl Phase {
-    const ALL: [(Self, &'static str); 3] =
-        [(Self::Creating, "founding"), (Self::Open, "open"), (Self::Closed, "closed")];
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Creating => "founding",
-            Self::Open => "open",
-            Self::Closed => "closed",
-        }
-    }
-}
-
 /// Content of the marker file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Marker {
     backend: String,
-    /// Whether every entry was flushed before it was acknowledged.
-    fsync: bool,
-    boot: String,
-    phase: Phase,
-    /// Stays `true` until [`DataDir::accept_tail`] clears it.
-    tail_may_be_lost: bool,
+    /// Whether the engine has created its files. Until then, no entry was acknowledged.
+    created: bool,
 }
 
 impl Marker {
     fn text(&self) -> String {
-        let mut text = format!("{TITLE}\nformat {FORMAT}\n");
-        let yes = |flag: bool| if flag { "yes" } else { "no" };
-        let lines = [
-            ("backend", self.backend.as_str()),
-            ("fsync", yes(self.fsync)),
-            ("boot", &self.boot),
-            ("phase", self.phase.name()),
-            ("tail-may-be-gone", yes(self.tail_may_be_lost)),
-        ];
-        for (name, value) in lines {
-            let _ = writeln!(text, "{name} {value}");
-        }
-        text + END + "\n"
+        let Self { backend, created } = self;
+        format!("{TITLE}\nformat {FORMAT}\nbackend {backend}\ncreated {created}\n{END}\n")
     }
 
     fn parse(text: &str) -> Result<Self, String> {
@@ -84,23 +45,13 @@ impl Marker {
         if format != FORMAT {
             return Err(format!("{MARKER} has format {format}, this program reads format {FORMAT}"));
         }
-        let marker = Self {
-            backend: value("backend")?,
-            fsync: value("fsync")? == "yes",
-            boot: value("boot")?,
-            phase: {
-                let name = value("phase")?;
-                let known = Phase::ALL.iter().find(|(_, known)| *known == name);
-                known
-                    .map(|(phase, _)| *phase)
-                    .ok_or_else(|| format!("{MARKER} has the unknown phase \"{name}\""))?
-            },
-            tail_may_be_lost: value("tail-may-be-gone")? == "yes",
-        };
+        let backend = value("backend")?;
+        let created =
+            value("created")?.parse().map_err(|_| format!("{MARKER} has an invalid line \"created\""))?;
         if lines.next() != Some(END) {
             return Err(format!("{MARKER} is truncated"));
         }
-        Ok(marker)
+        Ok(Self { backend, created })
     }
 }
 
@@ -115,17 +66,7 @@ pub(super) struct DataDir {
 
 impl DataDir {
     /// Locks the directory, and creates it if it does not exist.
-    pub(super) fn open(path: &Path, backend: BackendKind, durability: Durability) -> Result<Self, LogError> {
-        Self::open_with_boot_id(path, backend, durability, &boot_id())
-    }
-
-    /// Like [`Self::open`], with the given boot id. An empty id never matches another one.
-    pub(super) fn open_with_boot_id(
-        path: &Path,
-        backend: BackendKind,
-        durability: Durability,
-        boot: &str,
-    ) -> Result<Self, LogError> {
+    pub(super) fn open(path: &Path, backend: BackendKind) -> Result<Self, LogError> {
         let io = |error: io::Error| refused(path, format!("cannot be used: {error}"));
         fs::create_dir_all(path).map_err(io)?;
         let lock = lock(path)?;
@@ -134,21 +75,12 @@ impl DataDir {
         if let Some(old) = &old {
             check_existing(path, old, backend, &engine)?;
         }
-        let fresh = old.as_ref().is_none_or(|old| old.phase == Phase::Creating);
+        let fresh = old.as_ref().is_none_or(|old| !old.created);
         if fresh && engine.exists() {
             // Left by an interrupted creation.
             fs::remove_dir_all(&engine).map_err(io)?;
         }
-        let marker = Marker {
-            backend: backend.name().into(),
-            fsync: durability == Durability::Fsync,
-            boot: boot.into(),
-            phase: if fresh { Phase::Creating } else { Phase::Open },
-            tail_may_be_lost: old.is_some_and(|old| {
-                let same_boot = !boot.is_empty() && old.boot == boot;
-                old.tail_may_be_lost || old.phase == Phase::Open && !old.fsync && !same_boot
-            }),
-        };
+        let marker = Marker { backend: backend.name().into(), created: !fresh };
         let dir = Self { path: path.to_owned(), marker, _lock: lock };
         dir.write_marker()?;
         fs::create_dir_all(&engine).map_err(io)?;
@@ -162,33 +94,16 @@ impl DataDir {
 
     /// Returns whether the engine still has to create its files.
     pub(super) fn is_fresh(&self) -> bool {
-        self.marker.phase == Phase::Creating
+        !self.marker.created
     }
 
     /// Records that the engine has created its files.
     pub(super) fn mark_created(&mut self) -> Result<(), LogError> {
-        if self.marker.phase == Phase::Creating {
-            self.marker.phase = Phase::Open;
+        if !self.marker.created {
+            self.marker.created = true;
             self.write_marker()?;
         }
         Ok(())
-    }
-
-    /// Records that the log was closed cleanly.
-    pub(super) fn close(&mut self) -> Result<(), LogError> {
-        self.marker.phase = Phase::Closed;
-        self.write_marker()
-    }
-
-    /// See [`super::LogBackend::tail_may_be_lost`].
-    pub(super) fn tail_may_be_lost(&self) -> bool {
-        self.marker.tail_may_be_lost
-    }
-
-    /// See [`super::LogBackend::accept_tail`].
-    pub(super) fn accept_tail(&mut self) -> Result<(), LogError> {
-        self.marker.tail_may_be_lost = false;
-        self.write_marker()
     }
 
     fn write_marker(&self) -> Result<(), LogError> {
@@ -250,7 +165,7 @@ fn check_existing(path: &Path, old: &Marker, backend: BackendKind, engine: &Path
         );
         return Err(refused(path, why));
     }
-    if old.phase != Phase::Creating && !engine.is_dir() {
+    if old.created && !engine.is_dir() {
         let why = format!(
             "the folder {backend} is missing, so the log is incomplete. Move this directory aside so that the node \
              rejoins with a new id"
@@ -258,9 +173,4 @@ fn check_existing(path: &Path, old: &Marker, backend: BackendKind, engine: &Path
         return Err(refused(path, why));
     }
     Ok(())
-}
-
-/// Returns the id of the machine's current boot, or an empty string if it is unknown.
-fn boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned()).unwrap_or_default()
 }

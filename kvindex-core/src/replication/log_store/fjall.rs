@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::super::ids::ShardId;
-use super::backend::{BackendKind, Durability, LogBackend, LogChange, StateField, StoredShard};
+use super::backend::{BackendKind, LogBackend, LogChange, StateField, StoredShard};
 use super::blocking::blocking;
 use super::commit_counter::CommitCounter;
 use super::data_dir::DataDir;
@@ -40,7 +40,7 @@ struct FjallInner {
     commits: Mutex<CommitCounter>,
     logs: Mutex<BTreeMap<ShardId, Keyspace>>,
     /// Declared last, so that the directory stays locked until the database is dropped.
-    dir: Mutex<DataDir>,
+    _dir: DataDir,
 }
 
 impl fmt::Debug for FjallBackend {
@@ -54,8 +54,8 @@ impl FjallBackend {
     ///
     /// # Errors
     /// Returns an error if the directory does not contain a fjall log, is in use by another process, or is damaged.
-    pub fn open(folder: &Path, durability: Durability) -> Result<Self, LogError> {
-        let mut dir = DataDir::open(folder, BackendKind::Fjall, durability)?;
+    pub fn open(folder: &Path) -> Result<Self, LogError> {
+        let mut dir = DataDir::open(folder, BackendKind::Fjall)?;
         let refused = |why: String| LogError::Directory { path: folder.to_owned(), why };
         let broken = |why: String| LogError::Broken { path: folder.to_owned(), why };
         fjall_journal::check(&dir.engine_folder()).map_err(|error| match error {
@@ -85,7 +85,7 @@ impl FjallBackend {
         dir.mark_created()?;
         let inner = FjallInner {
             location: folder.display().to_string(),
-            dir: Mutex::new(dir),
+            _dir: dir,
             db,
             fields,
             commits,
@@ -131,11 +131,10 @@ impl FjallInner {
         Ok(log)
     }
 
-    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> Result<(), LogError> {
+    fn commit(&self, changes: Vec<LogChange>) -> Result<(), LogError> {
         let failed = |error: fjall::Error| self.failed("writing the log", &error);
         let mut commits = self.commits.lock();
-        let mode = if durable { PersistMode::SyncData } else { PersistMode::Buffer };
-        let mut batch = self.db.batch().durability(Some(mode));
+        let mut batch = self.db.batch().durability(Some(PersistMode::SyncData));
         let number = commits.next().map_err(|error| self.failed("writing the log", &error))?;
         batch.insert(&self.fields, CommitCounter::KEY, number);
         for change in changes {
@@ -152,11 +151,7 @@ impl FjallInner {
                 }
             }
         }
-        batch.commit().map_err(failed)?;
-        if durable {
-            commits.all_flushed();
-        }
-        Ok(())
+        batch.commit().map_err(failed)
     }
 
     fn read(
@@ -205,15 +200,14 @@ impl FjallInner {
 
     fn close(&self) -> Result<(), LogError> {
         self.db.persist(PersistMode::SyncAll).map_err(|error| self.failed("closing the log", &error))?;
-        self.commits.lock().close().map_err(|error| self.failed("closing the log", &error))?;
-        self.dir.lock().close()
+        self.commits.lock().close().map_err(|error| self.failed("closing the log", &error))
     }
 }
 
 impl LogBackend for FjallBackend {
-    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
+    fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
         let inner = self.inner.clone();
-        blocking(self.location(), "writing the log", move || inner.commit(changes, durable)).boxed()
+        blocking(self.location(), "writing the log", move || inner.commit(changes)).boxed()
     }
 
     fn read(
@@ -236,14 +230,6 @@ impl LogBackend for FjallBackend {
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {
         let inner = self.inner.clone();
         blocking(self.location(), "closing the log", move || inner.close()).boxed()
-    }
-
-    fn tail_may_be_lost(&self) -> bool {
-        self.inner.dir.lock().tail_may_be_lost()
-    }
-
-    fn accept_tail(&self) -> Result<(), LogError> {
-        self.inner.dir.lock().accept_tail()
     }
 
     fn location(&self) -> String {

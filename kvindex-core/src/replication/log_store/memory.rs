@@ -47,7 +47,7 @@ impl MemoryLog {
 }
 
 impl LogBackend for MemoryBackend {
-    fn commit(&self, changes: Vec<LogChange>, _durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
+    fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
         let mut log = self.log.lock();
         changes.into_iter().for_each(|change| log.change(change));
         ready(Ok(())).boxed()
@@ -88,15 +88,6 @@ impl LogBackend for MemoryBackend {
 
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {
         ready(Ok(())).boxed()
-    }
-
-    /// Returns `false`: a new store has no earlier entries.
-    fn tail_may_be_lost(&self) -> bool {
-        false
-    }
-
-    fn accept_tail(&self) -> Result<(), LogError> {
-        Ok(())
     }
 
     fn location(&self) -> String {

@@ -33,7 +33,7 @@ mod suite_test;
 
 pub use self::fjall::FjallBackend;
 pub use self::sled::SledBackend;
-pub use backend::{BackendKind, Durability, LogBackend, LogChange, StateField, StoredShard};
+pub use backend::{BackendKind, LogBackend, LogChange, StateField, StoredShard};
 pub use committer::{LogStore, WriteMode};
 pub use error::LogError;
 pub use memory::MemoryBackend;

@@ -1,6 +1,5 @@
 //! Log of one shard. Its bounds and newest entries are in memory, all entries are in the node's log store.
 
-use openraft::EntryPayload;
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -246,7 +245,7 @@ impl ShardLog {
         let mut from = first;
         while from <= last {
             let to = last.min(from.saturating_add(PURGE_STEP - 1));
-            self.queue(vec![LogChange::Remove { shard, first: from, last: to }], WriteMode::Normal).await?;
+            self.queue(vec![LogChange::Remove { shard, first: from, last: to }], WriteMode::Flushed).await?;
             from = to + 1;
         }
         Ok(())
@@ -277,16 +276,12 @@ impl ShardLog {
         state.tail.trim(self.written.load(Ordering::Relaxed));
         let write = state.queued + 1;
         let mut changes = Vec::with_capacity(entries.len());
-        let mut mode = WriteMode::Normal;
         // If an entry is rejected, the log stays unchanged.
         let (mut end, mut last, mut appended) = (state.end, state.last, Vec::with_capacity(entries.len()));
         for entry in entries {
             let index = entry.log_id.index;
             if let Some(last) = last.filter(|last| last.index.checked_add(1) != Some(index)) {
                 return Err(LogError::NotNext { shard: self.shard, found: index, last: last.index });
-            }
-            if matches!(entry.payload, EntryPayload::Membership(_)) {
-                mode = WriteMode::Flushed;
             }
             let record = record::encode_entry(self.shard, &entry, end)?;
             let (position, bytes) = (end, record.len());
@@ -310,7 +305,7 @@ impl ShardLog {
             callback.io_completed(result.map_err(Into::into));
         });
         // Sent while the lock is held, so that writes are queued in the order of their numbers.
-        permit.send(WriteRequest { changes, mode, done });
+        permit.send(WriteRequest { changes, mode: WriteMode::Flushed, done });
         Ok(())
     }
 
@@ -332,7 +327,7 @@ impl ShardLog {
         state.end = position;
         state.truncations += 1;
         let changes = vec![LogChange::Remove { shard, first: from, last: last.index }];
-        permit.send(WriteRequest { changes, mode: WriteMode::Normal, done: Box::new(|_| ()) });
+        permit.send(WriteRequest { changes, mode: WriteMode::Flushed, done: Box::new(|_| ()) });
         Ok(())
     }
 
@@ -358,8 +353,11 @@ impl ShardLog {
         // The field is written first. If the removal is interrupted, the remaining entries are already marked as
         // purged.
         let record = record::encode_log_id(shard, StateField::Purged, &upto, position);
-        self.queue(vec![LogChange::SetField { shard, field: StateField::Purged, record }], WriteMode::Normal)
-            .await?;
+        self.queue(
+            vec![LogChange::SetField { shard, field: StateField::Purged, record }],
+            WriteMode::Flushed,
+        )
+        .await?;
         match last {
             Some(last) if first <= last => self.remove_in_steps(first, last).await,
             _ => Ok(()),

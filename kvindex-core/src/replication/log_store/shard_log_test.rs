@@ -13,41 +13,40 @@ use super::super::ids::{NodeAddress, NodeId, ShardId};
 use super::super::raft::{LogEntry, LogId, Payload, Raft, Vote};
 use super::record;
 use super::{
-    BackendKind, Durability, FjallBackend, LogBackend, LogChange, LogError, LogStore, MemoryBackend,
-    ShardLog, SledBackend, WriteMode,
+    BackendKind, FjallBackend, LogBackend, LogChange, LogError, LogStore, MemoryBackend, ShardLog,
+    SledBackend, WriteMode,
 };
 
 /// Storage for a log that can be closed and reopened.
 struct Storage {
     kind: BackendKind,
-    durability: Durability,
     folder: TempDir,
     memory: MemoryBackend,
 }
 
 impl Storage {
-    fn new(kind: BackendKind, durability: Durability) -> Self {
-        Self { kind, durability, folder: TempDir::new().unwrap(), memory: MemoryBackend::default() }
+    fn new(kind: BackendKind) -> Self {
+        Self { kind, folder: TempDir::new().unwrap(), memory: MemoryBackend::default() }
     }
 
     fn backend(&self) -> Result<Arc<dyn LogBackend>, LogError> {
         let folder = self.folder.path();
         Ok(match self.kind {
-            BackendKind::Fjall => Arc::new(FjallBackend::open(folder, self.durability)?),
-            BackendKind::Sled => Arc::new(SledBackend::open(folder, self.durability)?),
+            BackendKind::Fjall => Arc::new(FjallBackend::open(folder)?),
+            BackendKind::Sled => Arc::new(SledBackend::open(folder)?),
             BackendKind::Memory => Arc::new(self.memory.clone()),
         })
     }
 
     fn open(&self) -> LogStore {
-        LogStore::start(self.backend().unwrap(), self.durability)
+        LogStore::start(self.backend().unwrap())
     }
 
     /// Opens a store again after its handles were dropped. Retries until the old one has completed its queued requests.
     async fn open_once_free(&self) -> LogStore {
         for _ in 0..12_000 {
             match self.backend() {
-                Ok(backend) => return LogStore::start(backend, self.durability),
+                Ok(backend) => return LogStore::start(backend),
                 Err(error) => assert!(error.to_string().contains("another process"), "{error}"),
             }
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
@@ -202,7 +201,7 @@ async fn follows_the_model(storage: &Storage, steps: &[Step]) {
         match step {
             Step::Reopen => store.close().await.unwrap(),
             // The memory backend has no lock to wait for. This write completes after all queued ones.
-            Step::Drop => store.write(Vec::new(), WriteMode::Normal).await.unwrap(),
+            Step::Drop => store.write(Vec::new(), WriteMode::Flushed).await.unwrap(),
             step => pairs[at % 2].step(step, term).await,
         }
         if matches!(step, Step::Reopen | Step::Drop) {
@@ -225,7 +224,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..kvindex_tiers::cases(64, 2_000) })]
     #[test]
     fn memory_follows_the_model(steps in steps()) {
-        Runtime::new().unwrap().block_on(follows_the_model(&Storage::new(BackendKind::Memory, Durability::ASYNC), &steps));
+        Runtime::new().unwrap().block_on(follows_the_model(&Storage::new(BackendKind::Memory), &steps));
     }
 }
 
@@ -233,12 +232,12 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..kvindex_tiers::cases(4, 100) })]
     #[test]
     fn fjall_follows_the_model(steps in steps()) {
-        Runtime::new().unwrap().block_on(follows_the_model(&Storage::new(BackendKind::Fjall, Durability::Fsync), &steps));
+        Runtime::new().unwrap().block_on(follows_the_model(&Storage::new(BackendKind::Fjall), &steps));
     }
 
     #[test]
     fn sled_follows_the_model(steps in steps()) {
-        Runtime::new().unwrap().block_on(follows_the_model(&Storage::new(BackendKind::Sled, Durability::ASYNC), &steps));
+        Runtime::new().unwrap().block_on(follows_the_model(&Storage::new(BackendKind::Sled), &steps));
     }
 }
 
@@ -247,7 +246,7 @@ proptest! {
 #[tokio::test]
 async fn long_logs_are_read_from_the_store() {
     for kind in ALL {
-        let storage = Storage::new(kind, Durability::ASYNC);
+        let storage = Storage::new(kind);
         let (store, shard) = (storage.open(), ShardId(2));
         let mut log = store.shard_log(shard).await.unwrap();
         let mut model = Model::default();
@@ -273,7 +272,7 @@ async fn long_logs_are_read_from_the_store() {
 
 #[tokio::test]
 async fn oversized_entry_is_read_alone() {
-    let storage = Storage::new(BackendKind::Memory, Durability::ASYNC);
+    let storage = Storage::new(BackendKind::Memory);
     let mut log = storage.open().shard_log(ShardId(0)).await.unwrap();
     append(&mut log, vec![commands(1, 0, 3 << 20), commands(1, 1, 10)]).await;
     assert_eq!(log.limited_get_log_entries(0, 2).await.unwrap().len(), 1);
@@ -281,7 +280,7 @@ async fn oversized_entry_is_read_alone() {
 
 #[tokio::test]
 async fn append_with_a_missing_index_is_refused() {
-    let storage = Storage::new(BackendKind::Memory, Durability::Fsync);
+    let storage = Storage::new(BackendKind::Memory);
     let log = storage.open().shard_log(ShardId(0)).await.unwrap();
     log.append_entries(vec![commands(1, 0, 1)], IOFlushed::noop()).await.unwrap();
     let refused = log.append_entries(vec![commands(1, 1, 1), commands(1, 3, 1)], IOFlushed::noop()).await;
@@ -292,7 +291,7 @@ async fn append_with_a_missing_index_is_refused() {
 #[tokio::test]
 async fn committed_log_id_is_kept_after_reopening() {
     for kind in ALL {
-        let storage = Storage::new(kind, Durability::Fsync);
+        let storage = Storage::new(kind);
         let store = storage.open();
         let mut log = store.shard_log(ShardId(0)).await.unwrap();
         append(&mut log, vec![commands(1, 0, 1), commands(1, 1, 1)]).await;
@@ -309,9 +308,9 @@ async fn committed_log_id_is_kept_after_reopening() {
 #[tokio::test]
 async fn damaged_records_are_reported_with_their_index() {
     for kind in ALL {
-        let storage = Storage::new(kind, Durability::Fsync);
+        let storage = Storage::new(kind);
         let (store, shard) = (storage.backend().unwrap(), ShardId(5));
-        let mut log = LogStore::start(Arc::clone(&store), Durability::Fsync).shard_log(shard).await.unwrap();
+        let mut log = LogStore::start(Arc::clone(&store)).shard_log(shard).await.unwrap();
         append(&mut log, (0..5).map(|index| commands(1, index, 100)).collect()).await;
         let sound = record::encode_entry(shard, &commands(1, 3, 100), 0).unwrap();
         for at in 0..sound.len() {
@@ -335,8 +334,8 @@ async fn damage(
 ) {
     let change = LogChange::Append { shard, index, record: record.into() };
     // Damage stops a store. Each case uses a new one, which has no entries in memory.
-    let store = LogStore::start(Arc::clone(backend), Durability::Fsync);
-    store.write(vec![change], WriteMode::Normal).await.unwrap();
+    let store = LogStore::start(Arc::clone(backend));
+    store.write(vec![change], WriteMode::Flushed).await.unwrap();
     let log = store.shard_log(shard).await.unwrap();
     let error = log.entries(0, 4, usize::MAX).await.unwrap_err();
     let place = match storage.kind {

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::ids::ShardId;
-use super::backend::{BackendKind, Durability, LogBackend, LogChange, StateField, StoredShard};
+use super::backend::{BackendKind, LogBackend, LogChange, StateField, StoredShard};
 use super::blocking::blocking;
 use super::commit_counter::CommitCounter;
 use super::data_dir::DataDir;
@@ -42,7 +42,7 @@ struct SledInner {
     folder: File,
     commits: Mutex<CommitCounter>,
     /// Declared last, so that the directory stays locked until the database is dropped.
-    dir: Mutex<DataDir>,
+    dir: DataDir,
 }
 
 impl fmt::Debug for SledBackend {
@@ -56,8 +56,8 @@ impl SledBackend {
     ///
     /// # Errors
     /// Returns an error if the directory does not contain a sled log, is in use by another process, or is damaged.
-    pub fn open(folder: &Path, durability: Durability) -> Result<Self, LogError> {
-        let dir = DataDir::open(folder, BackendKind::Sled, durability)?;
+    pub fn open(folder: &Path) -> Result<Self, LogError> {
+        let dir = DataDir::open(folder, BackendKind::Sled)?;
         let why = |error: &dyn fmt::Display| format!("sled cannot open this log: {error}");
         let broken = |error: &dyn fmt::Display| LogError::Broken { path: folder.to_owned(), why: why(error) };
         let refused =
@@ -80,15 +80,15 @@ impl SledBackend {
             CommitCounter::resume(folder, stored.as_deref())
         };
         let commits = commits.map_err(|why| broken(&why))?;
-        let inner = SledInner {
+        let mut inner = SledInner {
             location: folder.display().to_string(),
-            dir: Mutex::new(dir),
+            dir,
             db: Some(db),
             folder: folder_file,
             commits: Mutex::new(commits),
         };
         inner.flush()?;
-        inner.dir.lock().mark_created()?;
+        inner.dir.mark_created()?;
         Ok(Self { inner: Arc::new(inner) })
     }
 }
@@ -129,20 +129,11 @@ impl SledInner {
     }
 
     fn flush(&self) -> Result<(), LogError> {
-        self.flush_engine()?;
-        self.sync_folder()
-    }
-
-    /// Writes all changes to the operating system, without flushing them to disk.
-    fn flush_engine(&self) -> Result<(), LogError> {
-        sled_flush::flush(self.db()?).map(drop).map_err(|error| self.failed("flushing the log", &error))
-    }
-
-    fn sync_folder(&self) -> Result<(), LogError> {
+        sled_flush::flush(self.db()?).map_err(|error| self.failed("flushing the log", &error))?;
         rustix::fs::syncfs(&self.folder).map_err(|error| self.failed("flushing the log", &error))
     }
 
-    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> Result<(), LogError> {
+    fn commit(&self, changes: Vec<LogChange>) -> Result<(), LogError> {
         let failed = |error: ::sled::Error| self.failed("writing the log", &error);
         let mut commits = self.commits.lock();
         let number = commits.next().map_err(|error| self.failed("writing the log", &error))?;
@@ -152,13 +143,7 @@ impl SledInner {
         }
         // Written last, so that the number is stored only if the whole commit is.
         db.insert(CommitCounter::KEY, &number).map_err(failed)?;
-        // Writes the commit to the operating system. Otherwise a killed process would lose it.
-        self.flush_engine()?;
-        if durable {
-            self.sync_folder()?;
-            commits.all_flushed();
-        }
-        Ok(())
+        self.flush()
     }
 
     /// Applies one change. Does not use sled's batches, because they take a lock that all databases of a process share.
@@ -222,9 +207,7 @@ impl SledInner {
     }
 
     fn close(&self) -> Result<(), LogError> {
-        self.flush()?;
-        self.commits.lock().close().map_err(|error| self.failed("closing the log", &error))?;
-        self.dir.lock().close()
+        self.commits.lock().close().map_err(|error| self.failed("closing the log", &error))
     }
 }
 
@@ -237,9 +220,9 @@ impl Drop for SledInner {
 }
 
 impl LogBackend for SledBackend {
-    fn commit(&self, changes: Vec<LogChange>, durable: bool) -> BoxFuture<'_, Result<(), LogError>> {
+    fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
         let inner = self.inner.clone();
-        blocking(self.location(), "writing the log", move || inner.commit(changes, durable)).boxed()
+        blocking(self.location(), "writing the log", move || inner.commit(changes)).boxed()
     }
 
     fn read(
@@ -262,14 +245,6 @@ impl LogBackend for SledBackend {
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {
         let inner = self.inner.clone();
         blocking(self.location(), "closing the log", move || inner.close()).boxed()
-    }
-
-    fn tail_may_be_lost(&self) -> bool {
-        self.inner.dir.lock().tail_may_be_lost()
-    }
-
-    fn accept_tail(&self) -> Result<(), LogError> {
-        self.inner.dir.lock().accept_tail()
     }
 
     fn location(&self) -> String {

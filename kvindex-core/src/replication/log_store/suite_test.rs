@@ -1,4 +1,4 @@
-//! openraft's own test suite for log stores, with every backend and every durability.
+//! openraft's own test suite for log stores, with every backend.
 #![allow(clippy::unwrap_used)]
 
 use futures_util::{Stream, StreamExt};
@@ -11,9 +11,7 @@ use tempfile::TempDir;
 
 use super::super::ids::{NodeAddress, NodeId, ShardId};
 use super::super::raft::{Answer, LogId, Raft, SnapshotMeta, StoredMembership};
-use super::{
-    BackendKind, Durability, FjallBackend, LogBackend, LogStore, MemoryBackend, ShardLog, SledBackend,
-};
+use super::{BackendKind, FjallBackend, LogBackend, LogStore, MemoryBackend, ShardLog, SledBackend};
 
 impl From<u64> for NodeId {
     fn from(id: u64) -> Self {
@@ -83,47 +81,32 @@ impl RaftStateMachine<Raft> for Machine {
     }
 }
 
-struct Builder(BackendKind, Durability);
+struct Builder(BackendKind);
 
 impl StoreBuilder<Raft, ShardLog, Machine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, ShardLog, Machine), StorageError<Raft>> {
         let folder = TempDir::new().unwrap();
         let backend: Arc<dyn LogBackend> = match self.0 {
-            BackendKind::Fjall => Arc::new(FjallBackend::open(folder.path(), self.1).unwrap()),
-            BackendKind::Sled => Arc::new(SledBackend::open(folder.path(), self.1).unwrap()),
+            BackendKind::Fjall => Arc::new(FjallBackend::open(folder.path()).unwrap()),
+            BackendKind::Sled => Arc::new(SledBackend::open(folder.path()).unwrap()),
             BackendKind::Memory => Arc::new(MemoryBackend::default()),
         };
-        let log = LogStore::start(backend, self.1).shard_log(ShardId(3)).await.unwrap();
+        let log = LogStore::start(backend).shard_log(ShardId(3)).await.unwrap();
         Ok((folder, log, Machine::default()))
     }
 }
 
-async fn passes(kind: BackendKind, durability: Durability) {
-    Suite::test_all(Builder(kind, durability)).await.unwrap();
+#[tokio::test]
+async fn fjall_passes() {
+    Suite::test_all(Builder(BackendKind::Fjall)).await.unwrap();
 }
 
-macro_rules! suite {
-    ($($(#[$attribute:meta])* $name:ident: $kind:ident, $durability:expr;)*) => {
-        $(#[tokio::test]
-        $(#[$attribute])*
-        async fn $name() {
-            passes(BackendKind::$kind, $durability).await;
-        })*
-    };
+#[tokio::test]
+async fn sled_passes() {
+    Suite::test_all(Builder(BackendKind::Sled)).await.unwrap();
 }
 
-suite! {
-    fjall_fsync: Fjall, Durability::Fsync;
-    fjall_async: Fjall, Durability::ASYNC;
-    #[ignore = "openraft's suite waits for 8 s"]
-    nightly_fjall_memory: Fjall, Durability::Memory;
-    sled_fsync: Sled, Durability::Fsync;
-    sled_async: Sled, Durability::ASYNC;
-    #[ignore = "openraft's suite waits for 8 s"]
-    nightly_sled_memory: Sled, Durability::Memory;
-    #[ignore = "openraft's suite waits for 8 s"]
-    nightly_memory_fsync: Memory, Durability::Fsync;
-    #[ignore = "openraft's suite waits for 8 s"]
-    nightly_memory_async: Memory, Durability::ASYNC;
-    memory_memory: Memory, Durability::Memory;
+#[tokio::test]
+async fn memory_passes() {
+    Suite::test_all(Builder(BackendKind::Memory)).await.unwrap();
 }
