@@ -1,26 +1,26 @@
 //! Benchmark of the log store's engines: durable batches of one writer, group commit over eight shards, and disk usage
-//! of a log that is purged while it grows. For docs/decisions/0012-log-store.md.
+//! of a log that is purged while it grows. For docs/decisions/0038-log-in-segment-files.md.
 //!
 //! `cargo run --release -p kvindex-core --features replication --example log_store -- [directory] [rounds]`
 
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::{
-    BackendKind, FjallBackend, LogBackend, LogChange, LogError, LogStore, MemoryBackend, SledBackend,
+    BackendKind, LogBackend, LogChange, LogError, LogStore, MemoryBackend, SegmentBackend, SledBackend,
     WriteMode,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const ENGINES: [BackendKind; 2] = [BackendKind::Fjall, BackendKind::Sled];
+const ENGINES: [BackendKind; 2] = [BackendKind::Segments, BackendKind::Sled];
 const MEASURED: Duration = Duration::from_secs(3);
 const SHARDS: u16 = 8;
 
 fn open(kind: BackendKind, folder: &Path) -> Result<Arc<dyn LogBackend>, LogError> {
     let _ = std::fs::remove_dir_all(folder);
     Ok(match kind {
-        BackendKind::Fjall => Arc::new(FjallBackend::open(folder)?),
+        BackendKind::Segments => Arc::new(SegmentBackend::open(folder)?),
         BackendKind::Sled => Arc::new(SledBackend::open(folder)?),
         BackendKind::Memory => Arc::new(MemoryBackend::default()),
     })

@@ -1,8 +1,8 @@
 //! Crash tests: after a killed process or a power loss, no acknowledged entry may be missing.
 //!
-//! A child process appends to three shards and prints what was acknowledged. It is killed, or stopped by `powerloss.c`,
-//! which discards unflushed writes. Then the log is opened and compared with the child's output. A child whose flushes
-//! are ignored serves as control: it must lose entries.
+//! A child process appends to three shards, keeps a fourth idle, and prints what was acknowledged. It is killed, or
+//! stopped by `powerloss.c`, which discards unflushed writes. Then the log is opened and compared with the child's
+//! output. A child whose flushes are ignored serves as control: it must lose entries.
 
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
@@ -24,7 +24,9 @@ use crate::stores::{ON_DISK, open, record};
 const CHILD: &str = "KVINDEX_CRASH_CHILD";
 /// Line that a child prints when its log is open.
 const READY: &str = "ready";
-const SHARDS: u16 = 3;
+const SHARDS: u16 = 4;
+/// This shard writes only one batch, so its entries must outlive the files that they were written to.
+const IDLE: ShardId = ShardId(3);
 const BATCH: u64 = 16;
 /// Number of entries kept in a shard's log.
 const KEPT: u64 = 600;
@@ -103,7 +105,7 @@ fn child() {
 async fn work(store: LogStore, shard: ShardId, log: Range<u64>) {
     let (mut first, mut next) = (log.start, log.end);
     let mut votes = next;
-    loop {
+    while shard != IDLE || next == 0 {
         let append = |index| LogChange::Append { shard, index, record: record(shard, index, size(index)) };
         store.write((next..next + BATCH).map(append).collect(), WriteMode::Flushed).await.unwrap();
         next += BATCH;
@@ -244,7 +246,11 @@ async fn check(
                     return;
                 }
             };
-            assert_eq!(entries.len() as u64, last - first + 1, "{engine}, {shard}: missing entries");
+            assert_eq!(
+                entries.len() as u64,
+                last - purged(&stored) + 1,
+                "{engine}, {shard}: missing entries"
+            );
             for (index, bytes) in entries {
                 assert!(
                     bytes == record(shard, index, size(index)),

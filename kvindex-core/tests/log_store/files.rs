@@ -15,7 +15,7 @@ use crate::stores::{ON_DISK, append, checked_length, open};
 const SHARD: ShardId = ShardId(0);
 const BATCHES: u64 = 12;
 
-/// Writes a log in batches of three entries. Returns it with the end of its journal after each batch.
+/// Writes a log in batches of three entries. Returns it with the end of its file after each batch.
 async fn written(kind: BackendKind, bytes: usize) -> (TempDir, Vec<u64>) {
     let folder = TempDir::new().unwrap();
     let backend = open(kind, folder.path()).unwrap();
@@ -23,30 +23,22 @@ async fn written(kind: BackendKind, bytes: usize) -> (TempDir, Vec<u64>) {
     for batch in 0..BATCHES {
         let changes = (batch * 3..batch * 3 + 3).map(|index| append(SHARD, index, bytes)).collect();
         backend.commit(changes).await.unwrap();
-        ends.push(end_of_data(&journal(kind, folder.path())));
+        ends.push(end_of_data(&log_file(kind, folder.path())));
     }
     drop(backend);
-    if kind == BackendKind::Fjall {
-        // The journal is followed by 64 MiB of zeros. Keep only a few, so that copies are small.
-        let file = OpenOptions::new().write(true).open(journal(kind, folder.path())).unwrap();
-        file.set_len(ends.last().unwrap() + 9000).unwrap();
-    }
     (folder, ends)
 }
 
-fn journal(kind: BackendKind, folder: &Path) -> PathBuf {
+fn log_file(kind: BackendKind, folder: &Path) -> PathBuf {
     match kind {
-        BackendKind::Fjall => folder.join("fjall/0.jnl"),
+        BackendKind::Segments => folder.join("segments/00000000000000000001.segment"),
         _ => folder.join("sled/db"),
     }
 }
 
 fn end_of_data(file: &Path) -> u64 {
     let bytes = fs::read(file).unwrap();
-    // Skips whole pages first, because fjall's journal ends with 64 MiB of zeros.
-    let pages = bytes.chunks(4096).rposition(|page| page != &[0; 4096][..page.len()]).map_or(0, |at| at + 1);
-    let used = &bytes[..bytes.len().min(pages * 4096)];
-    used.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1)
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1)
 }
 
 /// Returns a copy of a directory, to be corrupted.
@@ -110,7 +102,7 @@ async fn truncated_files_open_or_are_refused() {
         let (mut refused, mut opened) = (0, 0);
         for cut in edges.chain((0..last).step_by(1997)).filter(|cut| *cut <= last) {
             let folder = copy(whole.path());
-            OpenOptions::new().write(true).open(journal(kind, folder.path())).unwrap().set_len(cut).unwrap();
+            OpenOptions::new().write(true).open(log_file(kind, folder.path())).unwrap().set_len(cut).unwrap();
             match open(kind, folder.path()) {
                 Ok(backend) => {
                     drop(backend);
@@ -135,33 +127,32 @@ async fn truncated_files_open_or_are_refused() {
 #[tokio::test]
 async fn incomplete_last_batch_is_dropped() {
     for bytes in [300, 16 << 10] {
-        let (whole, ends) = written(BackendKind::Fjall, bytes).await;
+        let (whole, ends) = written(BackendKind::Segments, bytes).await;
         let &[.., before, end] = ends.as_slice() else { panic!("{ends:?}") };
         let sectors = (before / 512..end.div_ceil(512)).map(|sector| (sector * 512).max(before));
         for from in sectors.step_by(if bytes > 4096 { 7 } else { 1 }) {
             let folder = copy(whole.path());
             let length = (512 - from % 512).min(end - from);
-            zero(&journal(BackendKind::Fjall, folder.path()), from, usize::try_from(length).unwrap());
-            let length = entries_of_usable(BackendKind::Fjall, folder.path(), bytes).await;
+            zero(&log_file(BackendKind::Segments, folder.path()), from, usize::try_from(length).unwrap());
+            let length = entries_of_usable(BackendKind::Segments, folder.path(), bytes).await;
             assert_eq!(length, (BATCHES - 1) * 3, "sector at {from}");
         }
     }
 }
 
-/// Damage before intact entries is refused with its position. fjall alone would drop the entries after it, or fail
-/// without a reason.
+/// Damage before intact entries is refused with its position.
 #[tokio::test]
-async fn damage_inside_fjalls_journal_is_refused() {
-    let (whole, ends) = written(BackendKind::Fjall, 700).await;
+async fn damage_inside_a_segment_is_refused() {
+    let (whole, ends) = written(BackendKind::Segments, 700).await;
     for from in (0..ends[ends.len() - 2]).step_by(211) {
         let folder = copy(whole.path());
-        zero(&journal(BackendKind::Fjall, folder.path()), from, 16);
-        match open(BackendKind::Fjall, folder.path()) {
+        zero(&log_file(BackendKind::Segments, folder.path()), from, 16);
+        match open(BackendKind::Segments, folder.path()) {
             // The sixteen bytes may have been zero before.
             Ok(backend) => assert_eq!(checked_length(&*backend, SHARD, 700).await, Ok(BATCHES * 3)),
             Err(error) => {
                 let text = error.to_string();
-                for part in ["0.jnl is damaged at byte", "empty data directory", "new id"] {
+                for part in ["1.segment is damaged at byte", "empty data directory", "new id"] {
                     assert!(text.contains(part), "{text}");
                 }
             }
@@ -178,7 +169,7 @@ async fn corruption_never_returns_wrong_entries() {
         let mut found = 0;
         for from in (0..last).step_by(1733) {
             let folder = copy(whole.path());
-            let file = journal(kind, folder.path());
+            let file = log_file(kind, folder.path());
             let mut bytes = fs::read(&file).unwrap();
             bytes[usize::try_from(from).unwrap()] ^= 0x41;
             fs::write(&file, bytes).unwrap();
@@ -201,8 +192,8 @@ async fn corruption_never_returns_wrong_entries() {
 
 /// The second commit replaces a vote and removes an entry, so damage that only reorders commits is visible too.
 #[tokio::test]
-async fn wrong_byte_in_fjalls_journal_is_refused_or_harmless() {
-    let kind = BackendKind::Fjall;
+async fn wrong_byte_in_a_segment_is_refused_or_harmless() {
+    let kind = BackendKind::Segments;
     let vote = |term: u8| LogChange::SetField {
         shard: SHARD,
         field: StateField::Vote,
@@ -226,8 +217,7 @@ async fn wrong_byte_in_fjalls_journal_is_refused_or_harmless() {
     let expected = backend.shard(SHARD).await.unwrap();
     backend.close().await.unwrap();
     drop(backend);
-    let file = journal(kind, whole.path());
-    OpenOptions::new().write(true).open(&file).unwrap().set_len(end_of_data(&file)).unwrap();
+    let file = log_file(kind, whole.path());
     let intact = fs::read(&file).unwrap();
     assert_eq!(entries_of_usable(kind, copy(whole.path()).path(), 1).await, 1, "the undamaged copy");
 
@@ -238,7 +228,7 @@ async fn wrong_byte_in_fjalls_journal_is_refused_or_harmless() {
         let folder = copy(whole.path());
         let mut bytes = intact.clone();
         bytes[offset] = wrong;
-        fs::write(journal(kind, folder.path()), bytes).unwrap();
+        fs::write(log_file(kind, folder.path()), bytes).unwrap();
         let case = format!("byte {offset} set to {wrong}");
         match open(kind, folder.path()) {
             Ok(backend) => {

@@ -3,18 +3,18 @@
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::{
-    BackendKind, FjallBackend, LogBackend, LogChange, LogError, SledBackend,
+    BackendKind, LogBackend, LogChange, LogError, SegmentBackend, SledBackend,
 };
 use std::path::Path;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Engines that store files.
-pub(crate) const ON_DISK: [BackendKind; 2] = [BackendKind::Fjall, BackendKind::Sled];
+pub(crate) const ON_DISK: [BackendKind; 2] = [BackendKind::Segments, BackendKind::Sled];
 
 pub(crate) fn open(kind: BackendKind, folder: &Path) -> Result<Arc<dyn LogBackend>, LogError> {
     Ok(match kind {
-        BackendKind::Fjall => Arc::new(FjallBackend::open(folder)?),
+        BackendKind::Segments => Arc::new(SegmentBackend::open(folder)?),
         BackendKind::Sled => Arc::new(SledBackend::open(folder)?),
         BackendKind::Memory => unreachable!("keeps no files"),
     })

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use kvindex_core::replication::log_store::{
-    BackendKind, FjallBackend, LogBackend, LogError, MemoryBackend, SledBackend,
+    BackendKind, LogBackend, LogError, MemoryBackend, SegmentBackend, SledBackend,
 };
 use kvindex_core::replication::{FileSnapshotStore, MemorySnapshotStore, SnapshotStore};
 
@@ -129,7 +129,7 @@ impl NodeStorage for DataDirectory {
     fn logs(&self) -> Result<Arc<dyn LogBackend>, StorageError> {
         let folder = self.path.join("log");
         Ok(match self.backend {
-            BackendKind::Fjall => Arc::new(FjallBackend::open(&folder)?),
+            BackendKind::Segments => Arc::new(SegmentBackend::open(&folder)?),
             BackendKind::Sled => Arc::new(SledBackend::open(&folder)?),
             BackendKind::Memory => Arc::new(MemoryBackend::default()),
         })

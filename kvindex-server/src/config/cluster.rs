@@ -16,7 +16,7 @@ use kvindex_net::{AddressScope, HostPort};
 pub const DEFAULT_SHARDS: u16 = 8;
 
 const LOG_STORES: [(&str, BackendKind); 3] =
-    [("fjall", BackendKind::Fjall), ("sled", BackendKind::Sled), ("memory", BackendKind::Memory)];
+    [("segments", BackendKind::Segments), ("sled", BackendKind::Sled), ("memory", BackendKind::Memory)];
 
 const DURABILITIES: [(&str, Durability); 2] = [("fsync", Durability::Fsync), ("memory", Durability::Memory)];
 
@@ -49,8 +49,8 @@ section! {
         pub shards: Option<u16> = "cluster.shards", "0", Optional("0", Count(1..=256));
         /// Directory for the node's identity, log and snapshots; without it the node stores nothing on disk.
         pub data_dir: Option<PathBuf> = "server.data_dir", "", Optional("", FilePath), essential;
-        /// Storage engine of the log: fjall, sled or memory.
-        pub log_store: BackendKind = "cluster.log_store", "fjall", OneOf(&LOG_STORES);
+        /// Storage engine of the log: segments, sled or memory.
+        pub log_store: BackendKind = "cluster.log_store", "segments", OneOf(&LOG_STORES);
         /// When log entries count as durable: fsync or memory.
         pub durability: Durability = "cluster.durability", "fsync", OneOf(&DURABILITIES);
         /// Followers also receive the engines' events, so that a failover loses none.

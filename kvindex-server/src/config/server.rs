@@ -28,7 +28,7 @@ section! {
         pub format: LogFormat = "server.log_format", "text", OneOf(&LOG_FORMATS);
         /// Log filter, such as info or kvindex_server=debug.
         pub filter: String = "server.log_filter",
-            "info,openraft=error,kube_runtime=error,kube_client=off,fjall=warn,lsm_tree=warn", Text, essential, live;
+            "info,openraft=error,kube_runtime=error,kube_client=off", Text, essential, live;
     }
 }
 

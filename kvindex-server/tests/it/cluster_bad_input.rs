@@ -155,7 +155,7 @@ async fn log_of_another_store_or_format_prevents_startup() {
         rig.start_as(0, |cluster| (cluster.size, cluster.log_store) = (1, BackendKind::Sled)).await;
     assert_has(
         &with_sled.unwrap_err().to_string(),
-        &["written by fjall", "sled cannot read it", "set the log store to fjall"],
+        &["written by segments", "sled cannot read it", "set the log store to segments"],
     );
     let marker = rig.slots[0].data.path().join("log/log-store");
     let good = std::fs::read_to_string(&marker).unwrap();
@@ -255,7 +255,7 @@ fn invalid_configuration_errors_name_the_setting() {
         ),
         (&[("cluster.size", "10")], &["cluster.size = 10", "from 1 to 9"]),
         (&[("cluster.shards", "257")], &["cluster.shards = 257", "from 1 to 256"]),
-        (&[("cluster.log_store", "rocksdb")], &["cluster.log_store = rocksdb", "fjall"]),
+        (&[("cluster.log_store", "rocksdb")], &["cluster.log_store = rocksdb", "segments"]),
     ];
     for (changes, parts) in cases {
         assert_has(&with(changes).unwrap_err(), parts);

@@ -103,8 +103,8 @@ async fn restart_after(data: &Data, damage: impl FnOnce(&Path)) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_log_is_put_aside() {
     let data = Data::new("log");
-    restart_after(&data, |data| flip(&data.join("log/fjall/0.jnl"))).await;
-    assert!(data.aside().join("log/fjall").exists());
+    restart_after(&data, |data| flip(&data.join("log/segments/00000000000000000001.segment"))).await;
+    assert!(data.aside().join("log/segments").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -60,12 +60,12 @@ async fn check_restart(log_store: BackendKind, snapshots: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_restores_state_from_the_log() {
-    check_restart(BackendKind::Fjall, false).await;
+    check_restart(BackendKind::Segments, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_restores_state_from_snapshots_and_log() {
-    check_restart(BackendKind::Fjall, true).await;
+    check_restart(BackendKind::Segments, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

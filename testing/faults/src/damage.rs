@@ -125,7 +125,8 @@ pub(crate) async fn corrupt_log(play: &TestSettings) -> anyhow::Result<Outcome> 
     stage.kill(victim)?;
     stage.measure_gap(fault, &others(&stage, victim)).await?;
     let is_log = |path: &Path| {
-        path.extension().is_some_and(|end| end == "jnl") || path.file_name().is_some_and(|name| name == "db")
+        path.extension().is_some_and(|end| end == "segment")
+            || path.file_name().is_some_and(|name| name == "db")
     };
     let file = newest(&stage.cluster.data(victim).join("log"), &is_log).context("no log file")?;
     let place = flip(&file)?;

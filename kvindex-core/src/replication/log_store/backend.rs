@@ -14,9 +14,9 @@ use super::error::LogError;
 /// Storage engine of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum BackendKind {
-    /// `fjall`: a log-structured merge tree with its own journal.
+    /// Append-only files that all shards share.
     #[default]
-    Fjall,
+    Segments,
     /// `sled`, with an additional flush by this crate.
     Sled,
     /// Memory only: a restarted node has to rejoin.
@@ -26,13 +26,13 @@ pub enum BackendKind {
 impl BackendKind {
     /// All engines, with their names in the configuration.
     pub const ALL: [(Self, &'static str); 3] =
-        [(Self::Fjall, "fjall"), (Self::Sled, "sled"), (Self::Memory, "memory")];
+        [(Self::Segments, "segments"), (Self::Sled, "sled"), (Self::Memory, "memory")];
 
     /// Returns the name used in the configuration.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Self::Fjall => "fjall",
+            Self::Segments => "segments",
             Self::Sled => "sled",
             Self::Memory => "memory",
         }
@@ -52,7 +52,7 @@ impl FromStr for BackendKind {
         let found = Self::ALL.iter().find(|(_, name)| *name == text);
         found
             .map(|(kind, _)| *kind)
-            .ok_or_else(|| format!("unknown log store \"{text}\", must be fjall, sled or memory"))
+            .ok_or_else(|| format!("unknown log store \"{text}\", must be segments, sled or memory"))
     }
 }
 

@@ -1,10 +1,9 @@
 //! Detects that a log has lost its last commits, with a commit number that is stored outside the log.
 //!
-//! A storage engine that finds the end of its file missing treats the rest as the complete log, and sled silently
-//! discards damaged data and everything after it. Therefore every commit stores its number in the log, and a separate
-//! file holds the number of the last commit known to be flushed. That file is written with the next commit, so its
-//! number can be too low but never too high. It has two slots that are written in turn, so that a torn write leaves the
-//! other one intact.
+//! A log whose end is cut off looks complete, and sled silently discards damaged data and everything after it.
+//! Therefore every commit stores its number in the log, and a separate file holds the number of the last commit known
+//! to be flushed. That file is written with the next commit, so its number can be too low but never too high. It has
+//! two slots that are written in turn, so that a torn write leaves the other one intact.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -26,36 +25,33 @@ pub(super) struct CommitCounter {
 }
 
 impl CommitCounter {
-    /// Key under which the engine stores the number of the last commit. Differs from all keys of shards, which have 0
-    /// or 1 as their third byte.
-    pub(super) const KEY: &'static [u8] = b"commits";
-
     /// Starts with a new log.
-    pub(super) fn create(folder: &Path) -> Result<Self, String> {
-        let commit_file = CommitFile::create(&folder.join(NAME)).map_err(|error| error.to_string())?;
-        Ok(Self { commit_file, last: 0 })
+    pub(super) fn create(folder: &Path) -> io::Result<Self> {
+        Ok(Self { commit_file: CommitFile::create(&folder.join(NAME))?, last: 0 })
     }
 
-    /// Continues an existing log. `stored` is the last commit number that the engine found. The caller must flush the
-    /// log before the next commit.
-    pub(super) fn resume(folder: &Path, stored: Option<&[u8]>) -> Result<Self, String> {
-        let path = folder.join(NAME);
-        let (commit_file, known) =
-            CommitFile::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-        let known = known.ok_or_else(|| format!("{} is damaged", path.display()))?;
-        let last = stored.and_then(|bytes| bytes.try_into().ok().map(u64::from_be_bytes)).unwrap_or(0);
+    /// Continues an existing log whose last commit has the number `last`. The caller must flush the log before the next
+    /// commit. Missing commits are reported as [`io::ErrorKind::InvalidData`].
+    pub(super) fn resume(folder: &Path, last: u64) -> io::Result<Self> {
+        let damage = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+        let (commit_file, known) = CommitFile::open(&folder.join(NAME))
+            .map_err(|error| io::Error::new(error.kind(), format!("file {NAME}: {error}")))?;
+        let known = known.ok_or_else(|| damage(format!("file {NAME} is damaged")))?;
         if last < known {
-            return Err(format!("the last {} flushed commits are missing", known - last));
+            return Err(damage(format!(
+                "the log is damaged: its last {} flushed commits are missing",
+                known - last
+            )));
         }
         Ok(Self { commit_file, last })
     }
 
     /// Writes the number of the last commit, which must be flushed, to the file. Returns the number of the next commit,
-    /// which must be stored under [`Self::KEY`] with it.
-    pub(super) fn next(&mut self) -> io::Result<[u8; 8]> {
+    /// which must be stored in the log with it.
+    pub(super) fn next(&mut self) -> io::Result<u64> {
         self.commit_file.write(self.last)?;
         self.last += 1;
-        Ok(self.last.to_be_bytes())
+        Ok(self.last)
     }
 
     /// Writes the final number durably. Requires that all commits are flushed, and that none follows.

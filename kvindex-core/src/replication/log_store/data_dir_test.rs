@@ -7,10 +7,10 @@ use tempfile::TempDir;
 
 use super::backend::BackendKind;
 use super::data_dir::DataDir;
-use super::{FjallBackend, SledBackend};
+use super::{SegmentBackend, SledBackend};
 
-fn fjall(path: &Path) -> String {
-    FjallBackend::open(path).unwrap_err().to_string()
+fn open_error(path: &Path) -> String {
+    SegmentBackend::open(path).unwrap_err().to_string()
 }
 
 fn assert_contains(text: &str, parts: &[&str]) {
@@ -24,58 +24,61 @@ fn directory_of_another_engine_is_refused() {
     let folder = TempDir::new().unwrap();
     drop(SledBackend::open(folder.path()).unwrap());
     assert_contains(
-        &fjall(folder.path()),
+        &open_error(folder.path()),
         &["written by sled", "set the log store to sled", "move this directory aside"],
     );
     let folder = TempDir::new().unwrap();
-    drop(FjallBackend::open(folder.path()).unwrap());
+    drop(SegmentBackend::open(folder.path()).unwrap());
     let error = SledBackend::open(folder.path()).unwrap_err().to_string();
-    assert_contains(&error, &["written by fjall", "set the log store to fjall"]);
+    assert_contains(&error, &["written by segments", "set the log store to segments"]);
 }
 
 #[test]
 fn foreign_directories_are_refused_and_not_changed() {
     let folder = TempDir::new().unwrap();
     fs::write(folder.path().join("letters"), "dear").unwrap();
-    assert_contains(&fjall(folder.path()), &["not a log", "letters", "Move this directory aside"]);
+    assert_contains(&open_error(folder.path()), &["not a log", "letters", "Move this directory aside"]);
     assert_eq!(fs::read(folder.path().join("letters")).unwrap(), b"dear");
     let file = folder.path().join("letters");
-    assert_contains(&fjall(&file), &["cannot be used"]);
+    assert_contains(&open_error(&file), &["cannot be used"]);
 }
 
 #[test]
 fn truncated_directories_are_refused() {
     let folder = TempDir::new().unwrap();
-    drop(FjallBackend::open(folder.path()).unwrap());
+    drop(SegmentBackend::open(folder.path()).unwrap());
     let marker = folder.path().join("log-store");
     let whole = fs::read_to_string(&marker).unwrap();
     for length in 0..whole.len() - 1 {
         fs::write(&marker, &whole[..length]).unwrap();
-        assert_contains(&fjall(folder.path()), &["not a usable log", "Move this directory aside"]);
+        assert_contains(&open_error(folder.path()), &["not a usable log", "Move this directory aside"]);
     }
     fs::write(&marker, whole.replace("format 1", "format 2")).unwrap();
-    assert_contains(&fjall(folder.path()), &["has format 2"]);
+    assert_contains(&open_error(folder.path()), &["has format 2"]);
     fs::write(&marker, &whole).unwrap();
-    drop(FjallBackend::open(folder.path()).unwrap());
-    fs::remove_dir_all(folder.path().join("fjall")).unwrap();
-    assert_contains(&fjall(folder.path()), &["the folder fjall is missing", "Move this directory aside"]);
+    drop(SegmentBackend::open(folder.path()).unwrap());
+    fs::remove_dir_all(folder.path().join("segments")).unwrap();
+    assert_contains(
+        &open_error(folder.path()),
+        &["the folder segments is missing", "Move this directory aside"],
+    );
 }
 
 #[test]
 fn second_process_cannot_open_the_log() {
     let folder = TempDir::new().unwrap();
-    let first = FjallBackend::open(folder.path()).unwrap();
-    assert_contains(&fjall(folder.path()), &["another process has this log open"]);
+    let first = SegmentBackend::open(folder.path()).unwrap();
+    assert_contains(&open_error(folder.path()), &["another process has this log open"]);
     drop(first);
-    drop(FjallBackend::open(folder.path()).unwrap());
+    drop(SegmentBackend::open(folder.path()).unwrap());
 }
 
 /// An interrupted creation leaves no acknowledged entries, so the log is created again.
 #[test]
 fn interrupted_creation_is_repeated() {
     let folder = TempDir::new().unwrap();
-    let dir = DataDir::open(folder.path(), BackendKind::Fjall).unwrap();
+    let dir = DataDir::open(folder.path(), BackendKind::Segments).unwrap();
     fs::write(dir.engine_folder().join("lock"), "").unwrap();
     drop(dir);
-    drop(FjallBackend::open(folder.path()).unwrap());
+    drop(SegmentBackend::open(folder.path()).unwrap());
 }

@@ -9,12 +9,11 @@ mod commit_counter;
 mod committer;
 mod data_dir;
 mod error;
-mod fjall;
-mod fjall_journal;
 mod keys;
 mod memory;
 mod raft_storage;
 mod record;
+mod segments;
 mod shard_log;
 mod sled;
 mod sled_flush;
@@ -31,10 +30,10 @@ mod shard_log_test;
 #[cfg(test)]
 mod suite_test;
 
-pub use self::fjall::FjallBackend;
 pub use self::sled::SledBackend;
 pub use backend::{BackendKind, LogBackend, LogChange, StateField, StoredShard};
 pub use committer::{LogStore, WriteMode};
 pub use error::LogError;
 pub use memory::MemoryBackend;
+pub use segments::SegmentBackend;
 pub(crate) use shard_log::ShardLog;

@@ -13,7 +13,7 @@ use super::super::ids::{NodeAddress, NodeId, ShardId};
 use super::super::raft::{LogEntry, LogId, Payload, Raft, Vote};
 use super::record;
 use super::{
-    BackendKind, FjallBackend, LogBackend, LogChange, LogError, LogStore, MemoryBackend, ShardLog,
+    BackendKind, LogBackend, LogChange, LogError, LogStore, MemoryBackend, SegmentBackend, ShardLog,
     SledBackend, WriteMode,
 };
 
@@ -32,7 +32,7 @@ impl Storage {
     fn backend(&self) -> Result<Arc<dyn LogBackend>, LogError> {
         let folder = self.folder.path();
         Ok(match self.kind {
-            BackendKind::Fjall => Arc::new(FjallBackend::open(folder)?),
+            BackendKind::Segments => Arc::new(SegmentBackend::open(folder)?),
             BackendKind::Sled => Arc::new(SledBackend::open(folder)?),
             BackendKind::Memory => Arc::new(self.memory.clone()),
         })
@@ -55,7 +55,7 @@ impl Storage {
     }
 }
 
-const ALL: [BackendKind; 3] = [BackendKind::Fjall, BackendKind::Sled, BackendKind::Memory];
+const ALL: [BackendKind; 3] = [BackendKind::Segments, BackendKind::Sled, BackendKind::Memory];
 
 fn entry(term: u64, index: u64, payload: EntryPayload<Payload, NodeId, NodeAddress>) -> LogEntry {
     LogEntry { log_id: LogId::new_term_index(term, index), payload }
@@ -231,8 +231,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..kvindex_tiers::cases(4, 100) })]
     #[test]
-    fn fjall_follows_the_model(steps in steps()) {
-        Runtime::new().unwrap().block_on(follows_the_model(&Storage::new(BackendKind::Fjall), &steps));
+    fn segments_follow_the_model(steps in steps()) {
+        Runtime::new().unwrap().block_on(follows_the_model(&Storage::new(BackendKind::Segments), &steps));
     }
 
     #[test]

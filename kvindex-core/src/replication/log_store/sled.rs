@@ -29,6 +29,9 @@ use super::sled_flush;
 /// Small, because recent entries are read from this crate's own cache. sled's default is 1 GiB.
 const CACHE_BYTES: u64 = 32 << 20;
 
+/// Key of the last commit's number. Differs from all keys of shards, which have 0 or 1 as their third byte.
+const COMMIT_KEY: &[u8] = b"commits";
+
 /// Stores the logs of a node's shards in a sled database.
 pub struct SledBackend {
     inner: Arc<SledInner>,
@@ -76,10 +79,11 @@ impl SledBackend {
         let commits = if dir.is_fresh() {
             CommitCounter::create(folder)
         } else {
-            let stored = db.get(CommitCounter::KEY).map_err(failed)?;
-            CommitCounter::resume(folder, stored.as_deref())
+            let stored = db.get(COMMIT_KEY).map_err(failed)?;
+            let last = stored.and_then(|bytes| bytes.as_ref().try_into().ok()).map_or(0, u64::from_be_bytes);
+            CommitCounter::resume(folder, last)
         };
-        let commits = commits.map_err(|why| broken(&why))?;
+        let commits = commits.map_err(|error| failed(error.into()))?;
         let mut inner = SledInner {
             location: folder.display().to_string(),
             dir,
@@ -142,7 +146,7 @@ impl SledInner {
             Self::change(db, change).map_err(failed)?;
         }
         // Written last, so that the number is stored only if the whole commit is.
-        db.insert(CommitCounter::KEY, &number).map_err(failed)?;
+        db.insert(COMMIT_KEY, &number.to_be_bytes()).map_err(failed)?;
         self.flush()
     }
 

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::super::ids::{NodeAddress, NodeId, ShardId};
 use super::super::raft::{Answer, LogId, Raft, SnapshotMeta, StoredMembership};
-use super::{BackendKind, FjallBackend, LogBackend, LogStore, MemoryBackend, ShardLog, SledBackend};
+use super::{BackendKind, LogBackend, LogStore, MemoryBackend, SegmentBackend, ShardLog, SledBackend};
 
 impl From<u64> for NodeId {
     fn from(id: u64) -> Self {
@@ -87,7 +87,7 @@ impl StoreBuilder<Raft, ShardLog, Machine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, ShardLog, Machine), StorageError<Raft>> {
         let folder = TempDir::new().unwrap();
         let backend: Arc<dyn LogBackend> = match self.0 {
-            BackendKind::Fjall => Arc::new(FjallBackend::open(folder.path()).unwrap()),
+            BackendKind::Segments => Arc::new(SegmentBackend::open(folder.path()).unwrap()),
             BackendKind::Sled => Arc::new(SledBackend::open(folder.path()).unwrap()),
             BackendKind::Memory => Arc::new(MemoryBackend::default()),
         };
@@ -97,8 +97,8 @@ impl StoreBuilder<Raft, ShardLog, Machine, TempDir> for Builder {
 }
 
 #[tokio::test]
-async fn fjall_passes() {
-    Suite::test_all(Builder(BackendKind::Fjall)).await.unwrap();
+async fn segments_pass() {
+    Suite::test_all(Builder(BackendKind::Segments)).await.unwrap();
 }
 
 #[tokio::test]

@@ -1,0 +1,157 @@
+//! Byte format of one commit in a segment file.
+//!
+//! ```text
+//! frame:  commit u64 | oldest segment u64 | body length u64 | body checksum u64 | header checksum u64 | body
+//! body:   items, one after another
+//! put:    kind u8 | shard u16 | index u64 | length u64 | record
+//! remove: 'r'     | shard u16 | first u64 | last u64
+//! ```
+//! Numbers are little-endian. The kind of a put is `e` for an entry, otherwise the byte of a [`StateField`]. Checksums
+//! are XXH3-64. That of the header is seeded with the frame's offset, so a header is valid only where it was written.
+
+use bytes::{Buf, BufMut};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::replication::ShardId;
+use crate::replication::log_store::{LogChange, StateField};
+
+const HEADER_BYTES: usize = 40;
+/// Size of an item without its record.
+pub(super) const ITEM_BYTES: usize = 19;
+
+const ENTRY: u8 = b'e';
+const REMOVE: u8 = b'r';
+
+/// Identifies an entry or a state field. The entries of a shard sort in log order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    shard: ShardId,
+    kind: u8,
+    /// Index of an entry; 0 for a field.
+    pub(super) index: u64,
+}
+
+impl Key {
+    pub(super) fn entry(shard: ShardId, index: u64) -> Self {
+        Self { shard, kind: ENTRY, index }
+    }
+
+    pub(super) fn field(shard: ShardId, field: StateField) -> Self {
+        Self { shard, kind: field.byte(), index: 0 }
+    }
+}
+
+/// One change in a frame.
+#[derive(Debug)]
+pub(super) enum Item {
+    /// Stores the record of `length` bytes at `offset` in the frame's segment.
+    Put { key: Key, offset: u64, length: u64 },
+    /// Removes the entries from `first` to `last` (inclusive).
+    Remove { first: Key, last: Key },
+}
+
+/// The content of an intact frame.
+#[derive(Debug)]
+pub(super) struct Frame {
+    /// Number of the commit.
+    pub(super) commit: u64,
+    /// The oldest segment that the log needs after this commit.
+    pub(super) oldest_segment: u64,
+    /// Size in bytes, including the header.
+    pub(super) length: usize,
+    pub(super) items: Vec<Item>,
+}
+
+/// Encodes a frame item by item.
+pub(super) struct FrameWriter {
+    bytes: Vec<u8>,
+    /// Offset of the frame in its segment.
+    offset: u64,
+    items: Vec<Item>,
+}
+
+impl FrameWriter {
+    /// Starts a frame that will be written at `offset` in its segment.
+    pub(super) fn new(offset: u64) -> Self {
+        Self { bytes: vec![0; HEADER_BYTES], offset, items: Vec::new() }
+    }
+
+    pub(super) fn change(&mut self, change: &LogChange) {
+        match *change {
+            LogChange::Append { shard, index, ref record } => self.put(Key::entry(shard, index), record),
+            LogChange::SetField { shard, field, ref record } => self.put(Key::field(shard, field), record),
+            LogChange::Remove { shard, first, last } => {
+                self.item_header(Key { shard, kind: REMOVE, index: first }, last);
+                self.items
+                    .push(Item::Remove { first: Key::entry(shard, first), last: Key::entry(shard, last) });
+            }
+        }
+    }
+
+    pub(super) fn put(&mut self, key: Key, record: &[u8]) {
+        let length = record.len() as u64;
+        self.item_header(key, length);
+        self.items.push(Item::Put { key, offset: self.offset + self.bytes.len() as u64, length });
+        self.bytes.put_slice(record);
+    }
+
+    fn item_header(&mut self, key: Key, number: u64) {
+        self.bytes.put_u8(key.kind);
+        self.bytes.put_u16_le(key.shard.0);
+        self.bytes.put_u64_le(key.index);
+        self.bytes.put_u64_le(number);
+    }
+
+    /// Returns the frame and its bytes.
+    pub(super) fn finish(mut self, commit: u64, oldest_segment: u64) -> (Frame, Vec<u8>) {
+        let body = &self.bytes[HEADER_BYTES..];
+        let mut header = Vec::with_capacity(HEADER_BYTES);
+        for number in [commit, oldest_segment, body.len() as u64, xxh3_64(body)] {
+            header.put_u64_le(number);
+        }
+        header.put_u64_le(xxh3_64_with_seed(&header, self.offset));
+        self.bytes[..HEADER_BYTES].copy_from_slice(&header);
+        (Frame { commit, oldest_segment, length: self.bytes.len(), items: self.items }, self.bytes)
+    }
+}
+
+/// Returns the fields of the header at `offset` without its checksum, or `None` if there is no intact header.
+fn header_at(segment: &[u8], offset: usize) -> Option<&[u8]> {
+    let header = segment.get(offset..)?.first_chunk::<HEADER_BYTES>()?;
+    let (fields, checksum) = header.split_last_chunk()?;
+    (xxh3_64_with_seed(fields, offset as u64) == u64::from_le_bytes(*checksum)).then_some(fields)
+}
+
+/// Returns whether a frame begins anywhere after `offset`. O(bytes after `offset`).
+pub(super) fn any_frame_after(segment: &[u8], offset: usize) -> bool {
+    (offset + 1..segment.len()).any(|later| header_at(segment, later).is_some())
+}
+
+/// Decodes the frame at `offset`. Returns `None` if it is incomplete or damaged.
+pub(super) fn frame_at(segment: &[u8], offset: usize) -> Option<Frame> {
+    let mut header = header_at(segment, offset)?;
+    let [commit, oldest_segment, body_length, checksum] = [(); 4].map(|()| header.get_u64_le());
+    let mut body = segment.get(offset + HEADER_BYTES..)?.get(..usize::try_from(body_length).ok()?)?;
+    if xxh3_64(body) != checksum {
+        return None;
+    }
+    let length = HEADER_BYTES + body.len();
+    let mut items = Vec::new();
+    while !body.is_empty() {
+        items.push(next_item(&mut body, offset + length)?);
+    }
+    Some(Frame { commit, oldest_segment, length, items })
+}
+
+/// Takes the first item from `body`, which ends at the offset `end` in its segment.
+fn next_item(body: &mut &[u8], end: usize) -> Option<Item> {
+    let mut header = body.split_off(..ITEM_BYTES)?;
+    let (kind, shard) = (header.get_u8(), ShardId(header.get_u16_le()));
+    let (index, number) = (header.get_u64_le(), header.get_u64_le());
+    if kind == REMOVE {
+        return Some(Item::Remove { first: Key::entry(shard, index), last: Key::entry(shard, number) });
+    }
+    let offset = (end - body.len()) as u64;
+    body.split_off(..usize::try_from(number).ok()?)?;
+    Some(Item::Put { key: Key { shard, kind, index }, offset, length: number })
+}

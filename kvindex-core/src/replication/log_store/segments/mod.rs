@@ -1,0 +1,227 @@
+//! Stores the logs of all shards in one sequence of append-only files, the *segments*.
+//!
+//! A commit is one frame, one write and one `fdatasync`. A commit also deletes the oldest segment if little of the log
+//! is still needed. It first copies the live records of that segment into its own frame, so an idle shard does not keep
+//! old files on disk.
+
+mod catalog;
+mod files;
+mod frame;
+mod recovery;
+
+#[cfg(test)]
+mod segments_test;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, RwLock};
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::Arc;
+
+use self::catalog::Catalog;
+use self::files::SegmentFiles;
+use self::frame::{FrameWriter, Key};
+use self::recovery::{Recovered, recover};
+use super::backend::{BackendKind, LogBackend, LogChange, StateField, StoredShard};
+use super::blocking::blocking;
+use super::commit_counter::CommitCounter;
+use super::data_dir::DataDir;
+use super::error::{LogError, indicates_damage};
+use crate::replication::ShardId;
+
+/// Size in bytes after which the next commit starts a new segment. One commit copies at most one segment.
+const SEGMENT_BYTES: u64 = 16 << 20;
+/// Number of segments that the log may take in addition to twice its live records.
+const SPARE_SEGMENTS: u64 = 4;
+
+/// Stores the logs of a node's shards in append-only files.
+pub struct SegmentBackend {
+    log: Arc<SegmentLog>,
+}
+
+struct SegmentLog {
+    location: String,
+    segment_bytes: u64,
+    files: SegmentFiles,
+    appender: Mutex<Appender>,
+    /// A segment's file exists while a read guard is alive.
+    catalog: RwLock<Catalog>,
+    /// Keeps the directory locked.
+    _dir: DataDir,
+}
+
+/// The end of the log.
+struct Appender {
+    commits: CommitCounter,
+    segment: u64,
+    file: File,
+    /// Size of the file in bytes.
+    length: u64,
+}
+
+impl fmt::Debug for SegmentBackend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SegmentBackend({})", self.log.location)
+    }
+}
+
+impl SegmentBackend {
+    /// Opens the log in `folder`, or creates it. Blocks the thread while it reads and verifies the whole log.
+    ///
+    /// # Errors
+    /// Returns an error if the directory contains another kind of log, is in use by another process, or is damaged.
+    pub fn open(folder: &Path) -> Result<Self, LogError> {
+        Self::with_segment_bytes(folder, SEGMENT_BYTES)
+    }
+
+    fn with_segment_bytes(folder: &Path, segment_bytes: u64) -> Result<Self, LogError> {
+        let broken = |why: String| LogError::Broken { path: folder.to_owned(), why };
+        let refused = |error: io::Error| LogError::Directory {
+            path: folder.to_owned(),
+            why: format!("cannot open the log: {error}"),
+        };
+        let failed = |error: io::Error| {
+            if indicates_damage(&error) { broken(error.to_string()) } else { refused(error) }
+        };
+        let mut dir = DataDir::open(folder, BackendKind::Segments)?;
+        let files = SegmentFiles(dir.engine_folder());
+        let Recovered { catalog, last_commit, segment, length } = recover(&files).map_err(failed)?;
+        let commits = if dir.is_fresh() {
+            CommitCounter::create(folder).map_err(refused)?
+        } else {
+            CommitCounter::resume(folder, last_commit).map_err(failed)?
+        };
+        let file = files.open_for_append(segment, length).map_err(refused)?;
+        dir.mark_created()?;
+        let log = SegmentLog {
+            location: folder.display().to_string(),
+            segment_bytes,
+            files,
+            appender: Mutex::new(Appender { commits, segment, file, length }),
+            catalog: RwLock::new(catalog),
+            _dir: dir,
+        };
+        Ok(Self { log: Arc::new(log) })
+    }
+
+    /// Runs `work` on a thread that may block.
+    fn run<T: Send + 'static>(
+        &self,
+        doing: &'static str,
+        work: impl FnOnce(&SegmentLog) -> io::Result<T> + Send + 'static,
+    ) -> BoxFuture<'_, Result<T, LogError>> {
+        let log = Arc::clone(&self.log);
+        blocking(self.location(), doing, move || work(&log).map_err(|error| log.failed(doing, &error)))
+            .boxed()
+    }
+}
+
+impl SegmentLog {
+    fn failed(&self, doing: &'static str, error: &io::Error) -> LogError {
+        if indicates_damage(error) {
+            return LogError::Broken {
+                path: self.location.clone().into(),
+                why: format!("{doing} failed: {error}"),
+            };
+        }
+        LogError::Engine { doing, place: self.location.clone(), why: error.to_string() }
+    }
+
+    fn commit(&self, changes: &[LogChange]) -> io::Result<()> {
+        let mut appender = self.appender.lock();
+        let commit = appender.commits.next()?;
+        if appender.length >= self.segment_bytes {
+            appender.file = self.files.open_for_append(commit, 0)?;
+            (appender.segment, appender.length) = (commit, 0);
+        }
+        let mut writer = FrameWriter::new(appender.length);
+        // The copies come first, so that the changes replace or remove them.
+        let reclaimed = self.copy_oldest_segment(&mut writer)?;
+        changes.iter().for_each(|change| writer.change(change));
+        let oldest = self.catalog.read().segments().find(|segment| Some(*segment) != reclaimed);
+        let (frame, bytes) = writer.finish(commit, oldest.unwrap_or(appender.segment));
+
+        appender.file.write_all(&bytes)?;
+        appender.file.sync_data()?;
+        appender.length += bytes.len() as u64;
+        self.catalog.write().apply(appender.segment, &frame);
+        if let Some(segment) = reclaimed {
+            self.catalog.write().remove_segment(segment);
+            self.files.delete(segment)?;
+        }
+        Ok(())
+    }
+
+    /// If the oldest segment should be deleted, copies its live records to `writer` and returns the segment.
+    fn copy_oldest_segment(&self, writer: &mut FrameWriter) -> io::Result<Option<u64>> {
+        let catalog = self.catalog.read();
+        let Some(segment) = catalog.reclaimable(SPARE_SEGMENTS * self.segment_bytes) else { return Ok(None) };
+        let (keys, locations): (Vec<_>, Vec<_>) = catalog.records_in(segment).into_iter().unzip();
+        for (key, record) in keys.into_iter().zip(self.files.read(&locations)?) {
+            writer.put(key, &record);
+        }
+        Ok(Some(segment))
+    }
+
+    fn read(&self, first: Key, last: Key, max_bytes: usize) -> io::Result<Vec<(u64, Bytes)>> {
+        let catalog = self.catalog.read();
+        let (mut indexes, mut locations, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for (key, location) in catalog.range(first, last) {
+            bytes += location.length;
+            if bytes > max_bytes as u64 && !indexes.is_empty() {
+                break;
+            }
+            indexes.push(key.index);
+            locations.push(location);
+        }
+        Ok(indexes.into_iter().zip(self.files.read(&locations)?).collect())
+    }
+
+    fn shard(&self, shard: ShardId) -> io::Result<StoredShard> {
+        let mut stored = StoredShard::default();
+        for field in StateField::ALL {
+            let key = Key::field(shard, field);
+            *stored.field_mut(field) = self.read(key, key, 0)?.pop().map(|(_, record)| record);
+        }
+        let catalog = self.catalog.read();
+        let mut indexes =
+            catalog.range(Key::entry(shard, 0), Key::entry(shard, u64::MAX)).map(|(key, _)| key.index);
+        stored.first = indexes.next();
+        stored.last = indexes.next_back().or(stored.first);
+        Ok(stored)
+    }
+}
+
+impl LogBackend for SegmentBackend {
+    fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
+        self.run("writing the log", move |log| log.commit(&changes))
+    }
+
+    fn read(
+        &self,
+        shard: ShardId,
+        first: u64,
+        last: u64,
+        max_bytes: usize,
+    ) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
+        self.run("reading the log", move |log| {
+            log.read(Key::entry(shard, first), Key::entry(shard, last), max_bytes)
+        })
+    }
+
+    fn shard(&self, shard: ShardId) -> BoxFuture<'_, Result<StoredShard, LogError>> {
+        self.run("reading the log", move |log| log.shard(shard))
+    }
+
+    fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {
+        self.run("closing the log", |log| log.appender.lock().commits.close())
+    }
+
+    fn location(&self) -> String {
+        self.log.location.clone()
+    }
+}

@@ -1,0 +1,157 @@
+//! Tests of logs with many small segments: deletion of old ones, and missing or damaged files.
+#![allow(clippy::unwrap_used)]
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use std::fs;
+use std::path::Path;
+use tempfile::TempDir;
+
+use super::files::name;
+use super::{SPARE_SEGMENTS, SegmentBackend, SegmentLog};
+use crate::replication::ShardId;
+use crate::replication::log_store::{LogBackend, LogChange, LogError, MemoryBackend, StateField};
+
+const SEGMENT_BYTES: u64 = 1000;
+const IDLE: ShardId = ShardId(0);
+const BUSY: ShardId = ShardId(1);
+
+fn open(folder: &Path) -> Result<SegmentBackend, LogError> {
+    SegmentBackend::with_segment_bytes(folder, SEGMENT_BYTES)
+}
+
+fn append(shard: ShardId, index: u64) -> LogChange {
+    LogChange::Append { shard, index, record: Bytes::from(vec![index as u8; 200]) }
+}
+
+fn disk_bytes(log: &SegmentLog) -> u64 {
+    let segments = log.files.list().unwrap().into_iter();
+    segments.map(|segment| fs::metadata(log.files.path(segment)).unwrap().len()).sum()
+}
+
+async fn assert_same(backend: &SegmentBackend, model: &MemoryBackend) {
+    for shard in [IDLE, BUSY] {
+        assert_eq!(backend.shard(shard).await, model.shard(shard).await);
+        for (first, last, max_bytes) in [(0, u64::MAX, usize::MAX), (2, 9, 300), (5, 4, 300)] {
+            let found = backend.read(shard, first, last, max_bytes).await;
+            assert_eq!(found, model.read(shard, first, last, max_bytes).await);
+        }
+    }
+}
+
+#[tokio::test]
+async fn idle_shard_does_not_keep_old_segments() {
+    let (folder, model) = (TempDir::new().unwrap(), MemoryBackend::default());
+    let backend = open(folder.path()).unwrap();
+    let vote =
+        LogChange::SetField { shard: IDLE, field: StateField::Vote, record: Bytes::from_static(b"vote") };
+    let busy = (1..200)
+        .map(|index| vec![append(BUSY, index), LogChange::Remove { shard: BUSY, first: 0, last: index - 1 }]);
+    for changes in [vec![vote, append(IDLE, 0)]].into_iter().chain(busy) {
+        model.commit(changes.clone()).await.unwrap();
+        backend.commit(changes).await.unwrap();
+        assert!(disk_bytes(&backend.log) < (SPARE_SEGMENTS + 2) * SEGMENT_BYTES);
+    }
+    assert_same(&backend, &model).await;
+    drop(backend);
+    assert_same(&open(folder.path()).unwrap(), &model).await;
+}
+
+/// Writes a log of several segments that are all needed. Returns it with their numbers.
+async fn several_segments() -> (TempDir, Vec<u64>) {
+    let folder = TempDir::new().unwrap();
+    let backend = open(folder.path()).unwrap();
+    for index in 0..15 {
+        backend.commit(vec![append(BUSY, index)]).await.unwrap();
+    }
+    let segments = backend.log.files.list().unwrap();
+    assert_eq!(segments, [1, 5, 9, 13]);
+    (folder, segments)
+}
+
+#[tokio::test]
+async fn missing_or_shortened_segment_is_damage() {
+    let (folder, segments) = several_segments().await;
+    for segment in segments {
+        let path = folder.path().join("segments").join(name(segment));
+        let intact = fs::read(&path).unwrap();
+        fs::remove_file(&path).unwrap();
+        assert!(open(folder.path()).unwrap_err().is_damage(), "segment {segment} is missing");
+        // With 259 bytes, the file ends exactly after its first frame.
+        for length in [0, 100, 259] {
+            fs::write(&path, &intact[..length]).unwrap();
+            assert!(open(folder.path()).unwrap_err().is_damage(), "segment {segment} has {length} bytes");
+        }
+        fs::write(&path, intact).unwrap();
+        drop(open(folder.path()).unwrap());
+    }
+}
+
+#[tokio::test]
+async fn segment_that_disappears_while_the_log_is_open_is_damage() {
+    let (folder, segments) = several_segments().await;
+    let backend = open(folder.path()).unwrap();
+    fs::remove_file(backend.log.files.path(segments[0])).unwrap();
+    assert!(backend.read(BUSY, 0, 0, 0).await.unwrap_err().is_damage());
+}
+
+/// A crash can occur after a segment is created and before its first frame is written.
+#[tokio::test]
+async fn empty_last_segment_is_continued() {
+    let (folder, _) = several_segments().await;
+    fs::write(folder.path().join("segments").join(name(16)), "").unwrap();
+    open(folder.path()).unwrap().commit(vec![append(BUSY, 15)]).await.unwrap();
+    let entries = open(folder.path()).unwrap().read(BUSY, 0, 99, usize::MAX).await.unwrap();
+    assert_eq!(entries.len(), 16);
+}
+
+/// A crash can occur after a commit has copied the live records of a segment and before it has deleted the file.
+#[tokio::test]
+async fn segment_that_was_not_deleted_brings_no_entry_back() {
+    let (folder, _) = several_segments().await;
+    let backend = open(folder.path()).unwrap();
+    let oldest = backend.log.files.path(1);
+    let content = fs::read(&oldest).unwrap();
+    backend.commit(vec![LogChange::Remove { shard: BUSY, first: 0, last: 5 }]).await.unwrap();
+    backend.commit(vec![append(BUSY, 15)]).await.unwrap();
+    drop(backend);
+    assert!(!oldest.exists());
+    fs::write(&oldest, content).unwrap();
+    let backend = open(folder.path()).unwrap();
+    assert_eq!(backend.shard(BUSY).await.unwrap().first, Some(6));
+    backend.commit(vec![append(BUSY, 16)]).await.unwrap();
+    assert!(!oldest.exists());
+}
+
+fn change() -> impl Strategy<Value = LogChange> {
+    let shard = || prop_oneof![1 => Just(IDLE), 9 => Just(BUSY)];
+    let record = || proptest::collection::vec(any::<u8>(), 0..400).prop_map(Bytes::from);
+    let field = proptest::sample::select(StateField::ALL.to_vec());
+    prop_oneof![
+        3 => (shard(), 0..12u64, record()).prop_map(|(shard, index, record)| LogChange::Append { shard, index, record }),
+        1 => (shard(), 0..12u64, 0..6u64).prop_map(|(shard, first, more)| LogChange::Remove { shard, first, last: first + more }),
+        1 => (shard(), field, record()).prop_map(|(shard, field, record)| LogChange::SetField { shard, field, record }),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..kvindex_tiers::cases(8, 200) })]
+    #[test]
+    fn small_segments_follow_the_model(
+        commits in proptest::collection::vec((proptest::collection::vec(change(), 1..6), 0..10), 60),
+    ) {
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let (folder, model) = (TempDir::new().unwrap(), MemoryBackend::default());
+            let mut backend = open(folder.path()).unwrap();
+            for (changes, reopen) in commits {
+                model.commit(changes.clone()).await.unwrap();
+                backend.commit(changes).await.unwrap();
+                if reopen == 0 {
+                    drop(backend);
+                    backend = open(folder.path()).unwrap();
+                }
+                assert_same(&backend, &model).await;
+            }
+        });
+    }
+}
