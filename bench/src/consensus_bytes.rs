@@ -74,20 +74,21 @@ impl Log {
         for (at, command) in commands {
             let full = entry.size() >= ENTRY_BYTES || at - opened >= ENTRY_US;
             if !entry.is_empty() && (full || !gathered) {
-                log.add(std::mem::take(&mut entry));
+                log.add(std::mem::take(&mut entry))?;
             }
             if entry.is_empty() {
                 opened = *at;
             }
             entry.push(command)?;
         }
-        log.add(entry);
+        log.add(entry)?;
         Ok(log)
     }
 
-    fn add(&mut self, entry: EntryEncoder) {
+    fn add(&mut self, entry: EntryEncoder) -> anyhow::Result<()> {
         self.entries += 1;
-        self.bytes += entry.finish().len();
+        self.bytes += entry.finish()?.len();
+        Ok(())
     }
 }
 
@@ -190,18 +191,17 @@ const INTRODUCTION: &str = "# Log size per stored block
 
 Written by `kvindex-bench consensus-bytes`. Size of the replicated log per stored block, for each recording. A stored block has two \
 hashes (16 bytes), a removed block has one (8 bytes); the rest is overhead. Entries are closed as by a shard's \
-leader: at 16 KiB, or 2 ms of recorded time after their first batch. The last two columns show the worst case of one \
+leader: at 16 KiB before compression, or 2 ms of recorded time after their first batch. The last two columns show the worst case of one \
 entry per batch.
 
 - *stored*: log without removals ÷ stored blocks. Values below 16 occur if a stream reports the same hashes again for \
-other tiers and groups, because an entry contains them only once.
+other tiers and groups, because compression removes the repetition.
 - *removed*: bytes added by removals ÷ removed blocks.
 - *total*: whole log ÷ stored blocks.
 
-A batch takes about 30 bytes in addition to its hashes, 8 of them for the digest of its payload. A block stored \
-during decoding adds 8 bytes for its parent. So recordings with fewer than about six stored blocks per batch are \
-above 20 bytes per block. These recordings are small and each shows one behaviour. Traces of real load (conv-a, \
-hot-a, mixed-a, synth-a) are below 20.
+Each batch adds its header and the digest of its payload, and each chain its description and its parent. So \
+recordings with few stored blocks per batch take more bytes per block. These recordings are small and each shows one \
+behaviour. The traces of real load are conv-a, hot-a, mixed-a and synth-a.
 
 | recording | stored blocks | removed blocks | stored blocks per batch | batches per entry | stored, B/block | \
 removed, B/block | total, B/block | one batch per entry: stored, B/block | one batch per entry: total, B/block |

@@ -1,9 +1,11 @@
 //! Serializes a column of hashes as one byte string with 8 little-endian bytes per hash, so its size depends only on
 //! the number of hashes.
 
-use serde::de::Error;
-use serde::{Deserialize, Deserializer, Serializer};
+use serde::de::{Error, Visitor};
+use serde::{Deserializer, Serializer};
 use smallvec::SmallVec;
+use std::fmt;
+use std::marker::PhantomData;
 
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
 
@@ -30,9 +32,18 @@ macro_rules! words {
 }
 words!(EngineBlockHash, LocalBlockHash, SequenceHash);
 
+impl HashWord for u64 {
+    fn to_word(self) -> u64 {
+        self
+    }
+    fn from_word(word: u64) -> Self {
+        word
+    }
+}
+
 pub(crate) fn serialize<T: HashWord, S: Serializer>(column: &[T], to: S) -> Result<S::Ok, S::Error> {
-    let bytes: Vec<u8> = column.iter().flat_map(|hash| hash.to_word().to_le_bytes()).collect();
-    to.serialize_bytes(&bytes)
+    let words: SmallVec<[[u8; 8]; 32]> = column.iter().map(|hash| hash.to_word().to_le_bytes()).collect();
+    to.serialize_bytes(words.as_flattened())
 }
 
 pub(crate) fn deserialize<'de, T, C, D>(from: D) -> Result<C, D::Error>
@@ -41,10 +52,44 @@ where
     C: FromIterator<T> + IntoIterator<Item = T>,
     D: Deserializer<'de>,
 {
-    let bytes = serde_bytes::ByteBuf::deserialize(from)?;
-    let (words, rest) = bytes.as_chunks::<8>();
-    if !rest.is_empty() {
-        return Err(D::Error::custom("a hash column is not a multiple of 8 bytes"));
+    from.deserialize_bytes(ColumnVisitor(PhantomData))
+}
+
+/// Builds the column `C` directly from the input, without a copy of its bytes.
+struct ColumnVisitor<C>(PhantomData<C>);
+
+impl<T: HashWord, C: FromIterator<T> + IntoIterator<Item = T>> Visitor<'_> for ColumnVisitor<C> {
+    type Value = C;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a column of hashes")
     }
-    Ok(words.iter().map(|word| T::from_word(u64::from_le_bytes(*word))).collect())
+
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<C, E> {
+        let (words, rest) = bytes.as_chunks::<8>();
+        if !rest.is_empty() {
+            return Err(E::custom("a hash column is not a multiple of 8 bytes"));
+        }
+        Ok(words.iter().map(|word| T::from_word(u64::from_le_bytes(*word))).collect())
+    }
+}
+
+/// Serializes an optional hash as a column of at most one. It then has the same bytes as in other columns, so
+/// compression finds a parent that the same entry has stored before.
+pub(crate) mod optional {
+    use super::{Column, Deserializer, Error, HashWord, Serializer};
+
+    pub(crate) fn serialize<T: HashWord, S: Serializer>(hash: &Option<T>, to: S) -> Result<S::Ok, S::Error> {
+        super::serialize(hash.as_slice(), to)
+    }
+
+    pub(crate) fn deserialize<'de, T: HashWord, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<T>, D::Error> {
+        match super::deserialize::<T, Column<T>, D>(from)?.as_slice() {
+            [] => Ok(None),
+            [hash] => Ok(Some(*hash)),
+            _ => Err(D::Error::custom("an optional hash has more than 8 bytes")),
+        }
+    }
 }

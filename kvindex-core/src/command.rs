@@ -156,6 +156,7 @@ pub struct StreamEvents {
     pub batches: Batches,
     /// XXH3-64 of the last batch's payload as the engine sent it; `None` if it was not computed. With it, another
     /// subscriber to the same stream can check that it reads the same generation.
+    #[serde(with = "crate::columns::optional")]
     pub payload_digest: Option<u64>,
     /// Registration of the worker that the command was created for. The command is ignored if the worker has been
     /// registered again since then, because the new registration may be a different engine.
@@ -274,6 +275,7 @@ pub struct StoredChain {
     /// Size of the group's sliding window in tokens.
     pub sliding_window: Option<u32>,
     /// Engine hash of the block before the first one; `None` at the start of a prompt.
+    #[serde(with = "crate::columns::optional")]
     pub parent: Option<EngineBlockHash>,
     /// Engine hashes of the blocks, first to last.
     #[serde(with = "crate::columns")]

@@ -1,11 +1,12 @@
 //! Commands in a shard's log: changes to the index, and commands that the host application defines.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::command::Command;
 
 /// A command in a shard's log. One log entry can hold many, see [`encode`](super::encode).
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ShardCommand {
     /// Changes the index, which all shards of a node share.
     Index(Command),

@@ -6,9 +6,9 @@
 
 mod acked_entries;
 mod atomic_file;
-mod codec;
 mod command;
 mod counters;
+mod entry;
 mod envelope;
 mod ids;
 pub mod log_store;
@@ -31,9 +31,9 @@ mod wire;
 mod golden_test;
 
 pub use atomic_file::replace_file;
-pub use codec::{CodecError, EntryEncoder, decode, encode};
 pub use command::ShardCommand;
 pub use counters::{LogCounters, ProposalCounters};
+pub use entry::{CodecError, EntryEncoder, decode, encode};
 pub use envelope::{ClusterId, Refusal};
 pub use ids::{NodeAddress, NodeId, ShardId};
 pub use machine::{LogPosition, Piece, StateMachine, WorkerRange};

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::codec;
 use super::command::ShardCommand;
+use super::entry;
 use super::envelope::{ClusterId, Envelope};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::log_store::ShardLog;
@@ -204,7 +204,7 @@ impl Shard {
         deadline: Instant,
     ) -> Result<(LogPosition, Bytes), ProposeError> {
         let shard = self.id;
-        let entry = codec::encode(commands)
+        let entry = entry::encode(commands)
             .map_err(|error| ProposeError::Refused { shard, reason: error.to_string() })?;
         loop {
             let failed = match self.propose_as_leader(entry.clone(), deadline).await {

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use super::codec;
+use super::entry;
 use super::ids::ShardId;
 use super::machine::{LogPosition, StateMachine};
 use super::network::Addresses;
@@ -72,7 +72,7 @@ impl ShardState {
             EntryPayload::Blank => Answer::default(),
             EntryPayload::Normal(Payload(bytes)) => {
                 let commands =
-                    codec::decode(&bytes).map_err(|error| self.apply_error(at, &error.to_string()))?;
+                    entry::decode(&bytes).map_err(|error| self.apply_error(at, &error.to_string()))?;
                 let answer = self.machine.apply(self.shard, position(at), commands);
                 applied.record_entry(at, bytes);
                 Answer(answer.map_err(|reason| self.apply_error(at, &reason))?)

@@ -59,7 +59,7 @@ impl Iterator for Entries {
                 return Some(Err(error));
             }
         }
-        Some(Ok(entry.finish()))
+        Some(entry.finish())
     }
 }
 

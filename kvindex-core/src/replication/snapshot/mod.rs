@@ -23,7 +23,7 @@ use super::machine::{StateMachine, WorkerRange};
 use super::raft::{LogId, Raft, SnapshotMeta};
 use super::state::{position, run_blocking};
 use super::wire::WirePosition;
-use super::{NodeAddress, NodeId, ShardId, codec};
+use super::{NodeAddress, NodeId, ShardId, entry};
 use crate::ids::WorkerId;
 use format::{Frame, Reader, SnapshotFileError, Writer};
 
@@ -228,7 +228,7 @@ impl Snapshots {
         let is_new = |at: Option<WirePosition>| own.is_none() || at.map(LogId::from) > own;
         for (at, entry) in frame.entries.iter().filter(|(at, _)| is_new(Some(*at))) {
             let last = workers.after.as_ref().ok_or("an entry precedes the first piece")?;
-            let commands = codec::decode(entry).map_err(|error| error.to_string())?;
+            let commands = entry::decode(entry).map_err(|error| error.to_string())?;
             self.machine.replay(self.shard, position((*at).into()), commands, last)?;
         }
         if is_new(frame.applied) { self.machine.import(self.shard, workers, &frame.piece) } else { Ok(()) }

@@ -5,7 +5,7 @@ mod arbitrary;
 
 use kvindex_core::command::Change;
 use kvindex_core::replication::{CodecError, EntryEncoder, ShardCommand, decode, encode};
-use kvindex_core::{Command, KvIndex, Tier};
+use kvindex_core::{Command, KvIndex};
 use proptest::prelude::*;
 
 use crate::formats::golden;
@@ -80,10 +80,10 @@ fn truncated_entries_are_refused() {
     let entry = encode(&arbitrary::every_form()).unwrap();
     for end in 0..entry.len() {
         let error = decode(&entry[..end]).unwrap_err();
-        assert!(matches!(error, CodecError::Truncated(_) | CodecError::TooLarge { .. }), "{end}: {error}");
+        assert!(matches!(error, CodecError::Invalid(_)), "{end}: {error}");
     }
     let longer = [&entry[..], &[0; 8]].concat();
-    assert_eq!(decode(&longer), Err(CodecError::TrailingBytes(8)));
+    assert_eq!(decode(&longer).unwrap_err().to_string(), "invalid log entry: 8 bytes follow its end");
 }
 
 #[test]
@@ -107,8 +107,9 @@ fn unsupported_versions_are_refused() {
         newer.to_string(),
         "entry of version 7, this program reads version 1: upgrade this node first"
     );
-    assert_eq!(decode(&[0, 0]).unwrap_err(), CodecError::NotAnEntry(0));
-    assert_eq!(decode(&[]).unwrap_err(), CodecError::Truncated("its version"));
+    for entry in [&[0, 0][..], &[]] {
+        assert_eq!(decode(entry).unwrap_err().to_string(), "invalid log entry: no format version");
+    }
 }
 
 /// A few bytes must not cause large allocations: 64 hashes, repeated a thousand times.
@@ -117,28 +118,26 @@ fn repeated_hashes_are_bounded() {
     let removed = |hashes: Vec<u64>| arbitrary::removed(hashes);
     let commands = vec![removed((0..64).collect()); 1000];
     let entry = encode(&commands).unwrap();
-    assert!(entry.len() > 8 * 64 * 1000 / 17, "{} bytes", entry.len());
+    assert!(entry.len() > 64 * 1000, "{} bytes", entry.len());
     assert_eq!(decode(&entry).unwrap(), commands);
-    // One removal of one hash, then endless repetitions. A change consists of its number, length and distance.
-    let mut head = vec![0, 1, b'a', 0, 0, 0, 0xca, 1, 1, 0];
-    for _ in 0..100 {
-        head.extend([1 | 2 << 3, 3, 1]);
-    }
-    let length = [head.len() as u8 | 0x80, (head.len() >> 7) as u8];
-    let entry = [&[1], &length[..], &head, &[5; 8]].concat();
-    assert_eq!(decode(&entry), Err(CodecError::TooManyCopies { copied: 17, literal: 1 }));
+    // Version, compressed, a size of 2^35 bytes, a block of one byte.
+    let error = decode(&[1, 1, 0x80, 0x80, 0x80, 0x80, 0x80, 1, 1, 0]).unwrap_err();
+    assert_eq!(error.to_string(), "invalid log entry: 1 compressed bytes cannot contain 34359738368 bytes");
 }
 
-/// A tier's name is copied for each change, so an oversized one is rejected before anything is written.
+/// A length in an entry must not be allocated before the items are there.
 #[test]
-fn overlong_tier_names_are_refused() {
-    let cleared = |length: usize| Change::Cleared { tier: Some(Tier::Other("x".repeat(length))) };
-    let mut encoder = EntryEncoder::new();
-    let error = encoder.push(&arbitrary::events(vec![Change::Unreadable, cleared(257)])).unwrap_err();
-    assert_eq!(error.to_string(), "entry contains 257 as the length of a tier's name, the limit is 256");
-    assert!(encoder.is_empty());
-    let commands = [arbitrary::events(vec![cleared(256)])];
-    assert_eq!(decode(&encode(&commands).unwrap()).unwrap(), commands);
+fn huge_lengths_are_refused() {
+    // Too short to be compressed, so every length is in the entry as it is.
+    let entry = encode(&[arbitrary::removed(vec![0x0102_0304_0506_0708])]).unwrap();
+    let [1, 0, _, commands @ ..] = &entry[..] else { panic!("the entry is compressed: {entry:?}") };
+    let huge = [0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
+    let mut refused = 0;
+    for at in 0..commands.len() {
+        let changed = [&commands[..at], &huge, &commands[at + 1..]].concat();
+        refused += usize::from(decode(&[&[1, 0, changed.len() as u8], &changed[..]].concat()).is_err());
+    }
+    assert!(refused > 10, "{refused} refused");
 }
 
 #[test]
@@ -150,8 +149,9 @@ fn encoder_reports_the_entry_size() {
         encoder.push(command).unwrap();
     }
     let size = encoder.size();
-    let entry = encoder.finish();
-    assert!((size + 2..=size + 11).contains(&entry.len()), "{size} reported, {} bytes", entry.len());
+    assert!(!encoder.is_empty());
+    let entry = encoder.finish().unwrap();
+    assert!(entry.len() <= size + 12, "{size} reported, {} bytes", entry.len());
     assert_eq!(entry, encode(&commands).unwrap());
 }
 

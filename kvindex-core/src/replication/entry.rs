@@ -1,0 +1,144 @@
+//! Byte format of a log entry: a version byte, then a [`Body`] in [postcard](https://postcard.jamesmunns.com).
+//!
+//! The body contains the entry's commands one after another, each in postcard too, and usually compressed with LZ4.
+//! postcard stores neither names nor types: any change of a command's fields or variants needs a new version.
+//!
+//! An entry can be decoded without earlier entries. For any input, decoding never panics, and allocates at most a
+//! constant multiple of the input's length. A flipped bit may decode to a different entry; the checksum of the log
+//! record detects that.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+
+use super::ShardCommand;
+
+/// The format version that is written, and the only one that can be read.
+const VERSION: u8 = 1;
+/// Maximum ratio of uncompressed to compressed size. Bounds the memory that a few bytes can request. Commands that
+/// compress better are stored uncompressed.
+const MAX_COMPRESSION: usize = 8;
+
+/// The encoded commands of an entry.
+#[derive(Serialize, Deserialize)]
+enum Body<'a> {
+    Plain(#[serde(with = "serde_bytes")] &'a [u8]),
+    Lz4 {
+        /// Uncompressed size in bytes.
+        size: usize,
+        #[serde(with = "serde_bytes")]
+        block: &'a [u8],
+    },
+}
+
+/// Why bytes are not a log entry, or commands cannot be encoded as one. The log's records have checksums, so in
+/// production these errors indicate another program version or a bug, not a disk error.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CodecError {
+    /// Written by a newer version of the program.
+    #[error("entry of version {0}, this program reads version {VERSION}: upgrade this node first")]
+    Newer(u8),
+    /// The entry does not have the format of its version.
+    #[error("invalid log entry: {0}")]
+    Invalid(String),
+}
+
+fn invalid(why: impl std::fmt::Display) -> CodecError {
+    CodecError::Invalid(why.to_string())
+}
+
+/// Encodes commands as one log entry.
+///
+/// # Errors
+/// Returns an error if a command cannot be serialized.
+pub fn encode(commands: &[ShardCommand]) -> Result<Bytes, CodecError> {
+    let mut encoder = EntryEncoder::new();
+    for command in commands {
+        encoder.push(command)?;
+    }
+    encoder.finish()
+}
+
+/// Encodes commands one by one, so that the caller can limit the size of the entry.
+#[derive(Debug, Default)]
+pub struct EntryEncoder {
+    commands: Vec<u8>,
+}
+
+impl EntryEncoder {
+    /// Creates an encoder without commands.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Returns the current size in bytes, before compression. The finished entry has at most 12 more.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.commands.len()
+    }
+
+    /// Returns whether no command has been added.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.commands.is_empty()
+    }
+
+    /// Adds a command.
+    ///
+    /// # Errors
+    /// See [`encode`]. The entry is unchanged after an error.
+    pub fn push(&mut self, command: &ShardCommand) -> Result<(), CodecError> {
+        let before = self.commands.len();
+        let written = postcard::to_io(command, &mut self.commands).map(drop);
+        written.map_err(invalid).inspect_err(|_| self.commands.truncate(before))
+    }
+
+    /// Returns the finished entry.
+    ///
+    /// # Errors
+    /// See [`encode`].
+    pub fn finish(self) -> Result<Bytes, CodecError> {
+        let (size, block) = (self.commands.len(), lz4_flex::block::compress(&self.commands));
+        let body = if block.len() < size && size <= block.len() * MAX_COMPRESSION {
+            Body::Lz4 { size, block: &block }
+        } else {
+            Body::Plain(&self.commands)
+        };
+        postcard::to_stdvec(&(VERSION, body)).map(Bytes::from).map_err(invalid)
+    }
+}
+
+/// Returns the commands of an entry, exactly as they were encoded.
+///
+/// # Errors
+/// Returns an error if the bytes are not an entry that this program can read.
+pub fn decode(entry: &[u8]) -> Result<Vec<ShardCommand>, CodecError> {
+    let bytes = match entry {
+        [VERSION, body @ ..] => decompress(body)?,
+        [] | [0, ..] => return Err(invalid("no format version")),
+        [newer, ..] => return Err(CodecError::Newer(*newer)),
+    };
+    let (mut commands, mut rest) = (Vec::new(), &*bytes);
+    while !rest.is_empty() {
+        let (command, after) = postcard::take_from_bytes(rest).map_err(invalid)?;
+        commands.push(command);
+        rest = after;
+    }
+    Ok(commands)
+}
+
+/// Returns the encoded commands in a body.
+fn decompress(body: &[u8]) -> Result<Cow<'_, [u8]>, CodecError> {
+    let (body, rest) = postcard::take_from_bytes(body).map_err(invalid)?;
+    if !rest.is_empty() {
+        return Err(invalid(format!("{} bytes follow its end", rest.len())));
+    }
+    match body {
+        Body::Plain(commands) => Ok(commands.into()),
+        Body::Lz4 { size, block } if size > block.len() * MAX_COMPRESSION => {
+            Err(invalid(format!("{} compressed bytes cannot contain {size} bytes", block.len())))
+        }
+        Body::Lz4 { size, block } => lz4_flex::block::decompress(block, size).map(Cow::from).map_err(invalid),
+    }
+}
