@@ -14,9 +14,9 @@ use crate::machine::cpu_seconds;
 /// Configuration of the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Topology {
-    /// A single node without a cluster.
+    /// A single node; `memory`.
     Alone,
-    /// Three nodes with this `durability`.
+    /// Three nodes with their log on disk (`fsync`) or in `memory`.
     Three(&'static str),
     /// Three nodes with `standby = false`, so that followers do not subscribe to the engines; `memory`.
     NoStandby,
@@ -61,20 +61,15 @@ impl IngestRound {
 
 impl Topology {
     fn cluster(self, bench: &Bench) -> anyhow::Result<Cluster> {
-        match self {
-            Self::Alone => Cluster::standalone(bench.options(&[]), "alone"),
-            Self::Three(durability) => {
-                Cluster::start(bench.options(&["--cluster-durability", durability]), durability, NODES)
-            }
-            Self::NoStandby => {
-                let flags = ["--cluster-durability", "memory", "--cluster-standby", "false"];
-                Cluster::start(bench.options(&flags), "no-standby", NODES)
-            }
-            Self::OneShard => {
-                let flags = ["--cluster-durability", "memory", "--cluster-shards", "1"];
-                Cluster::start(bench.options(&flags), "one-shard", NODES)
-            }
-        }
+        let (name, flags): (_, &[&str]) = match self {
+            Self::Alone => return Cluster::standalone(bench.options(&[]), "alone"),
+            Self::Three(log) => (log, &[]),
+            Self::NoStandby => ("no-standby", &["--cluster-standby", "false"]),
+            Self::OneShard => ("one-shard", &["--cluster-shards", "1"]),
+        };
+        let mut cluster = Cluster::start(bench.options(flags), name, NODES)?;
+        cluster.in_memory = name != "fsync";
+        Ok(cluster)
     }
 }
 

@@ -116,7 +116,7 @@ fn hash_kind(returned: &RejoinResults) -> &'static str {
 
 fn setting(takers: Topology) -> &'static str {
     match takers {
-        Topology::Alone => "one node, no cluster",
+        Topology::Alone => "one node, `memory`",
         Topology::Three("fsync") => "three nodes, `fsync`",
         Topology::Three(_) => "three nodes, `memory`",
         Topology::NoStandby => "three nodes, `memory`, `cluster.standby = false`",

@@ -1,2 +1,2 @@
-# refused with: value must be one of 'fsync', 'memory'
-config: {cluster: {durability: always}}
+# refused with: value must be one of 'segments', 'sled'
+config: {cluster: {log_store: rocksdb}}

@@ -161,11 +161,7 @@ fn cluster_deps(
     }
     let storage: Arc<dyn NodeStorage> = match config.data_dir.clone() {
         None => Arc::new(InMemory),
-        Some(path) => Arc::new(DataDirectory {
-            path,
-            backend: config.log_backend(),
-            shards: config.shards,
-        }),
+        Some(path) => Arc::new(DataDirectory { path, backend: config.log_store, shards: config.shards }),
     };
     Ok(ClusterDeps {
         settings: ClusterSettings {

@@ -104,10 +104,6 @@ pub struct DataDirectory {
 
 impl NodeStorage for DataDirectory {
     fn load(&self) -> Result<Option<NodeRecord>, IdentityError> {
-        if self.backend == BackendKind::Memory {
-            // The log does not survive a restart, so the id must not either.
-            return Ok(None);
-        }
         let record = identity::load(&self.path, self.shards)?;
         if record.is_none() && self.has_log() {
             return Err(IdentityError::Missing { path: self.path.clone() });
@@ -116,13 +112,10 @@ impl NodeStorage for DataDirectory {
     }
 
     fn has_log(&self) -> bool {
-        self.backend == BackendKind::Memory || self.path.join("log").join("log-store").exists()
+        self.path.join("log").join("log-store").exists()
     }
 
     fn store(&self, record: &NodeRecord) -> Result<(), IdentityError> {
-        if self.backend == BackendKind::Memory {
-            return Ok(());
-        }
         identity::store(&self.path, record)
     }
 
@@ -131,15 +124,12 @@ impl NodeStorage for DataDirectory {
         Ok(match self.backend {
             BackendKind::Segments => Arc::new(SegmentBackend::open(&folder)?),
             BackendKind::Sled => Arc::new(SledBackend::open(&folder)?),
-            BackendKind::Memory => Arc::new(MemoryBackend::default()),
+            BackendKind::Memory => unreachable!("cluster.log_store names a store on disk"),
         })
     }
 
     fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
-        Ok(match self.backend {
-            BackendKind::Memory => Arc::new(MemorySnapshotStore::default()),
-            _ => Arc::new(FileSnapshotStore::open(&self.path.join("snapshots"))?),
-        })
+        Ok(Arc::new(FileSnapshotStore::open(&self.path.join("snapshots"))?))
     }
 
     fn move_aside(&self) -> Result<String, StorageError> {

@@ -15,19 +15,8 @@ use kvindex_net::{AddressScope, HostPort};
 /// Number of shards of a new cluster if none is configured.
 pub const DEFAULT_SHARDS: u16 = 8;
 
-const LOG_STORES: [(&str, BackendKind); 3] =
-    [("segments", BackendKind::Segments), ("sled", BackendKind::Sled), ("memory", BackendKind::Memory)];
-
-const DURABILITIES: [(&str, Durability); 2] = [("fsync", Durability::Fsync), ("memory", Durability::Memory)];
-
-/// When a log entry counts as stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Durability {
-    /// After it is flushed to disk.
-    Fsync,
-    /// Once it is in memory. A restarted node has to rejoin.
-    Memory,
-}
+const LOG_STORES: [(&str, BackendKind); 2] =
+    [("segments", BackendKind::Segments), ("sled", BackendKind::Sled)];
 
 section! {
     /// Configuration of a node's cluster and storage.
@@ -49,10 +38,8 @@ section! {
         pub shards: Option<u16> = "cluster.shards", "0", Optional("0", Count(1..=256));
         /// Directory for the node's identity, log and snapshots; without it the node stores nothing on disk.
         pub data_dir: Option<PathBuf> = "server.data_dir", "", Optional("", FilePath), essential;
-        /// Storage engine of the log: segments, sled or memory.
+        /// Storage engine of the log in server.data_dir: segments or sled.
         pub log_store: BackendKind = "cluster.log_store", "segments", OneOf(&LOG_STORES);
-        /// When log entries count as durable: fsync or memory.
-        pub durability: Durability = "cluster.durability", "fsync", OneOf(&DURABILITIES);
         /// Followers also receive the engines' events, so that a failover loses none.
         pub standby: bool = "cluster.standby", "true", Switch;
         /// Interval between a leader's heartbeats; an election starts after 6 to 8 intervals without one.
@@ -90,15 +77,6 @@ impl ValueSyntax<Vec<String>> for PeerList {
 }
 
 impl ClusterConfig {
-    /// Returns the storage engine that the node uses for its log.
-    #[must_use]
-    pub fn log_backend(&self) -> BackendKind {
-        match self.durability {
-            Durability::Fsync => self.log_store,
-            Durability::Memory => BackendKind::Memory,
-        }
-    }
-
     /// Checks the values that depend on others.
     pub(super) fn check(&self, all: &Config, from: &Reader) -> Result<(), ConfigError> {
         if self.listen.is_none() && !self.peers.is_empty() {

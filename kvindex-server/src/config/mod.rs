@@ -30,7 +30,7 @@ use kvindex_core::limits::IndexLimits;
 use kvindex_engines::EngineAddress;
 
 use crate::workers::{RawWorker, WorkerDefinition};
-pub use cluster::{ClusterConfig, DEFAULT_SHARDS, Durability};
+pub use cluster::{ClusterConfig, DEFAULT_SHARDS};
 pub use dialects::{DialectsConfig, L3Source, MooncakeJson, TokenizerFile};
 pub use discovery::{DiscoveryConfig, DiscoveryTimers, LabelKeys, PortSettings};
 use forms::{FilePath, Listen, ModelAddresses, Optional, Time};

@@ -195,7 +195,7 @@ pub(crate) fn configurations() -> Vec<Vec<u8>> {
                 max_index = \"1GiB\"\nmax_open_calls = 500\n[ingest]\ngap_policy = \"keep_as_suspect\"\n\
                 [access]\nfile = \"a.toml\"\nmetrics_open = true\n[[workers]]\nworker_id = \"w\"\nmodel = \"m\"\nendpoint = \"tcp://h:1\"\n";
     let cluster = "server.data_dir = \"d\"\n[cluster]\nlisten = \"127.0.0.1:9591\"\npeers = \"a:1,dns:b:2\"\nsize = 3\n\
-                   log_store = \"sled\"\ndurability = \"memory\"\nheartbeat = \"50ms\"\n";
+                   log_store = \"sled\"\nheartbeat = \"50ms\"\n";
     [access.as_str(), node, cluster].map(|text| text.as_bytes().to_vec()).to_vec()
 }
 

@@ -54,10 +54,12 @@ pub struct Cluster {
     options: Options,
     folder: PathBuf,
     nodes: Vec<Process>,
-    /// Number of nodes that bootstrap the cluster; 0 for a single node without a cluster.
+    /// Number of nodes that bootstrap the cluster; 0 for a single node without a peer port.
     founders: usize,
     /// Certificates and tokens; `None` without TLS and authentication.
     secrets: Option<Secrets>,
+    /// Starts the nodes without data directories.
+    pub in_memory: bool,
     /// Keeps the folder on drop, for debugging.
     pub keep: bool,
 }
@@ -83,13 +85,21 @@ impl Cluster {
     fn empty(options: Options, name: &str, founders: usize) -> anyhow::Result<Self> {
         let folder = std::env::temp_dir().join(format!("kvindex-faults-{}-{name}", std::process::id()));
         fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
-        Ok(Self { options, folder, nodes: Vec::new(), founders, secrets: None, keep: false })
+        Ok(Self {
+            options,
+            folder,
+            nodes: Vec::new(),
+            founders,
+            secrets: None,
+            in_memory: false,
+            keep: false,
+        })
     }
 
-    /// Prepares a single node without a cluster.
+    /// Prepares a single node without a peer port and without a data directory.
     pub fn standalone(options: Options, name: &str) -> anyhow::Result<Self> {
         let mut cluster = Self::start(options, name, 1)?;
-        cluster.founders = 0;
+        (cluster.founders, cluster.in_memory) = (0, true);
         Ok(cluster)
     }
 
@@ -210,13 +220,16 @@ impl Cluster {
         let before = log.metadata().map_or(0, |metadata| metadata.len());
         let data = self.data(number);
         let mut command = self.options.network.command(number, &self.options.program);
-        let (mut flags, alone) = (self.options.flags.clone(), self.founders == 0);
+        let (mut flags, alone, in_memory) = (self.options.flags.clone(), self.founders == 0, self.in_memory);
         flags.extend(self.secrets.as_ref().map(Secrets::flags).unwrap_or_default());
         let node = self.node(number)?;
         command.args(["serve", "--listen", &node.listen]);
         if !alone {
             command.args(["--cluster-listen", &node.cluster_listen, "--cluster-size", &size]);
-            command.args(["--cluster-peers", &peers, "--data-dir"]).arg(data);
+            command.args(["--cluster-peers", &peers]);
+        }
+        if !in_memory {
+            command.arg("--data-dir").arg(data);
         }
         command.args(flags);
         // Nodes in network namespaces are not reached over loopback.

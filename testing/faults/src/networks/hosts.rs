@@ -39,7 +39,7 @@ impl<'a> Hosts<'a> {
             command.args(["serve", "--listen", &format!("{listen}:9590"), "--cluster-listen"]);
             command.arg(format!("{listen}:9591"));
             command.args(["--access-remote-changes", "true"]);
-            command.args(["--cluster-size", "2", "--cluster-shards", "1", "--cluster-log-store", "memory"]);
+            command.args(["--cluster-size", "2", "--cluster-shards", "1"]);
             command.args(["--cluster-peers", "one.test:9591,two.test:9591"]);
             if by_name {
                 command.args(["--cluster-advertise", name]);
