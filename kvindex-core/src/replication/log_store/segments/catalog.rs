@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::frame::{Frame, ITEM_BYTES, Item, Key};
+use super::frame::{CommitFrame, ITEM_BYTES, Item, RecordKey};
 
 /// Place of a record.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Location {
+pub(super) struct RecordLocation {
     pub(super) segment: u64,
     pub(super) offset: u64,
     pub(super) length: u64,
@@ -14,7 +14,7 @@ pub(super) struct Location {
 
 /// Sizes of a segment, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
-struct Usage {
+struct SegmentUsage {
     total: u64,
     /// Size of the items that were neither removed nor replaced.
     live: u64,
@@ -23,43 +23,47 @@ struct Usage {
 /// The records and segments of a log. A segment is identified by the number of its first commit.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
-    records: BTreeMap<Key, Location>,
-    segments: BTreeMap<u64, Usage>,
+    records: BTreeMap<RecordKey, RecordLocation>,
+    segments: BTreeMap<u64, SegmentUsage>,
 }
 
 impl Catalog {
     /// Applies a frame that is stored in `segment`.
-    pub(super) fn apply(&mut self, segment: u64, frame: &Frame) {
+    pub(super) fn apply(&mut self, segment: u64, frame: &CommitFrame) {
         self.segments.entry(segment).or_default().total += frame.length as u64;
         for item in &frame.items {
             match *item {
                 Item::Put { key, offset, length } => {
                     self.remove(key);
-                    self.records.insert(key, Location { segment, offset, length });
+                    self.records.insert(key, RecordLocation { segment, offset, length });
                     self.segments.entry(segment).or_default().live += ITEM_BYTES as u64 + length;
                 }
                 Item::Remove { first, last } => {
-                    let keys: Vec<Key> = self.range(first, last).map(|(key, _)| key).collect();
+                    let keys: Vec<RecordKey> = self.range(first, last).map(|(key, _)| key).collect();
                     keys.into_iter().for_each(|key| self.remove(key));
                 }
             }
         }
     }
 
-    fn remove(&mut self, key: Key) {
+    fn remove(&mut self, key: RecordKey) {
         if let Some(old) = self.records.remove(&key) {
             self.segments.entry(old.segment).or_default().live -= ITEM_BYTES as u64 + old.length;
         }
     }
 
     /// Returns the records from `first` to `last` (inclusive), in order.
-    pub(super) fn range(&self, first: Key, last: Key) -> impl DoubleEndedIterator<Item = (Key, Location)> {
+    pub(super) fn range(
+        &self,
+        first: RecordKey,
+        last: RecordKey,
+    ) -> impl DoubleEndedIterator<Item = (RecordKey, RecordLocation)> {
         let records = (first <= last).then(|| self.records.range(first..=last));
         records.into_iter().flatten().map(|(key, location)| (*key, *location))
     }
 
     /// Returns the live records of a segment. O(all records), unless there are none.
-    pub(super) fn records_in(&self, segment: u64) -> Vec<(Key, Location)> {
+    pub(super) fn records_in(&self, segment: u64) -> Vec<(RecordKey, RecordLocation)> {
         if self.segments.get(&segment).is_none_or(|usage| usage.live == 0) {
             return Vec::new();
         }

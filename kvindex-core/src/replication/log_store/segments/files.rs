@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use super::catalog::Location;
+use super::catalog::RecordLocation;
 
 const EXTENSION: &str = ".segment";
 
@@ -53,7 +53,7 @@ impl SegmentFiles {
     }
 
     /// Reads records. Opens a file once for consecutive records in it.
-    pub(super) fn read(&self, locations: &[Location]) -> io::Result<Vec<Bytes>> {
+    pub(super) fn read(&self, locations: &[RecordLocation]) -> io::Result<Vec<Bytes>> {
         let mut records = Vec::with_capacity(locations.len());
         for in_segment in locations.chunk_by(|one, next| one.segment == next.segment) {
             let file = File::open(self.path(in_segment[0].segment))?;

@@ -24,14 +24,14 @@ const REMOVE: u8 = b'r';
 
 /// Identifies an entry or a state field. The entries of a shard sort in log order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Key {
+pub(super) struct RecordKey {
     shard: ShardId,
     kind: u8,
     /// Index of an entry; 0 for a field.
     pub(super) index: u64,
 }
 
-impl Key {
+impl RecordKey {
     pub(super) fn entry(shard: ShardId, index: u64) -> Self {
         Self { shard, kind: ENTRY, index }
     }
@@ -45,14 +45,14 @@ impl Key {
 #[derive(Debug)]
 pub(super) enum Item {
     /// Stores the record of `length` bytes at `offset` in the frame's segment.
-    Put { key: Key, offset: u64, length: u64 },
+    Put { key: RecordKey, offset: u64, length: u64 },
     /// Removes the entries from `first` to `last` (inclusive).
-    Remove { first: Key, last: Key },
+    Remove { first: RecordKey, last: RecordKey },
 }
 
 /// The content of an intact frame.
 #[derive(Debug)]
-pub(super) struct Frame {
+pub(super) struct CommitFrame {
     /// Number of the commit.
     pub(super) commit: u64,
     /// The oldest segment that the log needs after this commit.
@@ -78,24 +78,30 @@ impl FrameWriter {
 
     pub(super) fn change(&mut self, change: &LogChange) {
         match *change {
-            LogChange::Append { shard, index, ref record } => self.put(Key::entry(shard, index), record),
-            LogChange::SetField { shard, field, ref record } => self.put(Key::field(shard, field), record),
+            LogChange::Append { shard, index, ref record } => {
+                self.put(RecordKey::entry(shard, index), record)
+            }
+            LogChange::SetField { shard, field, ref record } => {
+                self.put(RecordKey::field(shard, field), record)
+            }
             LogChange::Remove { shard, first, last } => {
-                self.item_header(Key { shard, kind: REMOVE, index: first }, last);
-                self.items
-                    .push(Item::Remove { first: Key::entry(shard, first), last: Key::entry(shard, last) });
+                self.item_header(RecordKey { shard, kind: REMOVE, index: first }, last);
+                self.items.push(Item::Remove {
+                    first: RecordKey::entry(shard, first),
+                    last: RecordKey::entry(shard, last),
+                });
             }
         }
     }
 
-    pub(super) fn put(&mut self, key: Key, record: &[u8]) {
+    pub(super) fn put(&mut self, key: RecordKey, record: &[u8]) {
         let length = record.len() as u64;
         self.item_header(key, length);
         self.items.push(Item::Put { key, offset: self.offset + self.bytes.len() as u64, length });
         self.bytes.put_slice(record);
     }
 
-    fn item_header(&mut self, key: Key, number: u64) {
+    fn item_header(&mut self, key: RecordKey, number: u64) {
         self.bytes.put_u8(key.kind);
         self.bytes.put_u16_le(key.shard.0);
         self.bytes.put_u64_le(key.index);
@@ -103,7 +109,7 @@ impl FrameWriter {
     }
 
     /// Returns the frame and its bytes.
-    pub(super) fn finish(mut self, commit: u64, oldest_segment: u64) -> (Frame, Vec<u8>) {
+    pub(super) fn finish(mut self, commit: u64, oldest_segment: u64) -> (CommitFrame, Vec<u8>) {
         let body = &self.bytes[HEADER_BYTES..];
         let mut header = Vec::with_capacity(HEADER_BYTES);
         for number in [commit, oldest_segment, body.len() as u64, xxh3_64(body)] {
@@ -111,7 +117,7 @@ impl FrameWriter {
         }
         header.put_u64_le(xxh3_64_with_seed(&header, self.offset));
         self.bytes[..HEADER_BYTES].copy_from_slice(&header);
-        (Frame { commit, oldest_segment, length: self.bytes.len(), items: self.items }, self.bytes)
+        (CommitFrame { commit, oldest_segment, length: self.bytes.len(), items: self.items }, self.bytes)
     }
 }
 
@@ -128,7 +134,7 @@ pub(super) fn any_frame_after(segment: &[u8], offset: usize) -> bool {
 }
 
 /// Decodes the frame at `offset`. Returns `None` if it is incomplete or damaged.
-pub(super) fn frame_at(segment: &[u8], offset: usize) -> Option<Frame> {
+pub(super) fn frame_at(segment: &[u8], offset: usize) -> Option<CommitFrame> {
     let mut header = header_at(segment, offset)?;
     let [commit, oldest_segment, body_length, checksum] = [(); 4].map(|()| header.get_u64_le());
     let mut body = segment.get(offset + HEADER_BYTES..)?.get(..usize::try_from(body_length).ok()?)?;
@@ -140,7 +146,7 @@ pub(super) fn frame_at(segment: &[u8], offset: usize) -> Option<Frame> {
     while !body.is_empty() {
         items.push(next_item(&mut body, offset + length)?);
     }
-    Some(Frame { commit, oldest_segment, length, items })
+    Some(CommitFrame { commit, oldest_segment, length, items })
 }
 
 /// Takes the first item from `body`, which ends at the offset `end` in its segment.
@@ -149,9 +155,12 @@ fn next_item(body: &mut &[u8], end: usize) -> Option<Item> {
     let (kind, shard) = (header.get_u8(), ShardId(header.get_u16_le()));
     let (index, number) = (header.get_u64_le(), header.get_u64_le());
     if kind == REMOVE {
-        return Some(Item::Remove { first: Key::entry(shard, index), last: Key::entry(shard, number) });
+        return Some(Item::Remove {
+            first: RecordKey::entry(shard, index),
+            last: RecordKey::entry(shard, number),
+        });
     }
     let offset = (end - body.len()) as u64;
     body.split_off(..usize::try_from(number).ok()?)?;
-    Some(Item::Put { key: Key { shard, kind, index }, offset, length: number })
+    Some(Item::Put { key: RecordKey { shard, kind, index }, offset, length: number })
 }
