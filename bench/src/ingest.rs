@@ -9,8 +9,8 @@ use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::{
     BatchSeq, Command, DpRank, EngineKind, EventBatch, KvIndex, StreamId, WorkerId, WorkerSpec,
 };
+use kvindex_ingest::decode::decode;
 use kvindex_recording::Recording;
-use kvindex_server::ingest::decode::decode;
 
 use crate::stopwatch::{median, timed};
 

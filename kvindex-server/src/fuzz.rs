@@ -18,7 +18,7 @@ use crate::access::{Caller, check_access};
 use crate::api::{ValidatedQuery, parse_json, publication, raw_worker, walk_message};
 use crate::compat::{WireFormat, prompt_of};
 use crate::config::{ApiLimits, Config, Setting};
-use crate::ingest::decode::{blocks_of, decode};
+use kvindex_ingest::decode::{blocks_of, decode};
 
 /// Limits of a small node: larger inputs must be refused, not buffered. Created once, because a run has millions of
 /// inputs.

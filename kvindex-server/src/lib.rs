@@ -12,7 +12,6 @@ mod engines;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod hits;
-pub mod ingest;
 pub mod node;
 pub mod pool;
 mod tasks;

@@ -10,9 +10,9 @@ use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerMatch, WorkerSpec};
+use kvindex_ingest::decode::decode;
 use kvindex_recording::splitmix64;
 use kvindex_server::hits::ModelHits;
-use kvindex_server::ingest::decode::decode;
 use rmp::encode::{ValueWriteError, write_array_len, write_f64, write_nil, write_str, write_uint};
 
 use super::engine::EngineEvent;

@@ -13,10 +13,10 @@ use super::command::ShardCommand;
 use super::counters::{LogCounters, ProposalCounters};
 use super::envelope::{ClusterId, Envelope, Refusal};
 use super::ids::{NodeAddress, NodeId, ShardId};
+use super::lags::ShardLags;
 use super::log_store::{LogError, LogStore};
 use super::machine::{LogPosition, StateMachine};
 use super::placement::shard_of;
-use super::progress::ShardLag;
 use super::settings::RaftSettings;
 use super::shard::{ProposeError, ReadError, ReadLevel, Shard, ShardDeps};
 use super::snapshot::SnapshotStore;
@@ -74,6 +74,7 @@ impl From<LogError> for StartError {
 pub struct Replica {
     identity: NodeIdentity,
     shards: Vec<Arc<Shard>>,
+    lags: ShardLags,
     logs: LogStore,
     proposals: ProposalCounters,
     /// The last rejection that was logged, and when.
@@ -94,6 +95,7 @@ impl Replica {
         let mut replica = Self {
             identity,
             shards,
+            lags: ShardLags::default(),
             logs: deps.logs.clone(),
             proposals: ProposalCounters::default(),
             last_refusal: Default::default(),
@@ -128,7 +130,9 @@ impl Replica {
                 Some(failure) => failure.into(),
                 None => error,
             });
-            self.shards.push(Arc::new(started?));
+            let shard = started?;
+            self.lags.0.push(shard.lag_reader());
+            self.shards.push(Arc::new(shard));
         }
         Ok(())
     }
@@ -260,15 +264,10 @@ impl Replica {
         self.shards.iter().map(|shard| shard.status()).collect()
     }
 
-    /// Returns the lag of this node in each shard, starting with shard 0.
-    pub fn lags(&self) -> impl Iterator<Item = ShardLag> + '_ {
-        self.shards.iter().map(|shard| shard.lag())
-    }
-
-    /// Returns the lag of this node in a shard, or `None` if the shard does not exist.
+    /// Returns the lags of this node in its shards.
     #[must_use]
-    pub fn lag(&self, shard: ShardId) -> Option<ShardLag> {
-        self.shards.get(usize::from(shard.0)).map(|shard| shard.lag())
+    pub fn lags(&self) -> &ShardLags {
+        &self.lags
     }
 
     /// Returns the status of a shard as seen by this node, or `None` if the shard does not exist.

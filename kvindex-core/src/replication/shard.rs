@@ -18,10 +18,11 @@ use super::command::ShardCommand;
 use super::entry;
 use super::envelope::{ClusterId, Envelope};
 use super::ids::{NodeAddress, NodeId, ShardId};
+use super::lags::{LagReader, since_quorum_ack};
 use super::log_store::ShardLog;
 use super::machine::{LogPosition, StateMachine};
 use super::network::{Addresses, Network};
-use super::progress::{LagTracker, ShardLag};
+use super::progress::LagTracker;
 use super::raft::{LogId, Payload, Raft};
 use super::replica::StartError;
 use super::settings::RaftSettings;
@@ -344,11 +345,8 @@ impl Shard {
         }
     }
 
-    /// Returns the lag of this node. Copies no metrics, because every query calls it.
-    pub(crate) fn lag(&self) -> ShardLag {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        self.progress.lag(since_quorum_ack(&metrics))
+    pub(crate) fn lag_reader(&self) -> LagReader {
+        LagReader { metrics: self.raft.metrics(), progress: Arc::clone(&self.progress) }
     }
 
     /// Returns the status of the shard as seen by this node.
@@ -428,19 +426,6 @@ impl Shard {
         let _ = self.raft.shutdown().await;
         self.snapshots.close().await;
     }
-}
-
-/// Returns the time since a quorum last confirmed this leader, which had applied everything committed by then. `None`
-/// if this node does not lead. A leader cut off from the others still considers itself the leader.
-fn since_quorum_ack(metrics: &openraft::RaftMetrics<Raft>) -> Option<Duration> {
-    // Until an entry of its own term is applied, a leader does not know what earlier leaders have committed.
-    let applied = metrics.last_applied.map(|at| at.leader_id.term);
-    if metrics.state != ServerState::Leader || applied != Some(metrics.current_term) {
-        return None;
-    }
-    let alone = metrics.membership_config.voter_ids().count() == 1;
-    let acked = metrics.last_quorum_acked.map(|at| openraft::Instant::elapsed(&*at));
-    if alone { Some(Duration::ZERO) } else { acked }
 }
 
 fn role(state: ServerState) -> Role {

@@ -158,7 +158,8 @@ async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
     // Runs as a task between those of the nodes, so that it observes every intermediate state.
     let observer = tokio::spawn(async move {
         loop {
-            let fresh = nodes.iter().filter(|(replica, _)| replica.lag(ShardId(0)).unwrap().age.is_some());
+            let fresh =
+                nodes.iter().filter(|(replica, _)| replica.lags().iter().next().unwrap().age.is_some());
             let seen: Vec<_> = fresh.map(|(_, machine)| machine.words(0)).collect();
             assert!(seen.iter().all(|seen| *seen == words), "reported as fresh: {seen:?}");
             if seen.len() == nodes.len() {

@@ -73,7 +73,7 @@ impl Api {
         let Some(replica) = self.cluster.replica() else {
             return v1::Freshness { age_ms: None, ..freshness };
         };
-        for lag in replica.lags() {
+        for lag in replica.lags().iter() {
             freshness.age_ms = freshness.age_ms.zip(lag.age.map(millis)).map(|(worst, age)| worst.max(age));
             if caller.has_all_tenants() {
                 // The log contains the changes of all tenants, so its length is shown only to callers that may see them

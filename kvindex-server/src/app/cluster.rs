@@ -7,15 +7,16 @@ use futures_util::future::BoxFuture;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::Handle;
+use tokio::runtime::Runtime;
 
 use kvindex_core::KvIndex;
 use kvindex_core::replication::{NodeAddress, RaftSettings, Transport};
+use kvindex_ingest::{Ingest, IngestError};
 
 use super::{StartError, StopError, listeners};
 use crate::cluster::{
-    Cluster, ClusterDeps, ClusterSettings, DataDirectory, EngineStreams, GrpcTransport, InMemory,
-    LinkSettings, NoPeers, NodeStorage, PeerHandler, PeerListener, serve_peers,
+    Cluster, ClusterDeps, ClusterSettings, DataDirectory, GrpcTransport, InMemory, LinkSettings, NoPeers,
+    NodeStorage, PeerHandler, PeerListener, serve_peers,
 };
 use crate::config::{ClusterConfig, Config};
 use crate::node::{Metrics, Node};
@@ -35,10 +36,33 @@ const UNREAD_LOG_BYTES: u64 = 256 << 10;
 #[derive(Debug)]
 pub(crate) struct ClusterRuntime {
     pub(crate) cluster: Arc<Cluster>,
-    node: Arc<Node>,
+    ingest: Arc<Ingest>,
+    _ingest_runtime: IngestRuntime,
     tasks: Tasks,
     /// Tasks of the peer listener, which stop after the shards.
     peer_tasks: Tasks,
+}
+
+/// The threads of ingest, so that decoding cannot delay queries.
+#[derive(Debug)]
+struct IngestRuntime(Option<Runtime>);
+
+impl IngestRuntime {
+    fn start(config: &Config, node: &Node) -> Result<(Self, Arc<Ingest>), IngestError> {
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime =
+            builder.worker_threads(config.ingest.threads).thread_name("ingest").enable_all().build()?;
+        let (handle, runtime) = (runtime.handle().clone(), Self(Some(runtime)));
+        let ingest = Ingest::on_runtime(config.ingest.into(), handle, Arc::clone(node.stream_statuses()))?;
+        Ok((runtime, Arc::new(ingest)))
+    }
+}
+
+impl Drop for IngestRuntime {
+    /// Does not wait, because it is dropped in a task and a DNS lookup may still run.
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+    }
 }
 
 /// Passes messages from other nodes to the cluster.
@@ -58,26 +82,28 @@ pub(crate) async fn start(
     node: &Arc<Node>,
 ) -> Result<ClusterRuntime, StartError> {
     let (mut tasks, mut peer_tasks) = (Tasks::default(), Tasks::default());
+    let (ingest_runtime, ingest) = IngestRuntime::start(config, node)?;
     let cluster = match config.cluster.listen {
-        Some(listen) => start_with_peers(config, (listen, public), node, &mut peer_tasks).await?,
+        Some(listen) => start_with_peers(config, (listen, public), node, &ingest, &mut peer_tasks).await?,
         None => {
             let address = NodeAddress { peer: String::new(), public: public.to_string() };
-            let cluster = Cluster::new(cluster_deps(&config.cluster, address, node, Arc::new(NoPeers))?);
+            let cluster =
+                Cluster::new(cluster_deps(&config.cluster, address, node, &ingest, Arc::new(NoPeers))?);
             cluster.rejoin().await?;
             cluster
         }
     };
-    node.start_ingest(config.ingest, &cluster.wiring(&Handle::current()))?;
     for (name, task) in cluster.tasks() {
         tasks.spawn(name, task);
     }
-    Ok(ClusterRuntime { cluster, node: Arc::clone(node), tasks, peer_tasks })
+    Ok(ClusterRuntime { cluster, ingest, _ingest_runtime: ingest_runtime, tasks, peer_tasks })
 }
 
 async fn start_with_peers(
     config: &Config,
     (listen, public): (SocketAddr, SocketAddr),
     node: &Arc<Node>,
+    ingest: &Arc<Ingest>,
     tasks: &mut Tasks,
 ) -> Result<Arc<Cluster>, StartError> {
     let listener = listeners::bind("cluster.listen", listen)?;
@@ -92,7 +118,7 @@ async fn start_with_peers(
         );
     }
     let transport = Arc::new(GrpcTransport::with(LinkSettings::default(), tls.clone(), metrics.clone()));
-    let cluster = Cluster::new(cluster_deps(&config.cluster, address, node, transport)?);
+    let cluster = Cluster::new(cluster_deps(&config.cluster, address, node, ingest, transport)?);
     cluster.rejoin().await?;
     let handler = Arc::new(PeerAcceptor(Arc::clone(&cluster)));
     let serving = serve_peers(listener, PeerListener { tls, metrics }, handler, tasks.stopping());
@@ -107,7 +133,8 @@ async fn start_with_peers(
 /// Returns an error if the directory holds no data, is in use or is damaged.
 pub async fn read_data_dir(config: &Config) -> Result<Arc<KvIndex>, StartError> {
     let node = Arc::new(Node::new(config, Metrics::new()));
-    let deps = cluster_deps(&config.cluster, NodeAddress::default(), &node, Arc::new(NoPeers))?;
+    let idle = Arc::new(Ingest::new(config.ingest.into())?);
+    let deps = cluster_deps(&config.cluster, NodeAddress::default(), &node, &idle, Arc::new(NoPeers))?;
     Cluster::new(deps).read_stored().await?;
     Ok(node.index())
 }
@@ -142,6 +169,7 @@ fn cluster_deps(
     config: &ClusterConfig,
     address: NodeAddress,
     node: &Arc<Node>,
+    ingest: &Arc<Ingest>,
     transport: Arc<dyn Transport>,
 ) -> Result<ClusterDeps, StartError> {
     // From the operating system, because two starts must never get the same number.
@@ -178,7 +206,7 @@ fn cluster_deps(
         node: Arc::clone(node),
         storage,
         transport,
-        streams: Arc::new(EngineStreams::new(Arc::clone(node))),
+        streams: Arc::clone(ingest) as _,
         observer: None,
         process_nonce: run,
         clock: crate::node::unix_ms,
@@ -224,12 +252,11 @@ impl ClusterRuntime {
         }
     }
 
-    /// Stops ingest, and then the shards.
+    /// Stops the cluster's tasks, ingest, and then the shards.
     pub(crate) async fn shutdown(mut self) -> Result<(), TaskFailure> {
-        let node = Arc::clone(&self.node);
-        // Joins threads. An error means that one panicked; the log must be closed even then.
-        let _ = tokio::task::spawn_blocking(move || node.stop_ingest()).await;
+        // First, so that the assignment subscribes to nothing more.
         let stopped = self.tasks.stop().await;
+        self.ingest.shutdown().await;
         self.cluster.shutdown().await;
         stopped.and(self.peer_tasks.stop().await)
     }

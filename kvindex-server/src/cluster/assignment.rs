@@ -10,17 +10,18 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, RwLock, watch};
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
 use kvindex_core::replication::{Replica, Role, ShardId, encode};
 use kvindex_core::{StreamId, WorkerId};
 
-use super::Cluster;
 use super::catch_up::MIN_SUBSCRIPTION_AGE;
+use super::proposer::Proposer;
 use super::streams::{DesiredStream, Streams};
-use crate::ingest::Resume;
+use super::{Cluster, MemberState};
 use crate::node::Node;
+use kvindex_ingest::{CommandSink, Resume};
 
 /// Interval of the comparison if there is no notification.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -37,17 +38,29 @@ pub(super) struct StreamAssignment {
     assignments: tokio::sync::Mutex<Assignments>,
     /// Workers that are being changed, with the number of running changes.
     paused: Mutex<BTreeMap<WorkerId, usize>>,
-    /// Streams that ingest has moved to standby.
-    fallen_back: Mutex<BTreeSet<StreamId>>,
     /// Start of each stream's subscription on this node.
     subscribed_at: Mutex<BTreeMap<StreamId, Instant>>,
-    /// Per shard: read-locked while events are proposed, write-locked while the empty entry is proposed.
-    proposing: Mutex<BTreeMap<ShardId, Arc<RwLock<()>>>>,
     /// Streams that cannot be subscribed to, with the last error.
     failed: Mutex<BTreeMap<StreamId, String>>,
-    wake: Notify,
+    pub(super) wakeups: Arc<Wakeups>,
     /// Incremented at the start and at the end of each round, so it is odd during a round.
     rounds: watch::Sender<u64>,
+}
+
+/// Reasons for the next round.
+#[derive(Debug, Default)]
+pub(super) struct Wakeups {
+    /// Streams that went to standby by themselves.
+    fallen_back: Mutex<BTreeSet<StreamId>>,
+    wake: Notify,
+}
+
+impl Wakeups {
+    /// Reports a stream whose commands were not committed, so that it is assigned again.
+    pub(super) fn fell_back(&self, stream: StreamId) {
+        self.fallen_back.lock().insert(stream);
+        self.wake.notify_one();
+    }
 }
 
 #[derive(Debug, Default)]
@@ -110,7 +123,7 @@ impl Drop for PauseGuard<'_> {
                 paused.remove(&self.worker);
             }
         }
-        self.assignment.wake.notify_one();
+        self.assignment.wakeups.wake.notify_one();
     }
 }
 
@@ -131,7 +144,7 @@ impl StandbyGuard<'_> {
 impl Drop for StandbyGuard<'_> {
     fn drop(&mut self) {
         if let Some(stream) = self.stream.take() {
-            self.assignment.fell_back(&[stream]);
+            self.assignment.wakeups.fell_back(stream);
         }
     }
 }
@@ -145,13 +158,13 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
         // Registered before the round, so that no change during the round is missed.
         let leaders = member.replica.watch();
         cluster.assignment.rounds.send_modify(|count| *count += 1);
-        let all_ready = cluster.assignment.reconcile(&cluster, &member.replica).await;
+        let all_ready = cluster.assignment.reconcile(&cluster, member).await;
         cluster.assignment.rounds.send_modify(|count| *count += 1);
         tokio::select! {
             biased;
             () = leaders => {}
             _ = workers.changed() => {}
-            () = cluster.assignment.wake.notified() => {}
+            () = cluster.assignment.wakeups.wake.notified() => {}
             () = tokio::time::sleep(if all_ready { PERIOD } else { RETRY_DELAY }) => {}
         }
     }
@@ -164,27 +177,15 @@ impl StreamAssignment {
             standby,
             assignments: tokio::sync::Mutex::default(),
             paused: Mutex::default(),
-            fallen_back: Mutex::default(),
             subscribed_at: Mutex::default(),
-            proposing: Mutex::default(),
             failed: Mutex::default(),
-            wake: Notify::new(),
+            wakeups: Arc::default(),
             rounds: watch::Sender::default(),
         }
     }
 
-    pub(super) fn fell_back(&self, streams: &[StreamId]) {
-        self.fallen_back.lock().extend(streams.iter().cloned());
-        self.wake.notify_one();
-    }
-
     pub(super) fn failed_subscriptions(&self) -> BTreeMap<WorkerId, String> {
         self.failed.lock().iter().map(|(stream, error)| (stream.worker.clone(), error.clone())).collect()
-    }
-
-    /// Returns the lock to hold for reading while events are proposed to `shard`.
-    pub(super) fn proposing(&self, shard: ShardId) -> Arc<RwLock<()>> {
-        Arc::clone(self.proposing.lock().entry(shard).or_default())
     }
 
     /// Returns true if this node has been subscribed to every stream of the shard for long enough; see
@@ -218,17 +219,17 @@ impl StreamAssignment {
     }
 
     /// Runs one round. Returns true if every shard led by this node is ready for its streams.
-    async fn reconcile(&self, cluster: &Cluster, replica: &Replica) -> bool {
-        let node = &*cluster.node;
+    async fn reconcile(&self, cluster: &Cluster, member: &MemberState) -> bool {
+        let (node, replica) = (&*cluster.node, &*member.replica);
         let mut assignments = self.assignments.lock().await;
-        for stream in std::mem::take(&mut *self.fallen_back.lock()) {
+        for stream in std::mem::take(&mut *self.wakeups.fallen_back.lock()) {
             // Its proposals may still be committed, so the shard needs another empty entry.
             assignments.ready.remove(&replica.shard_of(&stream.worker));
             if let Some(subscribed) = assignments.subscribed.get_mut(&stream) {
                 subscribed.leader_term = None;
             }
         }
-        let all_ready = self.commit_first_entries(&mut assignments, cluster, replica).await;
+        let all_ready = self.commit_first_entries(&mut assignments, cluster, member).await;
         let wanted = wanted(node);
         self.failed.lock().retain(|stream, _| wanted.contains_key(stream));
         let Assignments { to_reread, ready, .. } = &mut *assignments;
@@ -238,7 +239,7 @@ impl StreamAssignment {
         self.unsubscribe_unwanted(&mut assignments, &wanted, replica).await;
         for (stream, wanted) in wanted {
             let leader_term = assignments.ready.get(&replica.shard_of(&wanted.worker)).copied();
-            self.assign(&mut assignments, node, (stream, wanted), leader_term).await;
+            self.assign(&mut assignments, &member.proposer, (stream, wanted), leader_term).await;
         }
         all_ready
     }
@@ -248,7 +249,7 @@ impl StreamAssignment {
         &self,
         assignments: &mut Assignments,
         cluster: &Cluster,
-        replica: &Replica,
+        MemberState { replica, proposer, .. }: &MemberState,
     ) -> bool {
         let Ok(empty_entry) = encode(&[]) else { return true };
         let led: BTreeMap<ShardId, u64> = (replica.status().into_iter())
@@ -265,9 +266,8 @@ impl StreamAssignment {
             if cluster.transfer_if_cold(*shard).await {
                 return None;
             }
-            // Ingest does not wait for the calls of replaced threads and abandoned streams, so this lock does.
-            let proposing = self.proposing(*shard);
-            let _guard = timeout(FIRST_ENTRY_TIMEOUT, proposing.write()).await.ok()?;
+            // A stream whose stand-by was cancelled may still propose.
+            let _turn = timeout(FIRST_ENTRY_TIMEOUT, proposer.turn(*shard)).await.ok()?;
             let done =
                 replica.propose_as_leader(*shard, Bytes::clone(&empty_entry), FIRST_ENTRY_TIMEOUT).await;
             done.is_ok_and(|(at, _)| at.term == *term).then_some((*shard, *term))
@@ -306,7 +306,7 @@ impl StreamAssignment {
     async fn assign(
         &self,
         assignments: &mut Assignments,
-        node: &Node,
+        proposer: &Arc<Proposer>,
         (stream, wanted): (StreamId, DesiredStream),
         leader_term: Option<u64>,
     ) {
@@ -314,7 +314,7 @@ impl StreamAssignment {
             if leader_term.is_none() && !self.standby {
                 return;
             }
-            if let Err(error) = self.streams.subscribe(wanted.source.clone()).await {
+            if let Err(error) = self.streams.subscribe(wanted.source.clone(), Arc::clone(proposer) as _) {
                 let error = error.to_string();
                 if self.failed.lock().insert(stream.clone(), error.clone()).as_ref() != Some(&error) {
                     tracing::warn!(%stream, error, "subscription failed; retrying");
@@ -335,10 +335,10 @@ impl StreamAssignment {
                 Some(_) => {
                     // Without the digest there is no evidence of the engine's generation, so the stream starts again.
                     let rereads = assignments.to_reread.remove(&stream);
-                    let resume = node
-                        .resume_point(&stream)
+                    let resume = proposer
+                        .position(&stream)
                         .map(|at| Resume { payload_digest: at.payload_digest.filter(|_| !rereads), ..at });
-                    self.streams.lead(&stream, resume).await;
+                    self.streams.lead(&stream, resume);
                 }
                 None => self.streams.stand_by(&stream).await,
             }
@@ -358,13 +358,13 @@ fn wanted(node: &Node) -> BTreeMap<StreamId, DesiredStream> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::ingest::{IngestError, Subscription};
     use futures_util::FutureExt;
     use futures_util::future::{BoxFuture, pending};
     use kvindex_core::DpRank;
     use kvindex_core::command::GapPolicy;
     use kvindex_core::engine::EngineProfile;
     use kvindex_core::ids::Registration;
+    use kvindex_ingest::{IngestError, Subscription};
 
     fn stream(shard: u16) -> StreamId {
         StreamId { worker: WorkerId::new(format!("w{shard}")).unwrap(), dp_rank: DpRank(0) }
@@ -388,20 +388,18 @@ mod tests {
         }
     }
 
-    /// Ingest whose calls never return.
+    /// Ingest whose streams never confirm an order.
     #[derive(Debug)]
     struct Stuck;
 
     impl Streams for Stuck {
-        fn subscribe(&self, _: Subscription) -> BoxFuture<'_, Result<(), IngestError>> {
-            pending().boxed()
+        fn subscribe(&self, _: Subscription, _: Arc<dyn CommandSink>) -> Result<(), IngestError> {
+            Ok(())
         }
         fn unsubscribe<'a>(&'a self, _: &'a StreamId) -> BoxFuture<'a, ()> {
             pending().boxed()
         }
-        fn lead<'a>(&'a self, _: &'a StreamId, _: Option<Resume>) -> BoxFuture<'a, ()> {
-            pending().boxed()
-        }
+        fn lead(&self, _: &StreamId, _: Option<Resume>) {}
         fn stand_by<'a>(&'a self, _: &'a StreamId) -> BoxFuture<'a, ()> {
             pending().boxed()
         }
@@ -413,7 +411,7 @@ mod tests {
         assignment.assignments.lock().await.subscribed.insert(one.clone(), followed(&one, Some(3)));
         let gone = tokio::time::timeout(Duration::from_millis(20), assignment.pause(&one.worker)).await;
         assert!(gone.is_err() && assignment.paused.lock().is_empty());
-        assert!(assignment.fallen_back.lock().contains(&one));
+        assert!(assignment.wakeups.fallen_back.lock().contains(&one));
     }
 
     /// A round may take seconds, so a node may lose a shard and lead it again between two rounds.

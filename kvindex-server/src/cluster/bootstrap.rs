@@ -17,6 +17,7 @@ use super::directory::{DirectoryAnswer, DirectoryChange, KnownNode};
 use super::messages::{self, BootstrapPlan, Greeting, NodeRequest, NodeResponse};
 use super::{Cluster, NodeRecord, discovery};
 use crate::config::DEFAULT_SHARDS;
+use crate::node::is_cut_off;
 
 /// Delay between two rounds.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
@@ -84,8 +85,7 @@ impl Cluster {
 
     /// Returns true if this node is a member, and is not cut off from any shard.
     pub(crate) fn is_up_to_date(&self) -> bool {
-        let recent = |age: Option<Duration>| age.is_some_and(|age| age <= super::CUT_OFF_AFTER);
-        self.replica().is_some_and(|replica| replica.lags().all(|lag| recent(lag.age)))
+        self.replica().is_some_and(|replica| !replica.lags().iter().any(is_cut_off))
     }
 
     pub(super) async fn call_peer(

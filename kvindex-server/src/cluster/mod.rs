@@ -36,7 +36,7 @@ pub use service::{PeerHandler, PeerListener, serve_peers};
 pub use settings::ClusterSettings;
 pub use state_machine::{ApplyObserver, NodeStateMachine};
 pub use storage::{DataDirectory, InMemory, NodeStorage, StorageError};
-pub use streams::{EngineStreams, Streams};
+pub use streams::Streams;
 pub use transport::GrpcTransport;
 pub(crate) use transport::NoPeers;
 
@@ -52,12 +52,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
+use kvindex_core::WorkerId;
 use kvindex_core::replication::log_store::LogStore;
 use kvindex_core::replication::{
     ClusterId, NodeId, ReadError, ReadLevel, Replica, ReplicaDeps, ShardId, ShardStatus, StartError,
     Transport,
 };
-use kvindex_core::{StreamId, WorkerId};
 
 use crate::node::Node;
 use assignment::StreamAssignment;
@@ -148,29 +148,6 @@ pub struct Cluster {
     assignment: StreamAssignment,
 }
 
-/// A node counts as cut off from its cluster if its last confirmed state is older than this. Several elections fit in.
-const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
-
-/// Provides the cluster's freshness for the node's trust stamps.
-#[derive(Debug)]
-struct ClusterFreshness(std::sync::Weak<Cluster>);
-
-impl crate::node::ClusterHealth for ClusterFreshness {
-    fn is_cut_off(&self, worker: Option<&WorkerId>) -> bool {
-        let cluster = self.0.upgrade();
-        let Some(replica) = cluster.as_ref().and_then(|cluster| cluster.replica()) else { return true };
-        let is_old = |age: Option<Duration>| age.is_none_or(|age| age > CUT_OFF_AFTER);
-        match worker {
-            Some(worker) => replica.lag(replica.shard_of(worker)).is_none_or(|lag| is_old(lag.age)),
-            None => replica.lags().any(|lag| is_old(lag.age)),
-        }
-    }
-
-    fn subscribes_on_standby(&self) -> bool {
-        self.0.upgrade().is_none_or(|cluster| cluster.settings.standby)
-    }
-}
-
 /// Interval of the check whether this node has failed.
 const FAILURE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -179,6 +156,7 @@ const FAILURE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 struct MemberState {
     replica: Arc<Replica>,
     machine: Arc<NodeStateMachine>,
+    proposer: Arc<proposer::Proposer>,
     /// The founding nodes, while this node still has to finish the bootstrap; otherwise empty.
     founders: std::collections::BTreeMap<NodeId, KnownNode>,
 }
@@ -247,7 +225,6 @@ impl Cluster {
     /// them. None of them returns; drop them to stop.
     #[must_use]
     pub fn tasks(self: &Arc<Self>) -> [(&'static str, BoxFuture<'static, ()>); 6] {
-        self.register_freshness();
         [
             ("cluster bootstrap", bootstrap::run(Arc::clone(self)).boxed()),
             ("cluster membership", membership::run(Arc::clone(self)).boxed()),
@@ -281,7 +258,15 @@ impl Cluster {
             transport: Arc::clone(&self.transport),
         };
         let replica = Arc::new(Replica::start(identity, self.settings.raft, deps).await?);
-        if self.member.set(MemberState { replica, machine, founders: record.founders.clone() }).is_ok() {
+        self.node.set_lags(replica.lags().clone());
+        let wakeups = Arc::clone(&self.assignment.wakeups);
+        let proposer =
+            Arc::new(proposer::Proposer::new(Arc::clone(&replica), Arc::clone(&self.node), wakeups));
+        if self
+            .member
+            .set(MemberState { replica, machine, proposer, founders: record.founders.clone() })
+            .is_ok()
+        {
             tracing::info!(cluster = %identity.cluster, node = identity.node.0, shards = identity.shards, "joined");
             self.wait_reason.lock().clear();
             self.joined.send_replace(true);
@@ -371,11 +356,6 @@ impl Cluster {
         }
     }
 
-    /// Connects the node's trust stamps to the cluster's freshness.
-    fn register_freshness(self: &Arc<Self>) {
-        self.node.attach_cluster(Box::new(ClusterFreshness(Arc::downgrade(self))));
-    }
-
     async fn compact_logs(self: Arc<Self>) {
         self.until_joined().await;
         if let Some(replica) = self.replica() {
@@ -386,11 +366,6 @@ impl Cluster {
     /// Returns the workers with a stream that this node cannot subscribe to, and the errors. They are retried.
     pub(crate) fn failed_subscriptions(&self) -> std::collections::BTreeMap<WorkerId, String> {
         self.assignment.failed_subscriptions()
-    }
-
-    /// Reports streams that ingest has moved to standby, so that they are assigned again.
-    pub fn fell_back(&self, streams: &[StreamId]) {
-        self.assignment.fell_back(streams);
     }
 
     /// Resolves with the reason when this node must stop: its log is damaged or cannot be written, a shard has stopped,

@@ -1,24 +1,30 @@
-//! Proposes ingest's commands to the shards' logs, in entries of bounded size. An entry is proposed only after the
+//! Proposes the streams' commands to the shards' logs, in entries of bounded size. An entry is proposed only after the
 //! previous one is applied here, so that no command is committed without the earlier ones.
+//!
+//! The streams of a shard take turns. The one whose turn it is also proposes the commands of those that wait, so a busy
+//! shard writes few large entries.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::runtime::Handle;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use kvindex_core::replication::{
-    CodecError, EntryEncoder, ProposeError, Replica, Role, ShardCommand, ShardId,
+    CodecError, EntryEncoder, ProposeError, Replica, Role, ShardCommand, ShardId, encode,
 };
 use kvindex_core::{Command, StreamId};
+use kvindex_ingest::{CommandSink, Rejected, Resume};
 
-use super::{Cluster, ClusterFreshness};
-use crate::ingest::{IngestHooks, RejectedCommands, Resume, SinkCompletion};
-use crate::node::ClusterHealth;
+use super::assignment::Wakeups;
+use crate::node::{Node, is_cut_off};
 
-/// Time limit for the commands of one call. When it expires, their streams fall back to standby.
+/// Time limit for the commands of one turn. When it expires, their streams fall back to standby.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two attempts of a leader that has no recent contact with a quorum.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
@@ -73,12 +79,13 @@ fn command_size(command: &Command) -> (usize, usize) {
 }
 
 /// Proposes commands entry by entry and stops at the first failure: later commands must not be applied without the
-/// earlier ones.
+/// earlier ones. Without commands, proposes one empty entry.
 async fn propose_in_order<F: Future<Output = Result<(), String>>>(
     commands: Vec<Command>,
     mut propose: impl FnMut(Bytes) -> F,
 ) -> Result<(), String> {
-    for entry in Entries::new(commands) {
+    let empty = commands.is_empty().then(|| encode(&[]));
+    for entry in Entries::new(commands).chain(empty) {
         propose(entry.map_err(|error| error.to_string())?).await?;
     }
     Ok(())
@@ -107,74 +114,105 @@ async fn propose(replica: &Replica, shard: ShardId, entry: Bytes, deadline: Inst
     }
 }
 
-impl Cluster {
-    /// Connects ingest's threads to this cluster. The shards run on `runtime`.
-    #[must_use]
-    pub fn wiring(self: &Arc<Self>, runtime: &Handle) -> IngestHooks {
-        let cluster: Weak<Self> = Arc::downgrade(self);
-        let (sink, lane, applied) = (cluster.clone(), cluster.clone(), cluster.clone());
-        let fresh = ClusterFreshness(cluster.clone());
-        let runtime = runtime.clone();
-        IngestHooks {
-            sink: Arc::new(move |commands, completion: SinkCompletion| {
-                if let Some(cluster) = sink.upgrade() {
-                    let runtime_of_shards = runtime.clone();
-                    // Writing an entry takes milliseconds, too long for the runtime's own threads.
-                    runtime.spawn_blocking(move || {
-                        completion.finish(runtime_of_shards.block_on(cluster.propose_commands(commands)));
-                    });
+/// Commands of one stream that wait for a turn.
+#[derive(Debug)]
+struct Proposal {
+    commands: Vec<Command>,
+    /// Dropped without a value if the commands are not committed.
+    committed: oneshot::Sender<()>,
+}
+
+#[derive(Debug, Default)]
+struct ShardQueue {
+    waiting: Mutex<VecDeque<Proposal>>,
+    /// Held while entries are proposed. Its waiters get it in order.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl ShardQueue {
+    /// Takes the first proposals, until they fill an entry. Skips those whose stream has gone.
+    fn take_turn(&self) -> (Vec<Command>, Vec<oneshot::Sender<()>>) {
+        let (mut commands, mut senders, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut waiting = self.waiting.lock();
+        while bytes < MAX_ENTRY_BYTES
+            && let Some(proposal) = waiting.pop_front()
+        {
+            if !proposal.committed.is_closed() {
+                bytes += proposal.commands.iter().map(|command| command_size(command).1).sum::<usize>();
+                commands.extend(proposal.commands);
+                senders.push(proposal.committed);
+            }
+        }
+        (commands, senders)
+    }
+}
+
+/// The sink of all streams of a node.
+#[derive(Debug)]
+pub(super) struct Proposer {
+    replica: Arc<Replica>,
+    node: Arc<Node>,
+    queues: Vec<ShardQueue>,
+    assignment: Arc<Wakeups>,
+}
+
+impl Proposer {
+    pub(super) fn new(replica: Arc<Replica>, node: Arc<Node>, assignment: Arc<Wakeups>) -> Self {
+        let queues = (0..replica.identity().shards).map(|_| ShardQueue::default()).collect();
+        Self { replica, node, queues, assignment }
+    }
+
+    /// Waits for the proposals that have begun in a shard. Later ones wait for the returned guard.
+    pub(super) async fn turn(&self, shard: ShardId) -> tokio::sync::MutexGuard<'_, ()> {
+        self.queues[usize::from(shard.0)].turn.lock().await
+    }
+
+    async fn commit(&self, stream: &StreamId, commands: Vec<Command>) -> Result<(), Rejected> {
+        let shard = self.replica.shard_of(&stream.worker);
+        let (queue, (committed, mut result)) = (&self.queues[usize::from(shard.0)], oneshot::channel());
+        queue.waiting.lock().push_back(Proposal { commands, committed });
+        let _turn = queue.turn.lock().await;
+        loop {
+            match result.try_recv() {
+                Ok(()) => return Ok(()),
+                Err(oneshot::error::TryRecvError::Empty) => self.propose_waiting(shard, queue).await,
+                Err(oneshot::error::TryRecvError::Closed) => {
+                    self.assignment.fell_back(stream.clone());
+                    return Err(Rejected);
                 }
-            }),
-            lane: Arc::new(move |stream| lane.upgrade().map_or(0, |cluster| cluster.lane(stream))),
-            applied: Arc::new(move |stream| applied.upgrade()?.resume(stream)),
-            fresh: Arc::new(move |stream| !fresh.is_cut_off(Some(&stream.worker))),
-            on_fallback: Arc::new(move |streams| {
-                if let Some(cluster) = cluster.upgrade() {
-                    cluster.fell_back(streams);
-                }
-            }),
-            replicated: true,
+            }
         }
     }
 
-    fn resume(&self, stream: &StreamId) -> Option<Resume> {
+    async fn propose_waiting(&self, shard: ShardId, queue: &ShardQueue) {
+        let (commands, senders) = queue.take_turn();
+        let deadline = Instant::now() + PROPOSE_TIMEOUT;
+        match propose_in_order(commands, |entry| propose(&self.replica, shard, entry, deadline)).await {
+            Ok(()) => senders.into_iter().for_each(|sender| _ = sender.send(())),
+            Err(error) => {
+                // Each further turn would wait for its timeout too.
+                let streams = senders.len() + queue.waiting.lock().drain(..).count();
+                tracing::warn!(%shard, error, streams, "commands rejected; streams moved to standby");
+            }
+        }
+    }
+}
+
+impl CommandSink for Proposer {
+    fn propose<'a>(
+        &'a self,
+        stream: &'a StreamId,
+        commands: Vec<Command>,
+    ) -> BoxFuture<'a, Result<(), Rejected>> {
+        self.commit(stream, commands).boxed()
+    }
+
+    fn position(&self, stream: &StreamId) -> Option<Resume> {
         self.node.resume_point(stream)
     }
 
-    /// Returns the lane of a stream. All streams of a shard share one.
-    fn lane(&self, stream: &StreamId) -> usize {
-        self.replica().map_or(0, |replica| replica.shard_of(&stream.worker).0.into())
-    }
-
-    /// Proposes commands: in order within a shard, concurrently across shards.
-    ///
-    /// # Errors
-    /// Returns the streams of the shards that did not commit all their commands.
-    pub async fn propose_commands(&self, commands: Vec<Command>) -> Result<(), RejectedCommands> {
-        let Some(replica) = self.replica() else { return Err(RejectedCommands::All) };
-        let deadline = Instant::now() + PROPOSE_TIMEOUT;
-        let mut shards: BTreeMap<ShardId, Vec<Command>> = BTreeMap::new();
-        for command in commands {
-            let Some(worker) = command.stream().map(|stream| &stream.worker) else { continue };
-            shards.entry(replica.shard_of(worker)).or_default().push(command);
-        }
-        let proposed = shards.into_iter().map(async |(shard, commands)| {
-            let streams: BTreeSet<StreamId> = commands.iter().filter_map(Command::stream).cloned().collect();
-            let proposing = self.assignment.proposing(shard);
-            let _guard = proposing.read().await;
-            let in_order =
-                propose_in_order(commands, |entry| propose(replica, shard, entry, deadline));
-            match in_order.await {
-                Ok(()) => BTreeSet::new(),
-                Err(error) => {
-                    tracing::info!(%shard, error, streams = streams.len(), "commands not committed; streams fall back to standby");
-                    streams
-                }
-            }
-        });
-        let failed = futures_util::future::join_all(proposed).await;
-        let failed: BTreeSet<StreamId> = failed.into_iter().flatten().collect();
-        if failed.is_empty() { Ok(()) } else { Err(RejectedCommands::Streams(failed)) }
+    fn is_fresh(&self, stream: &StreamId) -> bool {
+        self.replica.lags().of_worker(&stream.worker).is_some_and(|lag| !is_cut_off(lag))
     }
 }
 
@@ -188,8 +226,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::CUT_OFF_AFTER;
-    use crate::ingest::SETTLED_MS;
+    use crate::node::CUT_OFF_AFTER;
+    use kvindex_ingest::SETTLED_MS;
 
     /// Returns one batch of a stream with `removals` removals of `blocks` blocks each, every one on a tier with its own
     /// name.

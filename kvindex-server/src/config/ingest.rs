@@ -37,6 +37,16 @@ section! {
     }
 }
 
+impl From<IngestConfig> for kvindex_ingest::IngestConfig {
+    fn from(config: IngestConfig) -> Self {
+        Self {
+            idle_poll: config.idle_poll,
+            replay_timeout: config.replay_timeout,
+            budget: config.backlog_bytes,
+        }
+    }
+}
+
 impl IngestConfig {
     /// Sets the maximum size of the backlog, but at least [`MIN_BACKLOG_BYTES`].
     pub(super) fn limit_backlog(&mut self, bytes: u64) {

@@ -1,56 +1,39 @@
-//! Connects the node to ingest: the subscriptions that registered workers need, and the state of each stream.
-
-use std::fmt;
-use std::sync::OnceLock;
+//! The subscriptions that registered workers need, and the state of each stream for its trust stamp.
 
 use kvindex_core::StreamId;
-use kvindex_core::ids::{Generation, StreamRef};
-use kvindex_core::state::StreamStamp;
+use kvindex_core::ids::StreamRef;
+use kvindex_core::replication::{ShardLag, ShardLags};
+use kvindex_ingest::sequencer::Phase;
+use kvindex_ingest::{CommandSink, Resume, StreamStatus, StreamStatuses, Subscription};
+use std::sync::Arc;
+use std::time::Duration;
 
 use super::Node;
 use super::registry::RegisteredWorker;
 use super::trust::StreamHealth;
-use crate::config::IngestConfig;
-use crate::ingest::sequencer::Phase;
-use crate::ingest::{Handle, IngestCounters, IngestError, IngestHooks, Resume, Subscription, start};
 use crate::workers::WorkerDefinition;
 
-/// Handle of ingest. Set once ingest runs, because ingest needs the node to start.
-#[derive(Default)]
-pub(super) struct IngestBridge {
-    handle: OnceLock<Handle>,
+/// A node counts as cut off from a shard if its last confirmed state is older than this. Several elections fit in.
+pub(crate) const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
+
+/// Returns true if the node does not receive the shard's log.
+pub(crate) fn is_cut_off(lag: ShardLag) -> bool {
+    lag.age.is_none_or(|age| age > CUT_OFF_AFTER)
 }
 
-impl fmt::Debug for IngestBridge {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("IngestBridge").field("running", &self.handle.get().is_some()).finish()
-    }
-}
-
-impl IngestBridge {
-    /// Returns a function that looks up the state of a stream; `None` if the stream is not subscribed to.
-    pub(super) fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> Option<StreamHealth> {
-        let statuses = self.handle.get().map(|handle| handle.lookup());
-        move |stream| {
-            let status = statuses.as_ref()?(stream)?;
-            Some(StreamHealth {
-                connected: status.connected,
-                generation_confirmed: status.phase != Phase::Pending,
-                behind: status.phase == Phase::CatchingUp || status.behind_ms.is_some(),
-                lag_ms: status.behind_ms.unwrap_or(0),
-                binds: status.binds,
-                multiple_publishers: status.publishers > 1,
-                warnings: status.warnings,
-                hash_check: status.hash_check,
-                halted: status.halted,
-                cut_off: false,
-                drained: false,
-            })
-        }
-    }
-
-    pub(super) fn counters(&self) -> Option<&IngestCounters> {
-        self.handle.get().map(|handle| handle.counters())
+fn health_of(status: StreamStatus) -> StreamHealth {
+    StreamHealth {
+        connected: status.connected,
+        generation_confirmed: status.phase != Phase::Pending,
+        behind: status.phase == Phase::CatchingUp || status.behind_ms.is_some(),
+        lag_ms: status.behind_ms.unwrap_or(0),
+        binds: status.binds,
+        multiple_publishers: status.publishers > 1,
+        warnings: status.warnings,
+        hash_check: status.hash_check,
+        halted: status.halted,
+        cut_off: false,
+        drained: false,
     }
 }
 
@@ -73,28 +56,32 @@ fn subscriptions(known: &RegisteredWorker) -> impl Iterator<Item = Subscription>
     })
 }
 
-impl From<IngestConfig> for crate::ingest::IngestConfig {
-    fn from(config: IngestConfig) -> Self {
-        let IngestConfig { threads, idle_poll, replay_timeout, backlog_bytes, .. } = config;
-        Self { threads, idle_poll, replay_timeout, budget: backlog_bytes }
-    }
-}
-
 impl Node {
-    /// Starts ingest. The cluster selects the streams and receives the commands.
-    ///
-    /// # Errors
-    /// Returns an error if the threads cannot be started.
-    pub(crate) fn start_ingest(&self, config: IngestConfig, wiring: &IngestHooks) -> Result<(), IngestError> {
-        // If ingest runs already, it continues.
-        let _ = self.ingest.handle.set(start(config.into(), wiring)?);
-        Ok(())
+    /// Returns the table to which ingest must report, for the trust stamps.
+    #[must_use]
+    pub fn stream_statuses(&self) -> &Arc<StreamStatuses> {
+        &self.streams
     }
 
-    /// Stops ingest. When this returns, all batches that ingest accepted are applied, and no more follow.
-    pub(crate) fn stop_ingest(&self) {
-        if let Some(handle) = self.ingest.handle.get() {
-            handle.shutdown();
+    /// Lets the trust stamps follow the lags of the node's shards, once these have started.
+    pub(crate) fn set_lags(&self, lags: ShardLags) {
+        self.lags.store(Arc::new(lags));
+    }
+
+    /// Returns a function that looks up the state of a stream in ingest. A stream without a source is pushed. A stream
+    /// with a source that ingest does not follow counts as not connected.
+    pub(super) fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> StreamHealth {
+        let late = Some(self.lags.load()).filter(|lags| lags.iter().any(is_cut_off));
+        let (statuses, registry) = (self.streams.lookup(), self.registry.read());
+        move |stream| {
+            let health = match statuses(stream) {
+                Some(status) => health_of(status),
+                None if self.subscribes_on_standby && registry.has_source(stream) => StreamHealth::default(),
+                None => StreamHealth::PUSHED,
+            };
+            let cut_off =
+                late.as_ref().and_then(|lags| lags.of_worker(stream.worker)).is_some_and(is_cut_off);
+            StreamHealth { cut_off, drained: registry.is_drained(stream.worker), ..health }
         }
     }
 
@@ -111,16 +98,8 @@ impl Node {
         registry.all().flat_map(|known| subscriptions(known).map(|source| (source, known.since))).collect()
     }
 
-    /// Calls `f` with the handle of ingest; returns `None` if ingest does not run.
-    pub(crate) fn with_ingest<T>(&self, f: impl FnOnce(&Handle) -> T) -> Option<T> {
-        self.ingest.handle.get().map(f)
-    }
-
     /// Returns the index's position in a stream; `None` if nothing was received from it.
     pub(crate) fn resume_point(&self, stream: &StreamId) -> Option<Resume> {
-        let StreamStamp { generation, applied, payload_digest, .. } = self.stream_stamp(stream)?;
-        // A generation without batches counts too: events of an older generation would be stale.
-        let has_position = applied.is_some() || generation > Generation(0);
-        has_position.then_some(Resume { generation, applied, payload_digest })
+        self.index.load().position(stream)
     }
 }

@@ -21,18 +21,22 @@ mod trust;
 
 use arc_swap::ArcSwap;
 use parking_lot::RwLock;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Notify;
 
-use kvindex_core::ids::StreamRef;
+use kvindex_core::replication::ShardLags;
 use kvindex_core::state::{IndexStats, StreamStamp, Usage};
-use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId, WorkerId};
+use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId};
+use kvindex_ingest::StreamStatuses;
 
 use crate::config::{Config, DEFAULT_SHARDS};
 use crate::hits::HitTracker;
 pub use change::{ChangeAnswer, WorkerChange};
+#[cfg(test)]
+pub(crate) use engines::CUT_OFF_AFTER;
+pub(crate) use engines::is_cut_off;
 pub use feed::{FeedEvent, FeedKind, Watcher};
 pub use groups::GroupBest;
 pub use hot::{HotPrefix, HotTenant};
@@ -45,12 +49,10 @@ pub use served::{EngineProblem, EngineReport};
 pub use trust::{Trust, TrustState};
 
 use apply::NodeWriter;
-use engines::IngestBridge;
 use feed::Feed;
 use hot::HotPrefixTracker;
 use registry::Registry;
 use served::EngineReports;
-use trust::StreamHealth;
 
 /// A node. Shared by reference between the API, ingest and timers.
 #[derive(Debug)]
@@ -64,7 +66,7 @@ pub struct Node {
     reports: RwLock<EngineReports>,
     feed: Feed,
     metrics: Metrics,
-    ingest: IngestBridge,
+    streams: Arc<StreamStatuses>,
     hot: HotPrefixTracker,
     hits: HitTracker,
     /// When this node was created, in milliseconds since the Unix epoch.
@@ -72,16 +74,10 @@ pub struct Node {
     max_workers: usize,
     /// Memory cap of the index in bytes; 0 for none.
     index_cap: usize,
-    cluster: OnceLock<Box<dyn ClusterHealth>>,
-}
-
-/// State of the cluster that trust stamps depend on.
-pub(crate) trait ClusterHealth: std::fmt::Debug + Send + Sync {
-    /// Returns true if this node does not receive the log of the worker's shard; with `None`, of some shard.
-    fn is_cut_off(&self, worker: Option<&WorkerId>) -> bool;
-
-    /// Returns true if this node subscribes to the engines even while another node applies their events.
-    fn subscribes_on_standby(&self) -> bool;
+    /// Whether the node subscribes to the engines even while another node proposes their events.
+    subscribes_on_standby: bool,
+    /// Empty until the shards have started.
+    lags: ArcSwap<ShardLags>,
 }
 
 impl Node {
@@ -96,13 +92,14 @@ impl Node {
             reports: RwLock::default(),
             feed: Feed::new(config.limits.watch_buffer),
             metrics,
-            ingest: IngestBridge::default(),
+            streams: Arc::default(),
             hot: HotPrefixTracker::default(),
             hits: HitTracker::default(),
             started_ms: unix_ms(),
             max_workers: config.limits.workers,
             index_cap: config.limits.index_bytes,
-            cluster: OnceLock::new(),
+            subscribes_on_standby: config.cluster.standby || config.cluster.listen.is_none(),
+            lags: ArcSwap::default(),
         }
     }
 
@@ -197,30 +194,6 @@ impl Node {
     #[must_use]
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
-    }
-
-    /// Returns a function that looks up the state of a stream in ingest. A stream without a source is pushed. A stream
-    /// with a source that ingest does not follow counts as not connected.
-    fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> StreamHealth {
-        let cluster = self.cluster.get();
-        let ingested_elsewhere = cluster.is_some_and(|cluster| !cluster.subscribes_on_standby());
-        let cut_off_from = cluster.filter(|cluster| cluster.is_cut_off(None));
-        let (engines, registry) = (self.ingest.health_lookup(), self.registry.read());
-        move |stream| {
-            let health = match engines(stream) {
-                Some(health) => health,
-                None if !ingested_elsewhere && registry.has_source(stream) => StreamHealth::default(),
-                None => StreamHealth::PUSHED,
-            };
-            let cut_off = cut_off_from.is_some_and(|cluster| cluster.is_cut_off(Some(stream.worker)));
-            StreamHealth { cut_off, drained: registry.is_drained(stream.worker), ..health }
-        }
-    }
-
-    /// Connects the node to its cluster, whose state then goes into the trust stamps.
-    pub(crate) fn attach_cluster(&self, cluster: Box<dyn ClusterHealth>) {
-        // A node belongs to at most one cluster.
-        let _ = self.cluster.set(cluster);
     }
 }
 

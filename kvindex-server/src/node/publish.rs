@@ -8,7 +8,7 @@ use kvindex_core::ids::Generation;
 use kvindex_core::{BatchSeq, EventBatch, StreamId, WorkerId};
 
 use super::{Node, unix_ms};
-use crate::ingest::decode::decode;
+use kvindex_ingest::decode::decode;
 
 /// A pushed batch.
 #[derive(Debug, Clone, PartialEq)]

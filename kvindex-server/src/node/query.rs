@@ -24,8 +24,8 @@ use super::registry::RegisteredWorker;
 use super::served::EngineReport;
 use super::trust::{StreamHealth, Trust, TrustState};
 use crate::hits::QueryContext;
-use crate::ingest::HashCheck;
 use crate::workers::{StreamSource, WorkerDefinition};
+use kvindex_ingest::HashCheck;
 
 /// A match with its trust stamp.
 #[derive(Debug, Clone, PartialEq)]
@@ -260,7 +260,7 @@ impl Node {
         });
         let (streams, usage) = (streams.collect::<Vec<_>>(), self.usage());
         self.metrics.set_index_cap(self.index_cap());
-        self.metrics.render(&self.stats(), &usage.tenants, &streams, self.ingest.counters(), others)
+        self.metrics.render(&self.stats(), &usage.tenants, &streams, Some(self.streams.counters()), others)
     }
 }
 

@@ -6,7 +6,7 @@ use kvindex_core::state::StreamStamp;
 use kvindex_core::{BatchSeq, Coverage};
 use kvindex_proto::v1;
 
-use crate::ingest::{HashCheck, Warning, Warnings};
+use kvindex_ingest::{HashCheck, Warning, Warnings};
 
 /// Reliability of an answer about one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,7 +129,7 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
     if health.halted {
         return (
             TrustState::Suspect,
-            "the engine's events are not being applied: the ingest thread hangs or is restarting",
+            "the engine's events are not being applied: its stream is being reopened after an internal error",
         );
     }
     if stamp.applied.is_none() {

@@ -206,7 +206,7 @@ pub(crate) fn snapshots() -> Vec<Vec<u8>> {
     use kvindex_core::hash::BlockHasher;
     use kvindex_core::ids::Generation;
     use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, StreamId, WorkerId, WorkerSpec};
-    use kvindex_server::ingest::decode::decode;
+    use kvindex_ingest::decode::decode;
     let of_case = |case: &str| {
         let recording = Recording::open(&Path::new(CASES).join(case)).unwrap();
         let index = KvIndex::default();

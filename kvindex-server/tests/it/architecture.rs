@@ -60,6 +60,7 @@ fn no_crate_has_two_types_with_one_name() {
         "kvindex-cli",
         "kvindex-gateway",
         "crates/engines",
+        "crates/ingest",
         "crates/net",
     ] {
         let mut types = BTreeMap::new();

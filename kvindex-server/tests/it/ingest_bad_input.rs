@@ -2,7 +2,7 @@
 
 use kvindex_core::EngineBlockHash;
 use kvindex_core::command::{Change, GapPolicy};
-use kvindex_server::ingest::IngestError;
+use kvindex_ingest::IngestError;
 
 use crate::ingest_rig::{LED, Rig, hashed, quick, subscription};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvindex_server::ingest::sequencer::Phase;
+use kvindex_ingest::sequencer::Phase;
 
 use crate::ingest_rig::{LED, Rig, quick, subscription};
 
@@ -28,8 +28,7 @@ fn one_thread_follows_hundreds_of_streams() {
             (socket, endpoint)
         })
         .collect();
-    let rig =
-        Rig::start(kvindex_server::ingest::IngestConfig { idle_poll: Duration::from_secs(5), ..quick() });
+    let rig = Rig::start(kvindex_ingest::IngestConfig { idle_poll: Duration::from_secs(5), ..quick() });
     for number in 0..STREAMS {
         let (_, endpoint) = &publishers[number as usize % publishers.len()];
         rig.ingest.subscribe(subscription(number, endpoint, None), LED).unwrap();

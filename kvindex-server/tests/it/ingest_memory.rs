@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use kvindex_ingest::sequencer::Phase;
+use kvindex_ingest::{IngestConfig, StartMode};
 use kvindex_recording::ReservedPort;
-use kvindex_server::ingest::sequencer::Phase;
-use kvindex_server::ingest::{Handle, IngestConfig, IngestHooks, StartMode, start};
 use parking_lot::{Mutex, MutexGuard};
 use socket2::Socket;
 
 use crate::ingest_bad_input::removed;
-use crate::ingest_rig::{LED, Rig, quick, subscription};
+use crate::ingest_rig::{Handle, LED, Rig, SinkFn, quick, subscription};
 use crate::patience::PATIENCE;
 
 const MIB: usize = 1 << 20;
@@ -208,13 +208,13 @@ impl Blocked {
     fn start(others: u32) -> (Self, Peer) {
         let (entered, released) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let flags = (Arc::clone(&entered), Arc::clone(&released));
-        let hooks = IngestHooks::from_fn(move |_| {
+        let sink = SinkFn(move |_| {
             flags.0.store(true, Ordering::Relaxed);
             while !flags.1.load(Ordering::Relaxed) {
                 std::thread::sleep(Duration::from_millis(5));
             }
         });
-        let (ingest, (listener, endpoint)) = (start(small_budget(), &hooks).unwrap(), listen());
+        let (ingest, (listener, endpoint)) = (Handle::start(small_budget(), Arc::new(sink)), listen());
         ingest.subscribe(subscription(0, &endpoint, None), LED).unwrap();
         let mut peer = Peer::accept(&listener, "PUB");
         let others = connect_streams(&ingest, others);

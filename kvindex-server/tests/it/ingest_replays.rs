@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use kvindex_server::ingest::sequencer::Phase;
+use kvindex_ingest::sequencer::Phase;
 
 use crate::ingest_bad_input::{RawEngine, removed};
 use crate::ingest_rig::{LED, Rig, impatient, subscription};

@@ -6,15 +6,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use kvindex_core::command::{Changes, GapPolicy};
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::Registration;
 use kvindex_core::{Command, DpRank, StreamId, WorkerId};
-use kvindex_recording::{Publisher, PublisherOptions, Recording};
-use kvindex_server::ingest::{
-    Handle, IngestConfig, IngestHooks, StartMode, StreamStatus, Subscription, decode, sequencer, start,
+use kvindex_ingest::{
+    CommandSink, Ingest, IngestConfig, IngestCounters, IngestError, Rejected, Resume, StartMode,
+    StreamStatus, Subscription, decode, sequencer,
 };
+use kvindex_recording::{Publisher, PublisherOptions, Recording};
 use parking_lot::Mutex;
 
 use crate::patience::PATIENCE;
@@ -106,6 +108,71 @@ impl View {
     }
 }
 
+/// Ingest on one thread of its own, for tests without a runtime.
+pub(crate) struct Handle {
+    ingest: Ingest,
+    sink: Arc<dyn CommandSink>,
+    runtime: tokio::runtime::Runtime,
+}
+
+impl Handle {
+    pub(crate) fn start(config: IngestConfig, sink: Arc<impl CommandSink>) -> Self {
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        Self {
+            ingest: Ingest::on_runtime(config, runtime.handle().clone(), Arc::default()).unwrap(),
+            sink,
+            runtime,
+        }
+    }
+
+    pub(crate) fn subscribe(&self, source: Subscription, mode: StartMode) -> Result<(), IngestError> {
+        self.ingest.subscribe(source, mode, Arc::clone(&self.sink))
+    }
+
+    pub(crate) fn lead(&self, stream: &StreamId, resume: Option<Resume>) -> bool {
+        self.ingest.lead(stream, resume)
+    }
+
+    pub(crate) fn stand_by(&self, stream: &StreamId) -> bool {
+        self.runtime.block_on(self.ingest.stand_by(stream))
+    }
+
+    pub(crate) fn unsubscribe(&self, stream: &StreamId) -> bool {
+        self.runtime.block_on(self.ingest.unsubscribe(stream))
+    }
+
+    pub(crate) fn shutdown(&self) {
+        self.runtime.block_on(self.ingest.shutdown());
+    }
+
+    pub(crate) fn status(&self, stream: &StreamId) -> Option<StreamStatus> {
+        self.ingest.statuses().get(stream)
+    }
+
+    pub(crate) fn statuses(&self) -> Vec<(StreamId, StreamStatus)> {
+        self.ingest.statuses().all()
+    }
+
+    pub(crate) fn counters(&self) -> &IngestCounters {
+        self.ingest.statuses().counters()
+    }
+}
+
+/// A sink that accepts all commands by a function, which runs on ingest's thread.
+pub(crate) struct SinkFn<F>(pub(crate) F);
+
+impl<F: Fn(Vec<Command>) + Send + Sync + 'static> CommandSink for SinkFn<F> {
+    fn propose<'a>(&'a self, _: &'a StreamId, commands: Vec<Command>) -> BoxFuture<'a, Result<(), Rejected>> {
+        (self.0)(commands);
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn position(&self, _: &StreamId) -> Option<Resume> {
+        None
+    }
+}
+
 /// The service, and the index state of its streams.
 pub(crate) struct Rig {
     pub(crate) ingest: Handle,
@@ -121,7 +188,7 @@ impl Rig {
         let shared = Arc::clone(&views);
         let thread: Arc<Mutex<PathBuf>> = Arc::default();
         let caller = Arc::clone(&thread);
-        let wiring = IngestHooks::from_fn(move |commands| {
+        let sink = SinkFn(move |commands: Vec<Command>| {
             let task = std::fs::read_link("/proc/thread-self").unwrap_or_default();
             *caller.lock() = Path::new("/proc").join(task);
             let mut views = shared.lock();
@@ -134,7 +201,7 @@ impl Rig {
                 views.entry(stream.clone()).or_default().apply(command);
             }
         });
-        Self { ingest: start(config, &wiring).unwrap(), views, thread }
+        Self { ingest: Handle::start(config, Arc::new(sink)), views, thread }
     }
 
     /// Sets the index's earlier state of a stream.

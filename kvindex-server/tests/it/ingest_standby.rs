@@ -6,22 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use kvindex_core::{Command, KvIndex, StreamId, WorkerSpec};
+use kvindex_ingest::sequencer::Phase;
+use kvindex_ingest::{CommandSink, Rejected, Resume, StartMode, StreamStatus};
 use kvindex_recording::{Pace, Publisher, PublisherOptions};
-use kvindex_server::ingest::sequencer::Phase;
-use kvindex_server::ingest::{
-    Handle, IngestHooks, RejectedCommands, Resume, SinkCompletion, StartMode, StreamStatus, start,
-};
 use parking_lot::Mutex;
 
 use crate::ingest_rig::{
-    REGISTRATION, View, play_without_unread_messages, quick, recording, stream_id, subscription, truth,
-    wait_received,
+    Handle, REGISTRATION, View, play_without_unread_messages, quick, recording, stream_id, subscription,
+    truth, wait_received,
 };
 use crate::patience::{PATIENCE, retry};
-
-/// Arguments of a sink call.
-type Call = (Vec<Command>, SinkCompletion);
 
 /// The shared index, in place of replicated ones.
 #[derive(Default)]
@@ -32,25 +28,50 @@ struct SharedIndex {
     fell_back: Mutex<BTreeSet<StreamId>>,
     /// If set, the index's position is unavailable to the services.
     hides_position: AtomicBool,
-    /// If set, commands of engine 0 are queued here without a result.
-    waiting: Mutex<Option<Vec<Call>>>,
+    /// Proposals of engine 0 wait while a test holds this lock.
+    engine_0: tokio::sync::Mutex<()>,
+    /// Number of proposals of engine 0 that have begun.
+    calls_of_engine_0: AtomicUsize,
+}
+
+impl CommandSink for SharedIndex {
+    fn propose<'a>(
+        &'a self,
+        stream: &'a StreamId,
+        commands: Vec<Command>,
+    ) -> BoxFuture<'a, Result<(), Rejected>> {
+        Box::pin(async move {
+            if *stream == stream_id(0) {
+                self.calls_of_engine_0.fetch_add(1, Ordering::Relaxed);
+                drop(self.engine_0.lock().await);
+            }
+            // The result comes later, as in a cluster.
+            tokio::task::yield_now().await;
+            if self.refusals.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)).is_ok()
+            {
+                self.fell_back.lock().insert(stream.clone());
+                return Err(Rejected);
+            }
+            self.take(stream, commands);
+            Ok(())
+        })
+    }
+
+    fn position(&self, stream: &StreamId) -> Option<Resume> {
+        self.resume(stream).filter(|_| !self.hides_position.load(Ordering::Relaxed))
+    }
 }
 
 impl SharedIndex {
-    fn take(&self, commands: Vec<Command>) -> Result<(), RejectedCommands> {
-        let refuses =
-            self.refusals.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)).is_ok();
-        // Commands of one stream are rejected. Those of other streams in the same call are taken.
-        let refused = commands.first().filter(|_| refuses).map(|first| stream_of(first).clone());
+    fn take(&self, stream: &StreamId, commands: Vec<Command>) {
         let (index, views) = &mut *self.index.lock();
-        for command in commands.into_iter().filter(|command| Some(stream_of(command)) != refused.as_ref()) {
+        for command in commands {
             let outcome = index.apply(&command);
             let ignored =
                 [outcome.duplicates, outcome.stale, outcome.unknown_worker, outcome.other_registration];
             assert_eq!(ignored, [0; 4], "{command:?}");
-            views.entry(stream_of(&command).clone()).or_default().apply(command);
+            views.entry(stream.clone()).or_default().apply(command);
         }
-        refused.map_or(Ok(()), |stream| Err(RejectedCommands::Streams([stream].into())))
     }
 
     fn resume(&self, stream: &StreamId) -> Option<Resume> {
@@ -61,14 +82,6 @@ impl SharedIndex {
 
     fn view(&self, number: u32) -> View {
         self.index.lock().1.get(&stream_id(number)).cloned().unwrap_or_default()
-    }
-}
-
-fn stream_of(command: &Command) -> &StreamId {
-    match command {
-        Command::Events(events) => &events.stream,
-        Command::NewGeneration { stream, .. } | Command::Gap { stream, .. } => stream,
-        other => panic!("{other:?}"),
     }
 }
 
@@ -99,26 +112,7 @@ impl Fleet {
     }
 
     fn service(publisher: &Publisher, shared: &Arc<SharedIndex>, with_replay: bool) -> Handle {
-        let [sink, applied, fell_back] = [(); 3].map(|()| Arc::clone(shared));
-        let wiring = IngestHooks {
-            // The result is reported later, from another thread, as in a cluster.
-            sink: Arc::new(move |commands, taken| {
-                let waiting = &mut *sink.waiting.lock();
-                if let Some(waiting) = waiting.as_mut().filter(|_| *stream_of(&commands[0]) == stream_id(0)) {
-                    return waiting.push((commands, taken));
-                }
-                let sink = Arc::clone(&sink);
-                std::thread::spawn(move || taken.finish(sink.take(commands)));
-            }),
-            lane: Arc::new(|stream| usize::from(*stream == stream_id(0))),
-            applied: Arc::new(move |stream| {
-                applied.resume(stream).filter(|_| !applied.hides_position.load(Ordering::Relaxed))
-            }),
-            fresh: Arc::new(|_| true),
-            on_fallback: Arc::new(move |streams| fell_back.fell_back.lock().extend(streams.iter().cloned())),
-            replicated: true,
-        };
-        let service = start(quick(), &wiring).unwrap();
+        let service = Handle::start(quick(), Arc::clone(shared));
         for engine in publisher.endpoints() {
             let replay = with_replay.then_some(engine.replay.as_str());
             let source = subscription(engine.engine, &engine.publish, replay);
@@ -266,26 +260,24 @@ fn commands_rejected_by_the_sink_are_sent_again() {
 }
 
 #[test]
-fn waiting_commands_do_not_delay_streams_of_other_lanes() {
+fn waiting_commands_do_not_delay_other_streams() {
     let fleet = Fleet::start("conv-a", PublisherOptions::default(), 1, false);
-    *fleet.shared.waiting.lock() = Some(Vec::new());
+    let blocked = fleet.shared.engine_0.blocking_lock();
     fleet.lead_all(0);
     fleet.play_until(fleet.publisher.recording().records.len());
     for number in fleet.engines().filter(|number| *number != 0) {
         let end = truth(fleet.publisher.recording(), number, fleet.publisher.position()).len() as u64;
         fleet.wait("the stream continues", |fleet| fleet.status(0, number).next.0 == end);
     }
-    fleet.wait("a call waits", |fleet| {
-        fleet.shared.waiting.lock().as_ref().is_some_and(|calls| !calls.is_empty())
-    });
+    let calls = || fleet.shared.calls_of_engine_0.load(Ordering::Relaxed);
+    fleet.wait("a call waits", |_| calls() > 0);
     assert_eq!(
         (fleet.shared.view(0).next(), fleet.status(0, 0).next.0),
         (0, 0),
         "none of its commands are taken"
     );
-    let waiting = fleet.shared.waiting.lock().take().unwrap();
-    assert_eq!(waiting.len(), 1, "one call at a time");
-    waiting.into_iter().for_each(|(commands, taken)| taken.finish(fleet.shared.take(commands)));
+    assert_eq!(calls(), 1, "one call at a time");
+    drop(blocked);
     fleet.assert_exact(0);
 }
 

@@ -2,15 +2,19 @@
 //! replays. After a restart the cache is empty and batch numbers start at 0.
 
 use kvindex_core::{EventBatch, StreamId};
+use kvindex_ingest::link::{LinkEvent, Payload};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cache::{Cache, Truth};
+use crate::payload;
 use crate::query::clears_all;
 use crate::rng::Rng;
 use crate::world::World;
@@ -27,6 +31,8 @@ pub(crate) struct Publication {
     pub seq: u64,
     /// Digest of the published content.
     pub digest: u64,
+    /// The events as the engine sends them.
+    pub payload: Payload,
     /// The events.
     pub batch: Arc<EventBatch>,
 }
@@ -34,10 +40,8 @@ pub(crate) struct Publication {
 /// Message that a subscriber receives.
 #[derive(Debug, Clone)]
 pub(crate) enum SubscriberMessage {
-    /// The connection was established.
-    Connected,
-    /// The connection was lost.
-    Disconnected,
+    /// The connection was established or lost.
+    Connection(LinkEvent),
     /// A live batch.
     Live(Publication),
     /// A batch of the replay with this request number.
@@ -110,7 +114,8 @@ pub(crate) struct Subscription {
     engine: Arc<Engine>,
     node: u64,
     receiver: mpsc::Receiver<Message>,
-    next: Option<Message>,
+    /// The next message, and a timer for its arrival.
+    next: Option<(Pin<Box<Sleep>>, SubscriberMessage)>,
 }
 
 impl Engine {
@@ -142,9 +147,10 @@ impl Engine {
             return;
         }
         let batch = Arc::new(EventBatch::new(events).with_engine_time_ms(0).with_dp_rank(None));
-        let text = format!("{} {} {} {batch:?}", self.plan.stream, state.run, state.next);
+        // As with a real engine, the time stamp makes every batch unique.
+        let payload = payload::encode((state.run * 1_000_000 + state.next) as f64, &batch.events);
         let publication =
-            Publication { run: state.run, seq: state.next, digest: xxh3_64(text.as_bytes()), batch };
+            Publication { run: state.run, seq: state.next, digest: xxh3_64(&payload), payload, batch };
         state.next += 1;
         world.checker.published(&self.plan.stream, &publication, state.cache.truth());
         if self.plan.buffer > 0 {
@@ -171,10 +177,10 @@ impl Engine {
         state.buffer.clear();
         state.cache = self.plan.cache(state.run);
         for link in state.links.values_mut() {
-            link.send(0, SubscriberMessage::Disconnected);
+            link.send(0, SubscriberMessage::Connection(LinkEvent::Left(0)));
             let again = state.rng.within(20..200);
             link.connected = Instant::now() + Duration::from_millis(again);
-            link.send(again, SubscriberMessage::Connected);
+            link.send(again, SubscriberMessage::Connection(LinkEvent::Joined(1)));
         }
         state.run
     }
@@ -209,7 +215,7 @@ impl Engine {
         let now = Instant::now();
         let connected = now + Duration::from_millis(again);
         let mut link = SubscriberLink { sender, last_due: now, connected, lost: 0 };
-        link.send(again, SubscriberMessage::Connected);
+        link.send(again, SubscriberMessage::Connection(LinkEvent::Joined(1)));
         state.links.insert(node, link);
         Subscription { engine: Arc::clone(self), node, receiver, next: None }
     }
@@ -240,11 +246,22 @@ impl Subscription {
     /// Returns the next message if one has arrived.
     pub(crate) fn try_receive(&mut self) -> Option<SubscriberMessage> {
         if self.next.is_none() {
-            self.next = self.receiver.try_recv().ok();
+            self.next = self.receiver.try_recv().ok().map(with_timer);
         }
-        let due = self.next.as_ref()?.0;
-        if due > Instant::now() { None } else { self.next.take().map(|(_, message)| message) }
+        self.next.take_if(|(arrival, _)| arrival.deadline() <= Instant::now()).map(|(_, message)| message)
     }
+
+    /// Is ready when a message has arrived.
+    pub(crate) fn poll_arrival(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.next.is_none() {
+            self.next = ready!(self.receiver.poll_recv(context)).map(with_timer);
+        }
+        self.next.as_mut().map_or(Poll::Pending, |(arrival, _)| arrival.as_mut().poll(context))
+    }
+}
+
+fn with_timer((due, message): Message) -> (Pin<Box<Sleep>>, SubscriberMessage) {
+    (Box::pin(sleep_until(due)), message)
 }
 
 impl Engine {

@@ -130,7 +130,7 @@ impl Node {
 }
 
 /// Builds the server's components with simulated dependencies.
-fn build(world: &Arc<World>, node: &Node, process: &Arc<ProcessRun>, streams: ingest::Streams) -> Running {
+fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Running {
     let plan = &world.plan;
     let mut config = Config::defaults();
     config.limits.index_bytes = plan.caps.of_node(node.number).unwrap_or(0);
@@ -160,7 +160,7 @@ fn build(world: &Arc<World>, node: &Node, process: &Arc<ProcessRun>, streams: in
             network: Arc::clone(&world.network),
             process: Arc::clone(process),
         }),
-        streams: Arc::new(streams),
+        streams: Arc::new(ingest::Streams::new(world, node, process, &server)),
         observer: Some(Arc::new(RecorderAdapter(Arc::clone(&recorder)))),
         // The time is only shown in explanations. A real clock would change the digests of the logs.
         clock: || 0,
@@ -171,8 +171,7 @@ fn build(world: &Arc<World>, node: &Node, process: &Arc<ProcessRun>, streams: in
 
 /// Starts the components of a process in the same order as the server.
 async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
-    let (streams, orders) = ingest::Streams::new(&world, &process);
-    let running = Arc::new(build(&world, &node, &process, streams));
+    let running = Arc::new(build(&world, &node, &process));
     let came_back = running.cluster.rejoin().await;
     if process.is_killed() {
         running.cluster.shutdown().await;
@@ -184,7 +183,6 @@ async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
         return;
     }
     world.network.join(&running);
-    ingest::start(&world, &node, &running, orders);
     process.add_tasks(running.cluster.tasks().map(|(_, task)| tokio::spawn(task)).into());
     process.spawn(watch_digests(Arc::clone(&world), Arc::clone(&running)));
     process.spawn(supervise(world, node, running));

@@ -1,9 +1,11 @@
 //! One run of a node's process. Ends when the process is killed and waits while it is paused.
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep_until};
 
@@ -27,6 +29,20 @@ impl Pause {
             match until.filter(|until| *until > Instant::now()) {
                 Some(until) => sleep_until(until).await,
                 None => return,
+            }
+        }
+    }
+
+    /// Runs a task, but does not poll it while the node is paused.
+    pub(crate) async fn suspend(self: Arc<Self>, mut task: BoxFuture<'static, ()>) {
+        let is_paused = || self.paused_until.lock().is_some_and(|until| until > Instant::now());
+        loop {
+            self.wait().await;
+            let has_ended = poll_fn(|context| {
+                if is_paused() { Poll::Ready(false) } else { task.as_mut().poll(context).map(|()| true) }
+            });
+            if has_ended.await {
+                return;
             }
         }
     }

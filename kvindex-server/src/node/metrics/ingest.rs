@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 
 use kvindex_core::durations::DurationCounts;
 
-use crate::ingest::{HashCheck, IngestCounters};
+use kvindex_ingest::{HashCheck, IngestCounters};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReasonLabels {
@@ -77,11 +77,7 @@ pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = H
             "Times a stream moved to standby because its commands were rejected",
             &counters.fallen_back,
         ),
-        (
-            "streams_reopened",
-            "Times a stream was reopened because its thread panicked or hung",
-            &counters.reopened,
-        ),
+        ("streams_reopened", "Times a stream was reopened after a panic", &counters.reopened),
         ("generations", "Detected engine restarts", &counters.new_generations),
         ("bad_frames", "Messages with invalid framing", &counters.bad_frames),
         ("socket_errors", "Socket errors", &counters.socket_errors),

@@ -18,9 +18,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use crate::ingest::{HashCheck, IngestCounters};
 use crate::node::trust::{Trust, TrustState};
 pub(crate) use ingest::HistogramSnapshot;
+use kvindex_ingest::{HashCheck, IngestCounters};
 use kvindex_net::NetMetrics;
 use queries::QueryMetrics;
 

@@ -7,8 +7,8 @@ use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::{
     BatchSeq, Command, DpRank, EngineKind, IndexLimits, KvIndex, StreamId, WorkerId, WorkerSpec,
 };
+use kvindex_ingest::decode::decode;
 use kvindex_recording::{GroupHeader, Header, Record};
-use kvindex_server::ingest::decode::decode;
 
 /// The model that the recorded engines are registered with.
 pub(super) const MODEL: &str = "m";

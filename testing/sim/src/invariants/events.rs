@@ -52,14 +52,14 @@ pub(crate) struct Applied<'a> {
     pub positions: BTreeMap<ShardId, u64>,
 }
 
-/// A node acknowledged an applied entry to its proposer.
+/// A node acknowledged an applied command to its proposer.
 #[derive(Debug, Clone)]
 pub(crate) struct Acknowledged {
     /// The shard.
     pub shard: ShardId,
     /// The node that acknowledged it.
     pub node: u64,
-    /// Digest of the entry.
+    /// Digest of an entry with only this command.
     pub entry: u64,
     /// Streams that the entry advances, with their new state.
     pub progress: BTreeMap<StreamId, StreamPosition>,
@@ -68,11 +68,9 @@ pub(crate) struct Acknowledged {
 /// Generation and last applied batch of a stream.
 pub(crate) type StreamPosition = (Generation, Option<BatchSeq>);
 
-/// Returns the acknowledgements that acceptance of these commands implies: one entry per shard.
+/// Returns the acknowledgements that acceptance of these commands implies: one for each.
 pub(crate) fn acknowledgements(node: u64, commands: &[Command], shards: u16) -> Vec<Acknowledged> {
-    let mut of_shards: BTreeMap<ShardId, (Vec<ShardCommand>, BTreeMap<StreamId, StreamPosition>)> =
-        BTreeMap::new();
-    for command in commands {
+    let acknowledged = |command: &Command| {
         let (stream, position) = match command {
             Command::Events(events) => {
                 let last = events.batches.last().map(|batch| batch.seq);
@@ -80,19 +78,16 @@ pub(crate) fn acknowledgements(node: u64, commands: &[Command], shards: u16) -> 
             }
             Command::Gap { stream, generation, last, .. } => (stream, (*generation, Some(*last))),
             Command::NewGeneration { stream, generation, .. } => (stream, (*generation, None)),
-            _ => continue,
+            _ => return None,
         };
-        let (entry, progress) = of_shards.entry(shard_of(&stream.worker, shards)).or_default();
-        entry.push(ShardCommand::Index(command.clone()));
-        progress.insert(stream.clone(), position);
-    }
-    let acknowledged = |(shard, (entry, progress)): (ShardId, (Vec<ShardCommand>, _))| Acknowledged {
-        shard,
-        node,
-        entry: digest(&entry),
-        progress,
+        Some(Acknowledged {
+            shard: shard_of(&stream.worker, shards),
+            node,
+            entry: digest(&[ShardCommand::Index(command.clone())]),
+            progress: BTreeMap::from([(stream.clone(), position)]),
+        })
     };
-    of_shards.into_iter().map(acknowledged).collect()
+    commands.iter().filter_map(acknowledged).collect()
 }
 
 /// A client sent a query.

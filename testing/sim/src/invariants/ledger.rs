@@ -73,7 +73,7 @@ pub(crate) struct Ledger {
     pub(crate) stream_states: BTreeMap<StreamId, StreamState>,
     /// Registered workers with their registration number, which is the log index of the registration.
     registered: BTreeMap<WorkerId, (Registration, WorkerDefinition)>,
-    /// Position of each entry by its digest; the last one of equal entries.
+    /// Position of each command by its digest; the last one of equal commands.
     positions: BTreeMap<(ShardId, u64), u64>,
     contents: BTreeMap<(StreamId, u64), BTreeSet<u64>>,
     truths: BTreeMap<(StreamId, u64, u64), Arc<Truth>>,
@@ -144,7 +144,7 @@ impl Ledger {
         self.entry(shard, index).map(|entry| &entry.commands[..]).unwrap_or_default()
     }
 
-    /// Returns the log index of the entry with this digest.
+    /// Returns the log index of the command with this digest.
     pub(crate) fn position_of(&self, shard: ShardId, entry: u64) -> Option<u64> {
         self.positions.get(&(shard, entry)).copied()
     }
@@ -171,10 +171,9 @@ impl Ledger {
             resolved.iter().for_each(|command| self.follow(command, &mut effects));
             commands.extend(resolved);
         }
-        let entry = digest(applied.commands);
         let committed = Committed { at, chain: applied.replica.progress.chain, commands, effects };
         self.logs.entry(shard).or_default().insert(at.index, committed);
-        self.positions.insert((shard, entry), at.index);
+        self.positions.extend(applied.commands.chunks(1).map(|command| ((shard, digest(command)), at.index)));
         Ok(())
     }
 

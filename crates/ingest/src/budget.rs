@@ -1,0 +1,228 @@
+//! Byte budget for all data that the streams buffer: backlogs, batches waiting for a replay, and commands in flight to
+//! the index. Over budget, the streams with the most buffered data drop their oldest batches. `zeromq/watchdog` keeps
+//! libzmq within the rest of the budget.
+//!
+//! Each stream changes only its own backlog. The one that finds the budget exceeded computes a *level*, and wakes the
+//! streams above it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::counters::IngestCounters;
+use crate::limits::PROPOSAL_BYTES;
+use crate::standby::Follower;
+
+/// When the budget is exceeded, another 1/`HEADROOM` of it is freed, so that not every batch triggers a scan of all
+/// streams.
+const HEADROOM: usize = 64;
+
+/// The budget of all streams. Their total is the gauge `held_bytes`.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    limit: usize,
+    backlogs: Mutex<Vec<Arc<BacklogSize>>>,
+    /// See [`BudgetShare::max_proposal_bytes`].
+    max_proposal_bytes: AtomicUsize,
+    counters: Arc<IngestCounters>,
+}
+
+/// What other streams see of a stream's backlog.
+#[derive(Debug)]
+struct BacklogSize {
+    bytes: AtomicUsize,
+    /// The stream must drop batches down to this size, until the total is within the budget. `usize::MAX` if not.
+    level: AtomicUsize,
+    over_level: Notify,
+}
+
+/// One stream's use of the budget.
+#[derive(Debug)]
+pub(crate) struct BudgetShare {
+    budget: Arc<Budget>,
+    backlog: Arc<BacklogSize>,
+    /// The stream's part of the total, with its commands in flight.
+    counted: usize,
+}
+
+impl Budget {
+    pub(crate) fn new(limit: usize, counters: Arc<IngestCounters>) -> Arc<Self> {
+        Arc::new(Self {
+            limit,
+            backlogs: Mutex::default(),
+            max_proposal_bytes: AtomicUsize::new(0),
+            counters,
+        })
+    }
+
+    /// Adds a stream.
+    pub(crate) fn share(self: &Arc<Self>) -> BudgetShare {
+        let backlog =
+            Arc::new(BacklogSize { bytes: 0.into(), level: usize::MAX.into(), over_level: Notify::new() });
+        self.change_streams(|backlogs| backlogs.push(Arc::clone(&backlog)));
+        BudgetShare { budget: Arc::clone(self), backlog, counted: 0 }
+    }
+
+    fn change_streams(&self, change: impl FnOnce(&mut Vec<Arc<BacklogSize>>)) {
+        let mut backlogs = self.backlogs.lock();
+        change(&mut backlogs);
+        let bytes = self.limit / 4 / backlogs.len().max(1);
+        self.max_proposal_bytes.store(bytes.clamp(PROPOSAL_BYTES.0, PROPOSAL_BYTES.1), Relaxed);
+    }
+
+    fn total(&self) -> usize {
+        usize::try_from(self.counters.held_bytes.get()).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the bytes that must still be dropped, once the budget was exceeded.
+    fn excess(&self) -> usize {
+        self.total().saturating_sub(self.limit - self.limit / HEADROOM)
+    }
+
+    /// Finds the highest level at which the larger backlogs lose the excess, and wakes their streams. O(streams).
+    fn set_level(&self) {
+        let (backlogs, excess) = (self.backlogs.lock(), self.excess());
+        let mut sizes: Vec<usize> = backlogs.iter().map(|backlog| backlog.bytes.load(Relaxed)).collect();
+        sizes.retain(|bytes| *bytes > 0);
+        sizes.sort_unstable();
+        let (mut level, mut count, mut sum) = (0, 0, 0);
+        while let Some(largest) = sizes.pop_if(|largest| *largest > level) {
+            (count, sum) = (count + 1, sum + largest);
+            level = sum.saturating_sub(excess) / count;
+        }
+        for backlog in backlogs.iter().filter(|backlog| backlog.bytes.load(Relaxed) > level) {
+            backlog.level.store(level, Relaxed);
+            backlog.over_level.notify_one();
+        }
+    }
+}
+
+impl BudgetShare {
+    /// Adds received bytes.
+    pub(crate) fn add(&mut self, bytes: usize) {
+        self.budget.counters.held_bytes.change(0, bytes);
+        self.counted += bytes;
+    }
+
+    /// Records the size of the backlog, and of the commands in flight.
+    pub(crate) fn record(&mut self, buffered: usize, in_flight: usize) {
+        self.backlog.bytes.store(buffered, Relaxed);
+        self.budget.counters.held_bytes.change(self.counted, buffered + in_flight);
+        self.counted = buffered + in_flight;
+    }
+
+    /// Returns true if no more data may be read before [`BudgetShare::enforce`] is called.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.budget.total() >= self.budget.limit
+    }
+
+    /// Returns the size at which the stream must propose its commands, in bytes.
+    pub(crate) fn max_proposal_bytes(&self) -> usize {
+        self.budget.max_proposal_bytes.load(Relaxed)
+    }
+
+    /// Resolves when the stream must call [`BudgetShare::enforce`].
+    pub(crate) async fn exceeded(&self) {
+        self.backlog.over_level.notified().await;
+    }
+
+    /// Records the stream's bytes. Over budget, drops its oldest batches if it is among the largest, and wakes the other
+    /// ones of these.
+    pub(crate) fn enforce<B: Clone>(&mut self, follower: &mut Follower<B>, in_flight: usize) {
+        self.record(follower.buffered_bytes(), in_flight);
+        if self.budget.total() > self.budget.limit {
+            self.budget.set_level();
+        }
+        let level = self.backlog.level.swap(usize::MAX, Relaxed);
+        while follower.buffered_bytes() > level && self.budget.excess() > 0 {
+            let before = follower.buffered_bytes();
+            let Some(is_lost) = follower.drop_oldest() else { break };
+            if is_lost {
+                self.budget.counters.backlog_dropped.add(1);
+                self.budget.counters.backlog_dropped_bytes.add((before - follower.buffered_bytes()) as u64);
+            }
+            self.record(follower.buffered_bytes(), in_flight);
+        }
+    }
+}
+
+impl Drop for BudgetShare {
+    fn drop(&mut self) {
+        self.record(0, 0);
+        self.budget
+            .change_streams(|backlogs| backlogs.retain(|backlog| !Arc::ptr_eq(backlog, &self.backlog)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use futures_util::FutureExt;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::sequencer::{Arrival, SequencerConfig};
+
+    fn arrival(seq: u64, bytes: usize) -> Arrival<()> {
+        Arrival { seq, digest: seq, bytes, batch: () }
+    }
+
+    fn sizes(followers: &[Follower<()>]) -> Vec<usize> {
+        followers.iter().map(Follower::buffered_bytes).collect()
+    }
+
+    proptest! {
+        #![proptest_config(kvindex_tiers::cases(256, 10_000))]
+        /// Half of the streams are led and wait for a replay, the others are on standby.
+        #[test]
+        fn largest_streams_drop_their_oldest_batches(
+            received in prop::collection::vec((0usize..6, 0usize..60_000), 1..300),
+            limit in 50_000usize..1_000_000,
+            in_flight in 0usize..50_000,
+        ) {
+            let counters = Arc::new(IngestCounters::default());
+            let budget = Budget::new(limit, Arc::clone(&counters));
+            let mut shares: Vec<BudgetShare> = (0..7).map(|_| budget.share()).collect();
+            shares[6].record(0, in_flight);
+            let mut followers: Vec<Follower<()>> = (0..6).map(|_| Follower::new(SequencerConfig::default())).collect();
+            for (at, follower) in followers.iter_mut().enumerate() {
+                follower.link_changed(true, 0);
+                if at % 2 == 0 {
+                    follower.lead(None);
+                }
+            }
+            for (seq, (at, bytes)) in (1..).zip(received) {
+                followers[at].receive(arrival(seq, bytes), seq);
+                shares[at].add(bytes);
+                while let Some((input, at_ms)) = followers[at].next_input() {
+                    followers[at].step(input, at_ms, &mut Vec::new());
+                }
+                let before = sizes(&followers);
+                let dropped = counters.backlog_dropped.get();
+                shares[at].enforce(&mut followers[at], 0);
+                for (share, follower) in shares.iter_mut().zip(&mut followers) {
+                    if share.exceeded().now_or_never().is_some() {
+                        share.enforce(follower, 0);
+                    }
+                }
+                let after = sizes(&followers);
+                let held = in_flight + after.iter().sum::<usize>();
+                prop_assert!(held <= limit);
+                prop_assert_eq!(counters.held_bytes.get(), held as u64);
+                if in_flight + before.iter().sum::<usize>() <= limit {
+                    prop_assert_eq!(&before, &after);
+                    prop_assert_eq!(counters.backlog_dropped.get(), dropped);
+                }
+                // Only streams that are at most the excess below the largest one lose batches, and at most one too many.
+                let (most, excess) = (before.iter().max().unwrap(), 60_000 + 256 + limit / HEADROOM);
+                for (before, after) in before.iter().zip(&after).filter(|(before, after)| before != after) {
+                    prop_assert!(before + excess >= *most && after + excess + 60_000 + 256 >= *most);
+                }
+            }
+            drop(shares);
+            prop_assert_eq!(counters.held_bytes.get(), 0, "a stream that has ended holds nothing");
+        }
+    }
+}

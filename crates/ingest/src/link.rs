@@ -1,0 +1,100 @@
+//! The interface between a stream's task and its engine. ZeroMQ implements it, and so does a simulation. Other users
+//! need nothing of this module.
+
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::future::BoxFuture;
+use kvindex_core::BatchSeq;
+
+use crate::error::IngestError;
+use crate::subscription::Subscription;
+
+/// An encoded event batch, shared by the backlog, the sequencer and the decoder.
+pub type Payload = Arc<[u8]>;
+
+/// What streams need of the operating system.
+pub trait Environment: Send + Sync + 'static {
+    /// Opens a stream's link. It connects by itself.
+    ///
+    /// # Errors
+    /// Returns an error if an endpoint is invalid or cannot be bound.
+    fn open(&self, source: &Subscription) -> Result<Box<dyn EngineLink>, IngestError>;
+
+    /// Runs a stream's task.
+    fn spawn(&self, task: BoxFuture<'static, ()>);
+
+    /// Returns the Unix time in milliseconds. Only for display.
+    fn unix_ms(&self) -> u64;
+}
+
+/// A subscription to one engine, and at most one replay. No method blocks. Times are milliseconds of a monotonic clock.
+/// An `io::Error` is logged and counted, and the call is repeated later.
+#[allow(clippy::missing_errors_doc)]
+pub trait EngineLink: Send {
+    /// Returns true if kvindex binds the endpoint and the engine connects to it.
+    fn binds(&self) -> bool;
+
+    /// Is ready when an event or a message may be available; a message of the replay counts only `with_replay`.
+    fn poll_ready(&mut self, context: &mut Context<'_>, with_replay: bool) -> Poll<()>;
+
+    /// Returns the changes of the connections since the last call.
+    fn take_events(&mut self, now_ms: u64) -> io::Result<Vec<LinkEvent>>;
+
+    /// Resolves the engine's name and connects again if that is due. `has_unread` tells that messages of an earlier
+    /// connection may be unread. Returns a failure that was not reported yet.
+    fn keep_connected(&mut self, now_ms: u64, has_unread: bool) -> io::Result<Option<String>>;
+
+    /// Returns the next published message.
+    fn next_message(&mut self) -> io::Result<LiveMessage>;
+
+    /// Returns true if a connection was closed because of the byte budget.
+    fn was_cut(&self) -> bool;
+
+    /// Requests the engine's buffered batches from `from` on. Replies to earlier requests are dropped.
+    fn request_replay(&mut self, from: BatchSeq) -> io::Result<()>;
+
+    /// Returns the next message of the replay.
+    fn next_replayed(&mut self) -> io::Result<ReplayMessage>;
+
+    /// Drops the replay, if there is one.
+    fn end_replay(&mut self);
+}
+
+/// A change of a subscription's connections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LinkEvent {
+    /// A publisher connected. Holds the new number of publishers.
+    Joined(usize),
+    /// A publisher disconnected. Holds the new number of publishers.
+    Left(usize),
+    /// A connection failed, with the reason. Reported again only if the reason changes, or after a stable connection.
+    Failed(String),
+}
+
+/// A published message. The topic is not kept.
+#[derive(Debug)]
+pub enum LiveMessage {
+    /// A batch with its number.
+    Batch(u64, Payload),
+    /// An invalid message, with its number of frames.
+    Malformed(usize),
+    /// No message is available.
+    WouldBlock,
+}
+
+/// A message of a replay.
+#[derive(Debug)]
+pub enum ReplayMessage {
+    /// A batch with its number.
+    Batch(u64, Payload),
+    /// The end marker.
+    End,
+    /// Any other message: the socket uses a different protocol.
+    Invalid,
+    /// The replay was closed because of the byte budget. No more batches follow.
+    Cut,
+    /// No message is available.
+    WouldBlock,
+}

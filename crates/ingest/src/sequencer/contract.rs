@@ -1,0 +1,118 @@
+//! Inputs, actions and settings of a sequencer.
+
+use kvindex_core::BatchSeq;
+use kvindex_core::ids::Generation;
+
+/// One received batch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Arrival<B> {
+    /// Sequence number on the wire.
+    pub seq: u64,
+    /// XXH3-64 of its payload.
+    pub digest: u64,
+    /// Length of its payload in bytes, for the byte budget.
+    pub bytes: usize,
+    /// Its content.
+    pub batch: B,
+}
+
+/// The index's position in a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Resume {
+    /// The stream's generation.
+    pub generation: Generation,
+    /// Last batch applied in that generation.
+    pub applied: Option<BatchSeq>,
+    /// XXH3-64 of that batch's payload, if known. Only this digest proves that the engine has not restarted.
+    pub payload_digest: Option<u64>,
+}
+
+impl Resume {
+    /// Returns number and digest of the last applied batch, if both are known.
+    pub(crate) fn last(&self) -> Option<(u64, u64)> {
+        Some((self.applied?.0, self.payload_digest?))
+    }
+}
+
+/// An event on a stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Input<B> {
+    /// A live batch from the publisher.
+    Live(Arrival<B>),
+    /// A batch of the replay that was requested last.
+    Replayed(Arrival<B>),
+    /// That replay sent its end marker.
+    ReplayEnd,
+    /// That replay timed out, broke off or returned an invalid message.
+    ReplayFailed,
+    /// The subscription is connected, for the first time or again.
+    Connected,
+    /// The subscription lost its connection.
+    Disconnected,
+    /// The subscription receives another engine's events from now on. The batches applied so far are not from that
+    /// engine.
+    Replaced,
+    /// Time passed.
+    Tick,
+}
+
+/// An action for the caller.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action<B> {
+    /// Apply this batch.
+    Apply {
+        /// The stream's generation.
+        generation: Generation,
+        /// The batch's number.
+        seq: BatchSeq,
+        /// XXH3-64 of its payload.
+        digest: u64,
+        /// Its content.
+        batch: B,
+    },
+    /// The engine lost its cache, most likely by a restart. Batch numbers start again.
+    NewGeneration(Generation),
+    /// These batches cannot be recovered.
+    Gap {
+        /// The stream's generation.
+        generation: Generation,
+        /// First lost batch.
+        first: BatchSeq,
+        /// Last lost batch.
+        last: BatchSeq,
+    },
+    /// Request the engine's batches from this number on. Replaces a running replay, whose remaining batches must not be
+    /// passed to the sequencer.
+    RequestReplay {
+        /// First number to request.
+        from: BatchSeq,
+    },
+    /// A duplicate batch was ignored.
+    Duplicate,
+}
+
+/// Whether the index is up to date with a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// Nothing was received from the engine yet, or nothing since a connection was lost, so it may have restarted.
+    Pending,
+    /// Batches are missing, or may be, and are being fetched.
+    CatchingUp,
+    /// All batches that are known to exist were applied or declared lost.
+    Live,
+}
+
+/// Settings of a sequencer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SequencerConfig {
+    /// Whether the engine has a replay socket.
+    pub has_replay: bool,
+    /// Idle time in milliseconds after which the last batch is requested again, to detect lost batches or a restart.
+    pub idle_poll_ms: u64,
+}
+
+impl Default for SequencerConfig {
+    fn default() -> Self {
+        Self { has_replay: true, idle_poll_ms: 5_000 }
+    }
+}

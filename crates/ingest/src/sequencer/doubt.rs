@@ -1,0 +1,232 @@
+//! Resuming a stream that the index already has blocks of. The engine may have restarted meanwhile, so nothing is
+//! applied until its generation is verified.
+//!
+//! ```text
+//!   The engine has not restarted if
+//!     the last applied batch is received with its digest (buffered before the resume, live, or by replay)
+//!     an earlier batch of that generation was received on the connection that still exists
+//!     there is no replay socket, and the first number received on this connection is the next one
+//!   The engine has restarted if
+//!     the last applied number is received with another digest
+//!     a replay does not begin with that batch
+//!     there is no replay socket, and the numbers jump, or stay below the last applied one for too long
+//! ```
+
+use std::cmp::Ordering;
+
+use super::{Action, Arrival, ReplayCause, Resume, Sequencer};
+use crate::limits::MAX_DOUBT_MS;
+use kvindex_core::ids::Generation;
+
+/// State while it is not verified whether the engine has restarted.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Doubt {
+    /// A number below the last applied one was received. The connection is either older than that batch or of another
+    /// generation, so receiving the next number proves nothing.
+    saw_lower_seq: bool,
+    /// The replay socket failed twice, so sequence numbers decide, as without a replay socket.
+    by_numbers: bool,
+}
+
+/// The index is ahead of this subscription in the same generation. Batches below its last applied number may still
+/// arrive here, as duplicates.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DuplicatesUntil {
+    /// Number of the index's last batch.
+    until: u64,
+    /// Number and digest of the last batch received below it.
+    last_received: Option<(u64, u64)>,
+}
+
+/// Verified position of a subscription: the last received batch that is known to belong to `generation`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VerifiedPosition {
+    /// The generation.
+    pub generation: Generation,
+    /// The batch's number.
+    pub seq: u64,
+    /// XXH3-64 of its payload.
+    pub digest: u64,
+}
+
+impl<B> Sequencer<B> {
+    /// Marks the generation as verified, because the subscription has received `verified`. All further batches on the
+    /// same connection belong to the generation of `resume`.
+    #[must_use]
+    pub fn with_verified_position(mut self, verified: VerifiedPosition, resume: &Resume) -> Self {
+        let last = resume.applied.map_or(verified.seq, |seq| seq.0);
+        (self.doubt, self.needs_new_generation) = (None, false);
+        self.generation = resume.generation;
+        (self.has_received, self.connected) = (true, true);
+        // The connection may be lost already, and the backlog may have dropped its `Disconnected`.
+        self.next_connect_is_reconnect = true;
+        self.next = last.saturating_add(1);
+        self.applied = super::Digests::default();
+        if verified.seq < last {
+            self.applied.insert(verified.seq, verified.digest);
+            self.duplicates =
+                Some(DuplicatesUntil { until: last, last_received: Some((verified.seq, verified.digest)) });
+        }
+        if let Some(digest) = resume.payload_digest.or((verified.seq == last).then_some(verified.digest)) {
+            self.applied.insert(last, digest);
+        }
+        self
+    }
+
+    /// Holds back batches until the connection is reported, and only then requests a replay. For streams with a replay
+    /// socket and buffered batches: the replay is then newer than all of these.
+    #[must_use]
+    pub fn holding_until_connected(mut self) -> Self {
+        self.hold_until_connected = true;
+        self
+    }
+
+    /// Stops accepting the next number as proof. For a connection on which another generation was received.
+    #[must_use]
+    pub fn distrusting_numbers(mut self) -> Self {
+        self.doubt.iter_mut().for_each(|doubt| doubt.saw_lower_seq = true);
+        self
+    }
+
+    /// Returns true if it is verified that the engine is still in the followed generation.
+    #[must_use]
+    pub fn is_certain(&self) -> bool {
+        !self.silent_since_disconnect && self.is_connection_verified()
+    }
+
+    /// Returns true if it is verified that the batches of the last connection belong to the followed generation. After
+    /// a disconnect, this still holds for those that are unread.
+    fn is_connection_verified(&self) -> bool {
+        !(self.doubt.is_some() || self.needs_new_generation || self.reconnected || self.verification_failed)
+    }
+
+    /// Returns the verified position of this subscription, or `None` while its generation is not verified.
+    #[must_use]
+    pub fn verified(&self) -> Option<VerifiedPosition> {
+        let previous = self.duplicates.map_or(self.applied.last(), |resolved| resolved.last_received);
+        let (seq, digest) = previous.filter(|_| self.is_connection_verified())?;
+        Some(VerifiedPosition { generation: self.generation, seq, digest })
+    }
+
+    /// Returns true if no batch is held back: all were applied or discarded.
+    #[must_use]
+    pub fn holds_nothing_back(&self) -> bool {
+        self.held.is_empty()
+    }
+
+    /// Returns true if a live batch must wait until a replay has verified its generation, and none is running.
+    pub(super) fn needs_verification(&self) -> bool {
+        self.hold_until_connected
+            || self.config.has_replay && self.doubt.is_some_and(|doubt| !doubt.by_numbers)
+    }
+
+    /// Sets whether batches may come from an earlier connection, and so from an earlier generation, until the next
+    /// [`Input::Connected`](super::Input::Connected).
+    pub fn set_origin_unclear(&mut self, unclear: bool) {
+        self.origin_unclear = unclear;
+    }
+
+    /// Holds a batch back and requests a replay to verify its generation.
+    pub(super) fn hold_and_verify(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
+        self.newest = self.newest.max(Some(arrival.seq));
+        self.hold(arrival);
+        if !self.hold_until_connected {
+            self.request_replay(ReplayCause::Resync, out);
+        }
+    }
+
+    /// Ends the doubt: the engine is still in the index's generation. Batches that the index already has may still
+    /// arrive.
+    pub(super) fn resolve_doubt(&mut self) {
+        if self.doubt.take().is_some() {
+            let until = self.next.saturating_sub(1);
+            self.duplicates = Some(DuplicatesUntil { until, last_received: None });
+        }
+    }
+
+    /// Returns true if the index already received this batch through another subscription.
+    pub(super) fn is_already_indexed(&mut self, arrival: &Arrival<B>) -> bool {
+        let Some(resolved) = &mut self.duplicates else {
+            return false;
+        };
+        if arrival.seq >= resolved.until {
+            self.duplicates = None;
+            return false;
+        }
+        let current = (arrival.seq, arrival.digest);
+        let new = resolved.last_received.is_none_or(|previous| current.0 > previous.0 || current == previous);
+        if new {
+            resolved.last_received = Some(current);
+        }
+        new
+    }
+
+    /// Handles a batch while in doubt, by its number and digest alone.
+    pub(super) fn handle_in_doubt(&mut self, doubt: Doubt, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
+        let Some((last, digest)) = self.applied.last() else {
+            return self.restarted_by_numbers(Some(arrival), out); // not in doubt without a last batch
+        };
+        match arrival.seq.cmp(&last) {
+            Ordering::Less => {
+                self.doubt = Some(Doubt { saw_lower_seq: true, ..doubt });
+                self.hold(arrival);
+            }
+            Ordering::Equal if arrival.digest == digest => {
+                self.mark_verified();
+                out.extend(self.held.take_all().iter().map(|_| Action::Duplicate));
+                out.push(Action::Duplicate);
+            }
+            Ordering::Greater if arrival.seq == self.next && !doubt.saw_lower_seq => {
+                self.mark_verified();
+                self.apply(arrival, out);
+            }
+            Ordering::Equal | Ordering::Greater => self.restarted_by_numbers(Some(arrival), out),
+        }
+    }
+
+    /// Starts a new generation. The held-back batches arrived on this connection, so they belong to it; `arrival` came
+    /// after them.
+    fn restarted_by_numbers(&mut self, arrival: Option<Arrival<B>>, out: &mut Vec<Action<B>>) {
+        let mut all = self.held.take_all();
+        all.extend(arrival);
+        self.new_generation(out);
+        all.into_iter().for_each(|arrival| self.accept(arrival, out));
+    }
+
+    /// Handles a new connection. Batches of the previous one prove nothing about it, unless the numbers continue.
+    pub(super) fn connection_changed(&mut self) {
+        self.duplicates = None;
+        self.first_on_connection = true;
+        self.doubt = self.doubt.map(|doubt| Doubt { by_numbers: false, ..doubt });
+    }
+
+    /// Handles a replay that failed while in doubt. After the first failure the held-back batches wait for one more
+    /// attempt. They also wait while they may come from an earlier connection, because their numbers then prove
+    /// nothing; the next [`Input::Connected`](super::Input::Connected) requests another replay.
+    pub(super) fn replay_failed_in_doubt(&mut self, doubt: Doubt, out: &mut Vec<Action<B>>) {
+        self.replay = None;
+        let failed_before = std::mem::replace(&mut self.verification_failed, true);
+        if failed_before && !self.origin_unclear {
+            self.doubt = Some(Doubt { by_numbers: true, ..doubt });
+            let held = self.held.take_all();
+            held.into_iter().for_each(|arrival| self.accept(arrival, out));
+        }
+    }
+
+    /// Handles a tick while in doubt.
+    pub(super) fn tick_in_doubt(&mut self, now_ms: u64, out: &mut Vec<Action<B>>) {
+        if self.replay.is_some() || self.held.is_empty() {
+            return;
+        }
+        if self.needs_verification() {
+            if self.connected && self.hold_until_connected {
+                self.request_replay(ReplayCause::Resync, out);
+            }
+            return;
+        }
+        let waited_ms = self.behind_since_ms.map_or(0, |since| now_ms.saturating_sub(since));
+        if self.doubt.is_some() && waited_ms >= MAX_DOUBT_MS {
+            self.restarted_by_numbers(None, out);
+        }
+    }
+}

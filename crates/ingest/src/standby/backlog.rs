@@ -1,0 +1,302 @@
+//! Batches that a stream received and the index is not known to have, in order of arrival. Connection changes are
+//! stored between them, because the engine may have restarted there.
+
+use std::cmp::Ordering;
+use std::collections::VecDeque;
+
+use crate::sequencer::{Arrival, Resume, VerifiedPosition};
+
+/// A change of the connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LinkChange {
+    /// Connected again. Messages of the earlier connection may still follow.
+    Connecting,
+    /// Connected. All messages that follow came on this connection.
+    Connected,
+    /// Disconnected.
+    Disconnected,
+    /// Still connected, but the messages that follow come from another engine.
+    Replaced,
+    /// Already connected, for a new sequencer that has not seen the connection event. No new connection begins here.
+    StillConnected,
+}
+
+/// An entry of the backlog.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum BacklogItem<B> {
+    /// A batch.
+    Batch(Arrival<B>),
+    /// A change of the connection.
+    Link(LinkChange),
+}
+
+/// Approximate size of a batch without its payload, in bytes.
+const BATCH_OVERHEAD_BYTES: usize = 256;
+
+/// Number of batches and bytes above which the backlog is compared with the index on every new message.
+const LARGE: (usize, usize) = (16_384, 32 << 20);
+
+/// A batch that was dropped to free memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct DroppedBatch {
+    pub(super) seq: u64,
+    pub(super) digest: u64,
+    /// Whether the sequencer had read it.
+    pub(super) was_read: bool,
+}
+
+/// A queue that the sequencer reads from the front.
+#[derive(Debug)]
+pub(super) struct Backlog<B> {
+    items: VecDeque<(BacklogItem<B>, u64)>,
+    /// Number of items at the front that the sequencer has read.
+    read: usize,
+    batches: usize,
+    bytes: usize,
+    /// Last batch that was searched for, and number of items compared with it.
+    searched: Option<((u64, u64), usize)>,
+    /// Verified position before the first item: a batch in the index that was received on the same connection.
+    verified: Option<VerifiedPosition>,
+    /// The first item may belong to either of two connections.
+    origin_unclear: bool,
+    last_ms: u64,
+}
+
+impl<B: Clone> Backlog<B> {
+    pub(super) fn new() -> Self {
+        Self {
+            items: VecDeque::new(),
+            read: 0,
+            batches: 0,
+            bytes: 0,
+            searched: None,
+            verified: None,
+            origin_unclear: false,
+            last_ms: 0,
+        }
+    }
+
+    /// Appends a batch.
+    pub(super) fn push(&mut self, arrival: Arrival<B>, now_ms: u64) {
+        self.batches += 1;
+        self.bytes = self.bytes.saturating_add(arrival.bytes + BATCH_OVERHEAD_BYTES);
+        self.last_ms = now_ms;
+        self.items.push_back((BacklogItem::Batch(arrival), now_ms));
+    }
+
+    /// Drops and returns the oldest batch, or `None` if there is none. Earlier connection changes stay if a sequencer
+    /// (`led`) has not read them yet.
+    pub(super) fn drop_oldest(&mut self, led: bool) -> Option<DroppedBatch> {
+        let at = self.items.iter().position(|(item, _)| item.mark().is_none())?;
+        let was_read = at < self.read;
+        let item = if led && !was_read && at > 0 {
+            self.searched = None;
+            self.items.remove(at).map(|(item, _)| self.subtract(item))
+        } else {
+            (0..at).for_each(|_| drop(self.pop()));
+            self.pop()
+        };
+        let Some(BacklogItem::Batch(Arrival { seq, digest, .. })) = item else { return None };
+        Some(DroppedBatch { seq, digest, was_read })
+    }
+
+    /// Returns the size of the batches in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Inserts a connection change before the last `newer` batches.
+    pub(super) fn mark(&mut self, mark: LinkChange, newer: usize) {
+        self.searched = None;
+        let mut at = self.items.len().saturating_sub(newer).max(self.read);
+        // Connections on which nothing was received are not recorded.
+        while let Some(before) = at.checked_sub(1).filter(|before| *before >= self.read)
+            && let Some((BacklogItem::Link(last), _)) = self.items.get(before)
+        {
+            if *last == mark {
+                return;
+            }
+            if !mark.replaces(*last) {
+                break;
+            }
+            self.items.remove(before);
+            at = before;
+        }
+        self.items.insert(at, (BacklogItem::Link(mark), self.last_ms));
+    }
+
+    /// Returns the next unread item and its arrival time.
+    pub(super) fn next(&mut self) -> Option<(BacklogItem<B>, u64)> {
+        let item = self.items.get(self.read)?.clone();
+        self.read += 1;
+        Some(item)
+    }
+
+    pub(super) fn has_next(&self) -> bool {
+        self.read < self.items.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
+    /// Restarts reading from the front, for a new sequencer.
+    pub(super) fn rewind(&mut self) {
+        (self.read, self.searched) = (0, None);
+        self.items.retain(|(item, _)| item.mark() != Some(LinkChange::StillConnected));
+    }
+
+    /// Drops the items that were read. `verified` is the verified position after them, if any.
+    pub(super) fn drop_read(&mut self, verified: Option<VerifiedPosition>) {
+        for _ in 0..self.read {
+            if let Some(BacklogItem::Batch(_)) = self.pop() {
+                self.verified = None;
+            }
+        }
+        if verified.is_some() {
+            (self.verified, self.origin_unclear) = (verified, false);
+        }
+    }
+
+    /// Drops all items before the newest connection. Returns true if batches are left.
+    pub(super) fn keep_newest_connection(&mut self) -> bool {
+        let last = self.items.iter().rposition(|(item, _)| item.mark().is_some_and(LinkChange::is_new));
+        for _ in 0..last.map_or(0, |last| last + 1) {
+            self.pop();
+        }
+        self.batches > 0
+    }
+
+    /// Drops batches that the index has. Keeps batches after the index's last one, and all of them if its position in
+    /// the backlog is unknown.
+    pub(super) fn trim(&mut self, applied: &Resume) {
+        let Some(last) = applied.applied.map(|seq| seq.0) else {
+            return;
+        };
+        let verified = self.verified_in(applied);
+        if let Some(verified) = verified.filter(|verified| verified.seq >= last) {
+            // That batch was received before, so another copy of it here is a duplicate.
+            return self.trim_to(verified, last, applied.payload_digest);
+        }
+        let position = applied.last().and_then(|last| self.find(last));
+        if let (Some(position), Some(digest)) = (position, applied.payload_digest) {
+            for _ in 0..=position {
+                self.pop();
+            }
+            self.verified = Some(VerifiedPosition { generation: applied.generation, seq: last, digest });
+        } else if let Some(verified) = verified {
+            self.trim_to(verified, last, applied.payload_digest);
+        }
+    }
+
+    /// Returns the position of a batch in the queue. Skips items that were compared with it before.
+    fn find(&mut self, batch: (u64, u64)) -> Option<usize> {
+        let from = self.searched.filter(|(last, _)| *last == batch).map_or(0, |(_, compared)| compared);
+        self.searched = Some((batch, self.items.len()));
+        self.items.range(from..).position(|(item, _)| item.is(batch)).map(|at| from + at)
+    }
+
+    /// Drops batches that the index has when its last batch was not received here, but an earlier one was on the same
+    /// connection. The index has all batches with rising numbers from that one up to its last.
+    fn trim_to(&mut self, mut verified: VerifiedPosition, last: u64, digest: Option<u64>) {
+        while let Some((BacklogItem::Batch(arrival), _)) = self.items.front() {
+            let is_duplicate = (arrival.seq, arrival.digest) == (verified.seq, verified.digest);
+            let known =
+                arrival.seq > verified.seq && (arrival.seq < last || arrival.seq == last && digest.is_none());
+            if !is_duplicate && !known {
+                break;
+            }
+            (verified.seq, verified.digest) = (arrival.seq, arrival.digest);
+            self.pop();
+        }
+        self.verified = Some(verified);
+    }
+
+    /// Returns the verified position if it is certain and in the index's generation.
+    fn verified_in(&self, applied: &Resume) -> Option<VerifiedPosition> {
+        self.verified.filter(|verified| !self.origin_unclear && verified.generation == applied.generation)
+    }
+
+    /// Returns the verified position if it proves that the first item belongs to the generation of `resume`.
+    pub(super) fn verified_position(&self, resume: &Resume) -> Option<VerifiedPosition> {
+        let last = resume.applied?.0;
+        self.verified_in(resume).filter(|verified| match verified.seq.cmp(&last) {
+            Ordering::Less => resume.payload_digest.is_some(),
+            Ordering::Equal => resume.payload_digest.is_none_or(|digest| digest == verified.digest),
+            Ordering::Greater => false,
+        })
+    }
+
+    /// Returns true if this connection is known to belong to another generation than the index's.
+    pub(super) fn is_of_another_generation(&self, resume: &Resume) -> bool {
+        self.verified.is_some_and(|verified| verified.generation != resume.generation)
+    }
+
+    pub(super) fn is_large(&self) -> bool {
+        self.batches > LARGE.0 || self.bytes > LARGE.1
+    }
+
+    /// Returns the arrival time of the oldest batch.
+    pub(super) fn oldest_ms(&self) -> Option<u64> {
+        self.received_ms(0)
+    }
+
+    /// Returns the arrival time of the oldest unread batch.
+    pub(super) fn unread_ms(&self) -> Option<u64> {
+        self.received_ms(self.read)
+    }
+
+    fn received_ms(&self, from: usize) -> Option<u64> {
+        let mut items = self.items.range(from..);
+        items.find(|(item, _)| item.mark().is_none()).map(|(_, at_ms)| *at_ms)
+    }
+
+    /// Removes the first item. A new connection invalidates the verified position.
+    fn pop(&mut self) -> Option<BacklogItem<B>> {
+        let (item, _) = self.items.pop_front()?;
+        self.read = self.read.saturating_sub(1);
+        if let Some((_, compared)) = &mut self.searched {
+            *compared = compared.saturating_sub(1);
+        }
+        if let BacklogItem::Link(mark) = &item
+            && mark.is_new()
+        {
+            (self.verified, self.origin_unclear) = (None, *mark == LinkChange::Connecting);
+        }
+        Some(self.subtract(item))
+    }
+
+    /// Subtracts a removed item from the totals.
+    fn subtract(&mut self, item: BacklogItem<B>) -> BacklogItem<B> {
+        if let BacklogItem::Batch(arrival) = &item {
+            self.batches -= 1;
+            self.bytes = self.bytes.saturating_sub(arrival.bytes + BATCH_OVERHEAD_BYTES);
+        }
+        item
+    }
+}
+
+impl LinkChange {
+    /// Returns true if a new generation begins, or may begin, here.
+    fn is_new(self) -> bool {
+        matches!(self, Self::Connecting | Self::Connected | Self::Replaced)
+    }
+
+    /// Returns true if this change makes the one directly before it redundant.
+    fn replaces(self, before: Self) -> bool {
+        self != Self::StillConnected && matches!(before, Self::Connecting | Self::Connected)
+    }
+}
+
+impl<B> BacklogItem<B> {
+    fn mark(&self) -> Option<LinkChange> {
+        match self {
+            Self::Batch(_) => None,
+            Self::Link(mark) => Some(*mark),
+        }
+    }
+
+    fn is(&self, (seq, digest): (u64, u64)) -> bool {
+        matches!(self, Self::Batch(arrival) if arrival.seq == seq && arrival.digest == digest)
+    }
+}

@@ -1,0 +1,362 @@
+//! Buffers one stream between its subscription and its sequencer. All received batches go into a backlog and stay there
+//! until the index is known to have them. While this node *leads* the stream, a sequencer reads the backlog. On
+//! *standby* the batches are only kept, so that none is lost if this node becomes the leader. Pure like the sequencer:
+//! no clock, no sockets.
+
+mod backlog;
+mod probe;
+
+#[cfg(test)]
+mod backlog_test;
+#[cfg(test)]
+mod simulated_test;
+#[cfg(test)]
+mod simulation_test;
+
+use super::sequencer::{Action, Arrival, Input, Phase, Resume, Sequencer, SequencerConfig};
+use super::status::StreamProgress;
+use backlog::{Backlog, BacklogItem, LinkChange};
+use kvindex_core::BatchSeq;
+use kvindex_core::ids::Generation;
+use probe::LivenessProbe;
+
+pub use probe::SETTLED_MS;
+
+/// Position of the index: its generation and the next batch.
+type NextPosition = (Generation, BatchSeq);
+
+/// Batches that this node decided on as the leader but the index rejected. Resolved when the index reaches that
+/// position, or moves at all: then another node leads and requests them from the engine.
+#[derive(Debug, Clone, Copy)]
+struct NotApplied {
+    target: NextPosition,
+    /// Position of the index at the first check after that.
+    from: Option<NextPosition>,
+}
+
+/// A stream that is led or on standby.
+#[derive(Debug)]
+pub struct Follower<B> {
+    config: SequencerConfig,
+    backlog: Backlog<B>,
+    sequencer: Option<Sequencer<B>>,
+    /// Whether the subscription is connected.
+    connected: bool,
+    /// The connection was lost, and messages of it may still be unread.
+    leftover: bool,
+    /// Set if a new connection was established before those were read; true if a batch was received since.
+    unread: Option<bool>,
+    /// This node has closed a connection, which loses the engine's last batches.
+    was_cut: bool,
+    /// A batch was received that certainly came on the current connection.
+    received_on_connection: bool,
+    /// There was a connection before.
+    was_connected: bool,
+    /// Batches that were decided on but rejected.
+    not_applied: Option<NotApplied>,
+    /// Other evidence, on standby, that the engine is in the index's generation.
+    probe: LivenessProbe,
+    /// Last known position of the index.
+    applied: Option<Resume>,
+    /// Arrival time of a batch that should have been applied by now, on standby.
+    overdue_since_ms: Option<u64>,
+    /// Latest time passed to a sequencer. The sequencer needs a monotonic clock, although buffered batches arrived
+    /// earlier.
+    clock_ms: u64,
+}
+
+impl<B: Clone> Follower<B> {
+    /// Creates a stream on standby that has received nothing.
+    #[must_use]
+    pub fn new(config: SequencerConfig) -> Self {
+        Self {
+            backlog: Backlog::new(),
+            config,
+            sequencer: None,
+            connected: false,
+            leftover: false,
+            unread: None,
+            was_cut: false,
+            received_on_connection: false,
+            was_connected: false,
+            not_applied: None,
+            probe: LivenessProbe::default(),
+            applied: None,
+            overdue_since_ms: None,
+            clock_ms: 0,
+        }
+    }
+
+    /// Returns true if this node leads the stream.
+    pub fn is_led(&self) -> bool {
+        self.sequencer.is_some()
+    }
+
+    /// Starts to lead the stream: a new sequencer reads the backlog from the beginning. `resume` is the index's
+    /// position.
+    pub fn lead(&mut self, resume: Option<Resume>) {
+        self.probe.cancel();
+        self.not_applied = None;
+        self.backlog.rewind();
+        let verified = resume.and_then(|resume| {
+            self.backlog.trim(&resume);
+            self.backlog.verified_position(&resume)
+        });
+        let mut sequencer = Sequencer::new(self.config, resume);
+        if let (Some(verified), Some(resume)) = (verified, &resume) {
+            sequencer = sequencer.with_verified_position(verified, resume);
+            if !self.connected {
+                self.backlog.mark(LinkChange::Disconnected, 0);
+            }
+        } else if self.config.has_replay {
+            // The replay returns the current generation's batches. Batches of earlier connections are dropped, because
+            // their generation is unknown.
+            if self.backlog.keep_newest_connection() {
+                sequencer = sequencer.holding_until_connected();
+            }
+            self.backlog
+                .mark(if self.connected { LinkChange::StillConnected } else { LinkChange::Disconnected }, 0);
+        } else if resume.is_some_and(|resume| self.backlog.is_of_another_generation(&resume)) {
+            sequencer = sequencer.distrusting_numbers();
+        }
+        self.sequencer = Some(sequencer);
+    }
+
+    /// Moves the stream to standby. Batches that the index is not known to have stay in the backlog.
+    pub fn stand_by(&mut self) {
+        // The engine stays verified if the stream was live and certain of its generation. Live alone is not enough:
+        // without a replay socket, the next number on a new connection is accepted without proof.
+        let was_verified = |led: Sequencer<B>| led.phase() == Phase::Live && led.is_certain();
+        if self.connected && self.sequencer.take().is_some_and(was_verified) {
+            self.probe.set_verified();
+        }
+        self.sequencer = None;
+        self.backlog.rewind();
+        self.overdue_since_ms = self.backlog.oldest_ms();
+    }
+
+    /// Moves the stream to standby because its commands were rejected. The index lacks these batches, and replayed
+    /// ones are in no backlog. So the stream is unverified, and behind until the index has reached them.
+    pub fn fall_back(&mut self) {
+        let not_applied =
+            |led: Sequencer<B>| NotApplied { target: (led.generation(), led.next_seq()), from: None };
+        self.not_applied = self.sequencer.take().map(not_applied);
+        self.probe.connection_changed();
+        self.stand_by();
+    }
+
+    /// Adds a received batch to the backlog.
+    pub fn receive(&mut self, arrival: Arrival<B>, now_ms: u64) {
+        // While messages of an earlier connection may be unread, this batch may be one of them.
+        self.received_on_connection |= self.unread.is_none();
+        self.unread = self.unread.map(|_| true);
+        self.backlog.push(arrival, now_ms);
+    }
+
+    /// Returns the size of the buffered batches in bytes, including those that the sequencer holds back.
+    #[must_use]
+    pub fn buffered_bytes(&self) -> usize {
+        self.backlog.bytes()
+    }
+
+    /// Drops the oldest buffered batch. Returns true if it is lost, false if commands were already built from it, and
+    /// `None` if nothing is buffered. The sequencer detects the loss like any other gap.
+    pub fn drop_oldest(&mut self) -> Option<bool> {
+        let dropped = self.backlog.drop_oldest(self.is_led())?;
+        let held = |sequencer: &mut Sequencer<B>| sequencer.drop_held(dropped.seq, dropped.digest);
+        Some(self.sequencer.as_mut().is_some_and(held) || !dropped.was_read)
+    }
+
+    /// Handles a change of the connection. The last `newer` batches were read since the previous check, so they may
+    /// have arrived after the change.
+    pub fn link_changed(&mut self, connected: bool, newer: usize) {
+        let leftover = self.connected || self.leftover;
+        if self.connected && connected {
+            self.backlog.mark(LinkChange::Disconnected, newer); // one of several publishers joined or left
+        }
+        (self.connected, self.leftover) = (connected, leftover && !connected);
+        // On the first connection, batches may be read before the connection is reported.
+        self.received_on_connection &= connected && !self.was_connected;
+        self.was_connected |= connected;
+        self.not_applied = None;
+        self.probe.connection_changed();
+        // If a connection is lost before the earlier messages were read, their origin stays unclear until the next one.
+        if connected {
+            self.unread = leftover.then_some(newer > 0);
+        }
+        let mark = match (connected, leftover) {
+            (false, _) => LinkChange::Disconnected,
+            (true, false) => LinkChange::Connected,
+            (true, true) => LinkChange::Connecting,
+        };
+        self.backlog.mark(mark, newer);
+    }
+
+    /// Handles a switch to another engine on the same subscription.
+    pub fn replaced(&mut self) {
+        self.not_applied = None;
+        self.probe.connection_changed();
+        self.backlog.mark(LinkChange::Replaced, 0);
+    }
+
+    /// Records that this node has closed a connection. From then on, batches that are read together with those of an
+    /// earlier connection do not verify the current one: later batches may have been lost in between.
+    pub(super) fn mark_cut(&mut self) {
+        self.was_cut = true;
+    }
+
+    /// Call when no message of the subscription is unread. All later ones come from the current connection.
+    pub fn drained(&mut self) {
+        self.leftover = false;
+        // A sequencer already has the connection event. It gets another one only if batches of the earlier connection
+        // may have followed.
+        if self.connected
+            && let Some(received) = self.unread.take()
+            && (received || !self.is_led())
+        {
+            if received && self.was_cut {
+                self.backlog.mark(LinkChange::Disconnected, 0);
+            }
+            self.backlog.mark(LinkChange::Connected, 0);
+        }
+    }
+
+    /// Returns true if messages of an earlier connection may be unread.
+    pub fn must_drain(&self) -> bool {
+        self.leftover || self.connected && self.unread.is_some()
+    }
+
+    /// Returns the sequencer's next input from the backlog and its arrival time, or `None` on standby.
+    pub fn next_input(&mut self) -> Option<(Input<B>, u64)> {
+        self.sequencer.as_ref()?;
+        Some(match self.backlog.next()? {
+            (BacklogItem::Batch(arrival), at_ms) => (Input::Live(arrival), at_ms),
+            (
+                BacklogItem::Link(
+                    LinkChange::Connecting | LinkChange::Connected | LinkChange::StillConnected,
+                ),
+                at_ms,
+            ) => (Input::Connected, at_ms),
+            (BacklogItem::Link(LinkChange::Disconnected), at_ms) => (Input::Disconnected, at_ms),
+            (BacklogItem::Link(LinkChange::Replaced), at_ms) => (Input::Replaced, at_ms),
+        })
+    }
+
+    /// Returns true if the backlog has an input for the sequencer.
+    pub fn has_next(&self) -> bool {
+        self.is_led() && self.backlog.has_next()
+    }
+
+    /// Passes an input to the sequencer. Does nothing on standby.
+    pub fn step(&mut self, input: Input<B>, now_ms: u64, out: &mut Vec<Action<B>>) {
+        if let Some(sequencer) = &mut self.sequencer {
+            self.clock_ms = self.clock_ms.max(now_ms);
+            sequencer.set_origin_unclear(self.unread.is_some());
+            sequencer.step(input, self.clock_ms, out);
+        }
+    }
+
+    /// Call when all of the sequencer's commands were accepted.
+    pub fn commands_accepted(&mut self) {
+        if let Some(sequencer) = &self.sequencer
+            && sequencer.holds_nothing_back()
+        {
+            self.backlog.drop_read(sequencer.verified());
+        }
+    }
+
+    /// Returns true if the backlog of a stream on standby is so large that it should be trimmed soon.
+    pub(super) fn is_large(&self) -> bool {
+        self.sequencer.is_none() && self.backlog.is_large()
+    }
+
+    /// Returns true if the stream is on standby and its backlog is not empty.
+    pub fn needs_trim(&self) -> bool {
+        self.sequencer.is_none() && !self.backlog.is_empty()
+    }
+
+    /// Drops batches that the index has. For a stream on standby.
+    pub fn trim(&mut self, applied: Option<Resume>) {
+        self.set_index_position(applied);
+        if let (Some(applied), None) = (&applied, &self.sequencer) {
+            self.backlog.trim(applied);
+        }
+    }
+
+    fn set_index_position(&mut self, applied: Option<Resume>) {
+        self.applied = applied;
+        let next = |at: Resume| BatchSeq(at.applied.map_or(0, |seq| seq.0.saturating_add(1)));
+        let at = applied.map_or((Generation(0), BatchSeq(0)), |at| (at.generation, next(at)));
+        self.not_applied = (self.not_applied.as_mut()).and_then(|not_applied| {
+            let from = *not_applied.from.get_or_insert(at);
+            (at == from && at < not_applied.target).then_some(*not_applied)
+        });
+    }
+
+    /// Returns true if the engine is connected, but it is not verified that it is in the index's generation or that the
+    /// index has all its batches. For a stream on standby.
+    pub(super) fn needs_probe(&self) -> bool {
+        let known = self.not_applied.is_none() && (self.received_on_connection || self.probe.is_verified());
+        self.sequencer.is_none() && self.connected && !known
+    }
+
+    /// Checks the index's position; `fresh` is true if this node has applied all committed entries. Returns the number
+    /// of a batch to request from the engine as a liveness probe, if one is due. Pass the reply to
+    /// [`Follower::probe_reply`].
+    pub(super) fn next_probe(
+        &mut self,
+        applied: Option<Resume>,
+        fresh: bool,
+        now_ms: u64,
+    ) -> Option<BatchSeq> {
+        self.set_index_position(applied);
+        self.probe.set_index_position(applied.as_ref(), fresh, now_ms);
+        let can_probe = fresh && self.config.has_replay;
+        can_probe.then(|| self.probe.next_request(applied.as_ref(), now_ms)).flatten()
+    }
+
+    /// Handles a batch of the probe's reply. Returns true if more of the reply should be read.
+    pub(super) fn probe_reply(&mut self, seq: u64, digest: u64) -> bool {
+        self.probe.reply(seq, digest)
+    }
+
+    /// Handles the end of the reply, or a failed probe.
+    pub(super) fn probe_ended(&mut self, complete: bool, now_ms: u64) {
+        if self.probe.finish(complete, now_ms, self.config.idle_poll_ms) {
+            self.not_applied = None; // the engine does not have the missing batches either
+        }
+    }
+
+    /// Updates the lag on standby: batches received more than `grace_ms` ago should have been applied by now.
+    pub(super) fn update_lag(&mut self, now_ms: u64, grace_ms: u64) {
+        let oldest = self.backlog.oldest_ms();
+        self.overdue_since_ms = oldest.filter(|since| now_ms.saturating_sub(*since) > grace_ms);
+    }
+
+    /// Returns the stream's progress for its status.
+    pub(super) fn progress(&self) -> StreamProgress {
+        if let Some(sequencer) = &self.sequencer {
+            return StreamProgress {
+                led: true,
+                phase: sequencer.phase(),
+                behind_since_ms: sequencer.behind_since_ms().or_else(|| self.backlog.unread_ms()),
+                generation: sequencer.generation(),
+                next: sequencer.next_seq(),
+            };
+        }
+        let is_behind = self.overdue_since_ms.is_some() || self.not_applied.is_some();
+        let phase = match (self.received_on_connection || self.probe.is_verified(), is_behind) {
+            (false, _) => Phase::Pending,
+            (true, true) => Phase::CatchingUp,
+            (true, false) => Phase::Live,
+        };
+        let next = self.applied.and_then(|applied| applied.applied).map_or(0, |seq| seq.0.saturating_add(1));
+        StreamProgress {
+            led: false,
+            phase,
+            behind_since_ms: self.overdue_since_ms,
+            generation: self.applied.map(|applied| applied.generation).unwrap_or_default(),
+            next: BatchSeq(next),
+        }
+    }
+}

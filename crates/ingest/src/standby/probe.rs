@@ -1,0 +1,98 @@
+//! Verifies on standby that an engine that has not published is still in the index's generation. There are two proofs:
+//! the engine returns the index's last batch (liveness probe), or the log brings new events of the stream while this
+//! node is connected, which the leader has just received.
+
+use kvindex_core::BatchSeq;
+use kvindex_core::ids::Generation;
+
+use crate::sequencer::Resume;
+
+/// Longest interval between unsuccessful probes, in idle periods.
+const MAX_BACKOFF: u64 = 12;
+
+/// How long a node must have been connected to the engine and in sync with its cluster before new log entries count as
+/// proof, in milliseconds. Late entries may contain events from before a restart: commands are proposed for up to 5 s,
+/// and a node that is up to 3 s behind counts as fresh (checked by a test in `cluster/proposer`).
+pub const SETTLED_MS: u64 = 8_000;
+
+/// Position of the index.
+type Position = (Generation, Option<BatchSeq>);
+
+/// Evidence about one stream's engine on the current connection.
+#[derive(Debug, Default)]
+pub(super) struct LivenessProbe {
+    verified: bool,
+    /// Time since when this node has been fresh without interruption, on this connection.
+    fresh_since_ms: Option<u64>,
+    /// Position of the index once that had lasted for [`SETTLED_MS`].
+    settled_at: Option<Position>,
+    /// Number and digest of the requested batch.
+    requested: Option<(u64, u64)>,
+    /// The reply so far consists of exactly that batch.
+    reply_matches: bool,
+    /// Earliest time of the next probe.
+    next_probe_ms: u64,
+    failures: u64,
+}
+
+impl LivenessProbe {
+    /// Returns true if the engine is verified.
+    pub(super) fn is_verified(&self) -> bool {
+        self.verified
+    }
+
+    /// Marks the engine as verified, because this node led the stream until now.
+    pub(super) fn set_verified(&mut self) {
+        self.verified = true;
+    }
+
+    /// Discards all evidence, because the engine may have restarted before the new connection.
+    pub(super) fn connection_changed(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Updates the position of the index. `fresh` is true if this node has applied all committed entries. Entries
+    /// applied while catching up prove nothing about the engine's current state.
+    pub(super) fn set_index_position(&mut self, applied: Option<&Resume>, fresh: bool, now_ms: u64) {
+        let position = applied.map_or((Generation(0), None), |applied| (applied.generation, applied.applied));
+        let since = if fresh { self.fresh_since_ms.or(Some(now_ms)) } else { None };
+        let settled = since.is_some_and(|since| now_ms.saturating_sub(since) >= SETTLED_MS);
+        self.verified |= fresh && self.settled_at.is_some_and(|settled_at| position > settled_at);
+        self.fresh_since_ms = since;
+        self.settled_at = settled.then_some(position);
+    }
+
+    /// Returns the number of the batch to request, if a probe is due. None is due while another one is open.
+    pub(super) fn next_request(&mut self, applied: Option<&Resume>, now_ms: u64) -> Option<BatchSeq> {
+        if self.verified || self.requested.is_some() || now_ms < self.next_probe_ms {
+            return None;
+        }
+        let (seq, digest) = applied?.last()?;
+        (self.requested, self.reply_matches) = (Some((seq, digest)), false);
+        Some(BatchSeq(seq))
+    }
+
+    /// Handles a batch of the reply. Returns true if more of the reply should be read.
+    pub(super) fn reply(&mut self, seq: u64, digest: u64) -> bool {
+        // The index lacks a later batch. The probe is repeated when the index has it.
+        self.reply_matches = !self.reply_matches && self.requested == Some((seq, digest));
+        self.reply_matches
+    }
+
+    /// Handles the end of the reply, or a failed probe. Returns true if it proves that the index has all batches.
+    pub(super) fn finish(&mut self, complete: bool, now_ms: u64, idle_poll_ms: u64) -> bool {
+        if self.requested.take().is_none() {
+            return false;
+        }
+        let has_all = complete && self.reply_matches;
+        self.verified |= has_all;
+        self.failures = (self.failures + 1).min(MAX_BACKOFF);
+        self.next_probe_ms = now_ms.saturating_add(idle_poll_ms.saturating_mul(self.failures));
+        has_all
+    }
+
+    /// Cancels the probe, because this node leads the stream from now on.
+    pub(super) fn cancel(&mut self) {
+        self.requested = None;
+    }
+}

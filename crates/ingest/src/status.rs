@@ -1,0 +1,215 @@
+//! Current state of each stream, written by its task and read by queries. Reading it never waits for the
+//! receive path.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
+
+use kvindex_core::ids::{Generation, StreamRef};
+use kvindex_core::{BatchSeq, StreamId};
+use parking_lot::RwLock;
+use tokio::time::Instant;
+
+use super::counters::IngestCounters;
+use super::profile_check::HashCheck;
+use super::sequencer::Phase;
+use super::warnings::{SharedWarnings, Warnings};
+
+/// The ingest state of a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StreamStatus {
+    /// True if the stream's events go to the index; false on standby, where they are only buffered.
+    pub led: bool,
+    /// Whether the index is up to date with the engine.
+    pub phase: Phase,
+    /// Whether the subscription is connected.
+    pub connected: bool,
+    /// Whether kvindex binds the endpoint and the engine connects to it.
+    pub binds: bool,
+    /// Number of connected publishers. More than one only if several engines connect to the same bound endpoint by
+    /// mistake.
+    pub publishers: u32,
+    /// Problems found in the engine's messages.
+    pub warnings: Warnings,
+    /// True if no events are processed because the stream's task has panicked and is not reopened yet.
+    pub halted: bool,
+    /// Whether the engine's block hashes match its hash profile.
+    pub hash_check: HashCheck,
+    /// Age in milliseconds of the oldest batch known to exist and not yet applied; `None` when there is none.
+    pub behind_ms: Option<u64>,
+    /// Current generation.
+    pub generation: Generation,
+    /// Number of the next batch to apply.
+    pub next: BatchSeq,
+    /// Batches received, live and by replay.
+    pub received: u64,
+    /// Gaps recorded.
+    pub gaps: u64,
+}
+
+/// The states of all streams of an [`Ingest`](crate::Ingest), and its counters.
+#[derive(Debug, Default)]
+pub struct StreamStatuses {
+    pub(crate) table: RwLock<hashbrown::HashMap<StreamId, Arc<SharedStatus>>>,
+    pub(crate) clock: Clock,
+    counters: Arc<IngestCounters>,
+}
+
+impl StreamStatuses {
+    /// Returns the status of a stream, or `None` if it is not followed.
+    #[must_use]
+    pub fn get(&self, stream: &StreamId) -> Option<StreamStatus> {
+        self.lookup()(stream.into())
+    }
+
+    /// Returns a function that looks up the status of many streams. While it exists, subscribing and unsubscribing
+    /// block.
+    pub fn lookup(&self) -> impl Fn(StreamRef<'_>) -> Option<StreamStatus> {
+        let (now_ms, table) = (self.clock.now_ms(), self.table.read());
+        move |stream| table.get(&stream).map(|status| status.read(now_ms))
+    }
+
+    /// Returns every followed stream with its status.
+    #[must_use]
+    pub fn all(&self) -> Vec<(StreamId, StreamStatus)> {
+        let now_ms = self.clock.now_ms();
+        self.table.read().iter().map(|(id, status)| (id.clone(), status.read(now_ms))).collect()
+    }
+
+    /// Returns the totals since the start.
+    #[must_use]
+    pub fn counters(&self) -> &Arc<IngestCounters> {
+        &self.counters
+    }
+}
+
+/// Progress of a stream, as published to readers.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct StreamProgress {
+    pub(super) led: bool,
+    pub(super) phase: Phase,
+    pub(super) behind_since_ms: Option<u64>,
+    pub(super) generation: Generation,
+    pub(super) next: BatchSeq,
+}
+
+const NOT_BEHIND: u64 = u64::MAX;
+
+/// Status of one stream, shared between threads.
+#[derive(Debug)]
+pub(super) struct SharedStatus {
+    binds: bool,
+    led: AtomicBool,
+    phase: AtomicU8,
+    publishers: AtomicU32,
+    pub(super) warnings: SharedWarnings,
+    halted: AtomicBool,
+    hash_check: AtomicU8,
+    behind_since_ms: AtomicU64,
+    generation: AtomicU64,
+    next: AtomicU64,
+    received: AtomicU64,
+    gaps: AtomicU64,
+}
+
+impl SharedStatus {
+    /// Creates the status of a stream that has received nothing.
+    pub(super) fn new(binds: bool) -> Self {
+        Self {
+            binds,
+            led: AtomicBool::new(false),
+            phase: AtomicU8::new(0),
+            publishers: AtomicU32::new(0),
+            warnings: SharedWarnings::default(),
+            halted: AtomicBool::new(false),
+            hash_check: AtomicU8::new(0),
+            behind_since_ms: AtomicU64::new(NOT_BEHIND),
+            generation: AtomicU64::new(0),
+            next: AtomicU64::new(0),
+            received: AtomicU64::new(0),
+            gaps: AtomicU64::new(0),
+        }
+    }
+
+    /// Publishes the stream's progress. Call it after the commands were applied.
+    pub(super) fn publish(&self, progress: &StreamProgress) {
+        let phase = match progress.phase {
+            Phase::Pending => 0,
+            Phase::CatchingUp => 1,
+            Phase::Live => 2,
+        };
+        self.led.store(progress.led, Ordering::Relaxed);
+        self.generation.store(progress.generation.0, Ordering::Relaxed);
+        self.next.store(progress.next.0, Ordering::Relaxed);
+        self.behind_since_ms.store(progress.behind_since_ms.unwrap_or(NOT_BEHIND), Ordering::Relaxed);
+        self.phase.store(phase, Ordering::Release);
+    }
+
+    /// Marks the stream as behind while its commands are in flight; [`SharedStatus::publish`] resets this.
+    pub(super) fn mark_behind(&self, now_ms: u64) {
+        let unset = (NOT_BEHIND, now_ms);
+        let _ = self.behind_since_ms.compare_exchange(unset.0, unset.1, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_publishers(&self, publishers: usize) {
+        self.publishers.store(u32::try_from(publishers).unwrap_or(u32::MAX), Ordering::Relaxed);
+    }
+
+    pub(super) fn set_halted(&self, halted: bool) {
+        self.halted.store(halted, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_hash_check(&self, state: HashCheck) {
+        self.hash_check.store(state as u8, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_received(&self) {
+        self.received.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_gap(&self) {
+        self.gaps.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn read(&self, now_ms: u64) -> StreamStatus {
+        let phase = match self.phase.load(Ordering::Acquire) {
+            0 => Phase::Pending,
+            1 => Phase::CatchingUp,
+            _ => Phase::Live,
+        };
+        let since = self.behind_since_ms.load(Ordering::Relaxed);
+        let publishers = self.publishers.load(Ordering::Relaxed);
+        let state = self.hash_check.load(Ordering::Relaxed);
+        let hash_check = HashCheck::ALL.into_iter().find(|check| *check as u8 == state).unwrap_or_default();
+        StreamStatus {
+            led: self.led.load(Ordering::Relaxed),
+            phase,
+            connected: publishers > 0,
+            binds: self.binds,
+            publishers,
+            warnings: self.warnings.read(),
+            halted: self.halted.load(Ordering::Relaxed),
+            hash_check,
+            behind_ms: (since != NOT_BEHIND).then(|| now_ms.saturating_sub(since)),
+            generation: Generation(self.generation.load(Ordering::Relaxed)),
+            next: BatchSeq(self.next.load(Ordering::Relaxed)),
+            received: self.received.load(Ordering::Relaxed),
+            gaps: self.gaps.load(Ordering::Relaxed),
+        }
+    }
+}
+
+/// A monotonic clock. Counts milliseconds since its creation.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Clock(Instant);
+
+impl Default for Clock {
+    fn default() -> Self {
+        Self(Instant::now())
+    }
+}
+
+impl Clock {
+    pub(super) fn now_ms(&self) -> u64 {
+        u64::try_from(self.0.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+}

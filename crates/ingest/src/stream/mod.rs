@@ -1,0 +1,231 @@
+//! One stream as one task: receive, sequence, propose, wait. Its work does not depend on other streams.
+
+mod effects;
+mod probe;
+mod ranks;
+mod receive;
+mod recovery;
+mod sequence;
+#[cfg(test)]
+mod stream_test;
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvindex_core::BatchSeq;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::batcher::Batcher;
+use crate::budget::{Budget, BudgetShare};
+use crate::counters::IngestCounters;
+use crate::link::{EngineLink, Environment, Payload};
+use crate::profile_check::ProfileCheck;
+use crate::sequencer::{Action, Phase, Resume, SequencerConfig};
+use crate::sink::CommandSink;
+use crate::standby::Follower;
+use crate::status::{Clock, SharedStatus};
+use crate::subscription::Subscription;
+use ranks::RankFilter;
+pub(crate) use recovery::run;
+use sequence::Replay;
+
+/// Shortest and longest interval between two checks of the idle timers, in milliseconds.
+const TICK_MS: (u64, u64) = (50, 1_000);
+
+/// An order to a stream's task. It is executed between two proposals, and confirmed by dropping its sender.
+#[derive(Debug)]
+pub(crate) enum Order {
+    /// Propose events from this position of the index on.
+    Lead(Option<Resume>),
+    /// Only buffer events.
+    StandBy(oneshot::Sender<()>),
+    /// Close the link and end the task.
+    Stop(oneshot::Sender<()>),
+}
+
+/// What all streams of an [`Ingest`](crate::Ingest) share.
+pub(crate) struct Shared {
+    pub(crate) environment: Box<dyn Environment>,
+    pub(crate) counters: Arc<IngestCounters>,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) clock: Clock,
+    pub(crate) idle_poll_ms: u64,
+    pub(crate) replay_timeout_ms: u64,
+}
+
+/// A followed stream.
+pub(crate) struct Stream {
+    source: Subscription,
+    shared: Arc<Shared>,
+    sink: Arc<dyn CommandSink>,
+    status: Arc<SharedStatus>,
+    link: Box<dyn EngineLink>,
+    ranks: RankFilter,
+    /// The backlog, and the sequencer while the stream is led.
+    follower: Follower<Payload>,
+    /// Sequencer actions that are not executed yet, because the batcher was full.
+    pending_actions: VecDeque<Action<Payload>>,
+    batcher: Batcher,
+    budget: BudgetShare,
+    check: Option<ProfileCheck>,
+    replay: Option<Replay>,
+    /// Time spent waiting for the engine since the first of several consecutive replays was requested. The stream's own
+    /// work does not count, because a large replay may take long.
+    replays_waited_ms: Option<u64>,
+    /// Number of the batch that a replay has just delivered.
+    replayed_seq: Option<BatchSeq>,
+    /// The stream was led before a panic, and continues once its earlier commands are applied.
+    must_resume: bool,
+    /// The phase that was logged last.
+    phase: Phase,
+    /// Start of the current round.
+    now_ms: u64,
+    next_tick_ms: u64,
+}
+
+impl Stream {
+    /// Creates a stream on standby.
+    pub(crate) fn new(
+        source: Subscription,
+        shared: Arc<Shared>,
+        sink: Arc<dyn CommandSink>,
+        status: Arc<SharedStatus>,
+        link: Box<dyn EngineLink>,
+    ) -> Self {
+        let has_replay = source.replay_endpoint.is_some();
+        let is_release_known = source.profile.version.is_some();
+        Self {
+            ranks: RankFilter::new(source.stream.dp_rank),
+            follower: Follower::new(SequencerConfig { has_replay, idle_poll_ms: shared.idle_poll_ms }),
+            pending_actions: VecDeque::new(),
+            batcher: Batcher::default(),
+            budget: shared.budget.share(),
+            check: source.hash_profile.map(|profile| ProfileCheck::new(profile, is_release_known)),
+            replay: None,
+            replays_waited_ms: None,
+            replayed_seq: None,
+            must_resume: false,
+            phase: Phase::Pending,
+            now_ms: shared.clock.now_ms(),
+            next_tick_ms: 0,
+            source,
+            shared,
+            sink,
+            status,
+            link,
+        }
+    }
+
+    /// Follows the engine until the stream is stopped. Returns the confirmation of the stop, if it was ordered.
+    async fn follow(&mut self, orders: &mut mpsc::UnboundedReceiver<Order>) -> Option<oneshot::Sender<()>> {
+        self.resume_after_panic().await;
+        loop {
+            let is_drained = self.receive();
+            self.sequence(is_drained);
+            self.propose().await;
+            self.publish_status();
+            let order = tokio::select! {
+                biased;
+                order = orders.recv() => order?,
+                () = self.wait(is_drained) => continue,
+            };
+            match order {
+                Order::Lead(resume) => self.lead(resume),
+                Order::StandBy(_confirmation) => self.stand_by(),
+                Order::Stop(confirmation) => return Some(confirmation),
+            }
+        }
+    }
+
+    /// Proposes the round's commands. Meanwhile new batches only go into the backlog.
+    async fn propose(&mut self) {
+        self.budget.enforce(&mut self.follower, self.batcher.bytes());
+        let (bytes, commands) = (self.batcher.bytes(), self.batcher.take());
+        if !commands.is_empty() {
+            self.status.mark_behind(self.now_ms);
+            let (sink, stream) = (Arc::clone(&self.sink), self.source.stream.clone());
+            let began = tokio::time::Instant::now();
+            let result = tokio::select! {
+                biased;
+                result = sink.propose(&stream, commands) => result,
+                never = self.keep_receiving(bytes) => match never {},
+            };
+            self.shared.counters.sink_durations.record(began.elapsed());
+            if result.is_err() {
+                self.fall_back();
+            }
+        }
+        if self.pending_actions.is_empty() {
+            self.follower.commands_accepted();
+        }
+        self.budget.record(self.follower.buffered_bytes(), 0);
+    }
+
+    /// Returns when there may be work: a message, a timer or the budget. Lets other tasks run in between.
+    async fn wait(&mut self, is_drained: bool) {
+        if !is_drained || self.has_unsequenced() || self.follower.must_drain() {
+            return tokio::task::yield_now().await;
+        }
+        tokio::task::coop::consume_budget().await;
+        let due_ms = self.replay.as_ref().map_or(u64::MAX, Replay::deadline_ms).min(self.next_tick_ms);
+        let since_ms = self.shared.clock.now_ms();
+        tokio::select! {
+            biased;
+            () = poll_fn(|context| self.link.poll_ready(context, true)) => {}
+            () = self.budget.exceeded() => {}
+            () = tokio::time::sleep(Duration::from_millis(due_ms.saturating_sub(since_ms))) => {}
+        }
+        if let Some(waited_ms) = &mut self.replays_waited_ms {
+            *waited_ms += self.shared.clock.now_ms() - since_ms;
+        }
+    }
+
+    /// Proposes the stream's events from now on, beginning with the buffered ones.
+    pub(crate) fn lead(&mut self, resume: Option<Resume>) {
+        self.end_replay();
+        self.replays_waited_ms = None;
+        self.pending_actions.clear();
+        self.follower.lead(resume);
+        self.publish_status();
+    }
+
+    /// Only buffers the stream's events from now on.
+    fn stand_by(&mut self) {
+        self.end_replay();
+        if std::mem::take(&mut self.pending_actions).is_empty() {
+            self.follower.stand_by();
+        } else {
+            self.follower.fall_back();
+        }
+        self.publish_status();
+    }
+
+    /// Moves the stream to standby because its commands were rejected.
+    fn fall_back(&mut self) {
+        self.shared.counters.fallen_back.add(1);
+        self.end_replay();
+        self.pending_actions.clear();
+        self.follower.fall_back();
+    }
+
+    /// Publishes the stream's progress, unless there are actions left to execute. Call it after the commands were
+    /// applied, so that the status never claims more than the index holds.
+    fn publish_status(&mut self) {
+        if !self.pending_actions.is_empty() {
+            return;
+        }
+        let progress = self.follower.progress();
+        self.status.publish(&progress);
+        if progress.phase != std::mem::replace(&mut self.phase, progress.phase) {
+            let (stream, phase, next) = (&self.source.stream, progress.phase, progress.next);
+            tracing::info!(%stream, ?phase, %next, led = progress.led, "stream phase changed");
+        }
+    }
+
+    fn socket_error(&self, socket: &'static str, error: &std::io::Error) {
+        self.shared.counters.socket_errors.add(1);
+        tracing::warn!(stream = %self.source.stream, socket, %error, "socket error");
+    }
+}

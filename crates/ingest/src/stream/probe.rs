@@ -1,0 +1,42 @@
+//! Liveness probe on standby: requests the index's last batch from an engine that has not published on this connection.
+//! Without the probe, an idle engine would stay unverified forever. The reply is only compared with the index; nothing
+//! is applied.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Stream;
+use crate::limits::MESSAGES_PER_ROUND;
+use crate::link::ReplayMessage;
+
+impl Stream {
+    /// Checks whether the log has verified the engine by now, and sends a probe if one is due.
+    pub(super) fn probe_engine(&mut self) {
+        if !self.follower.needs_probe() {
+            return;
+        }
+        let stream = &self.source.stream;
+        let (position, is_fresh) = (self.sink.position(stream), self.sink.is_fresh(stream));
+        if let Some(from) = self.follower.next_probe(position, is_fresh, self.now_ms)
+            && !self.request_replay(from)
+        {
+            self.follower.probe_ended(false, self.now_ms);
+        }
+    }
+
+    /// Reads the reply. Its first messages are sufficient: the end marker must directly follow the requested batch.
+    pub(super) fn read_probe_reply(&mut self) {
+        for _ in 0..MESSAGES_PER_ROUND {
+            let is_complete = match self.next_replayed() {
+                Some(ReplayMessage::Batch(seq, payload))
+                    if self.follower.probe_reply(seq, xxh3_64(&payload)) =>
+                {
+                    continue;
+                }
+                Some(message) => matches!(message, ReplayMessage::End),
+                None => return,
+            };
+            self.end_replay();
+            return self.follower.probe_ended(is_complete, self.now_ms);
+        }
+    }
+}

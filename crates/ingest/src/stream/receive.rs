@@ -1,0 +1,149 @@
+//! First step of a round: moves connection events and published batches from the link into the backlog.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Stream;
+use crate::limits::MESSAGES_PER_ROUND;
+use crate::link::{LinkEvent, LiveMessage, Payload};
+use crate::sequencer::Arrival;
+use crate::warnings::Warning;
+
+impl Stream {
+    /// Reads the link, unless buffered batches wait for the sequencer. Returns true if nothing is left to read.
+    pub(super) fn receive(&mut self) -> bool {
+        self.read_connection();
+        !self.has_unsequenced() && self.read_subscription()
+    }
+
+    /// Fills the backlog while `in_flight` bytes of commands are proposed. Otherwise the engine would drop batches.
+    pub(super) async fn keep_receiving(&mut self, in_flight: usize) -> Infallible {
+        loop {
+            if !self.follower.must_drain() {
+                tokio::select! {
+                    biased;
+                    () = poll_fn(|context| self.link.poll_ready(context, false)) => {}
+                    () = self.budget.exceeded() => {}
+                }
+            }
+            self.read_connection();
+            self.read_subscription();
+            self.budget.enforce(&mut self.follower, in_flight);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Begins a round: processes the connection's events, and reconnects if that is due.
+    fn read_connection(&mut self) {
+        self.now_ms = self.shared.clock.now_ms();
+        self.read_events(0);
+        match self.link.keep_connected(self.now_ms, self.follower.must_drain()) {
+            Ok(failure) => failure.into_iter().for_each(|reason| self.connection_failed(&reason)),
+            Err(error) => self.socket_error("subscription", &error),
+        }
+    }
+
+    /// Processes connection events. `newer` batches were read since the previous call.
+    fn read_events(&mut self, newer: usize) {
+        match self.link.take_events(self.now_ms) {
+            Ok(events) => events.iter().for_each(|event| self.link_changed(event, newer)),
+            Err(error) => self.socket_error("monitor", &error),
+        }
+    }
+
+    fn link_changed(&mut self, event: &LinkEvent, newer: usize) {
+        let (publishers, has_joined) = match event {
+            LinkEvent::Joined(publishers) => (*publishers, true),
+            LinkEvent::Left(publishers) => (*publishers, false),
+            LinkEvent::Failed(reason) => return self.connection_failed(reason),
+        };
+        self.status.set_publishers(publishers);
+        let (stream, endpoint) = (&self.source.stream, &self.source.endpoint);
+        tracing::info!(%stream, endpoint, publishers, "engine connections changed");
+        if publishers > 1 && has_joined {
+            self.shared.counters.extra_publishers.add(1);
+            tracing::warn!(%stream, endpoint, publishers, "several engines connect to one stream's endpoint");
+        }
+        if has_joined {
+            // This may be another engine.
+            self.replays_waited_ms = None;
+            self.ranks.connection_changed();
+            self.status.warnings.clear();
+        }
+        // If one of several publishers left, their mixed batches must be checked against the remaining one.
+        self.follower.link_changed(publishers > 0, newer);
+    }
+
+    fn connection_failed(&self, reason: &str) {
+        let (stream, endpoint) = (&self.source.stream, &self.source.endpoint);
+        if self.link.binds() {
+            tracing::warn!(%stream, endpoint, %reason, "refused a connection to the bound endpoint");
+        } else {
+            tracing::warn!(%stream, endpoint, %reason, "connection to the engine failed; reconnecting");
+        }
+    }
+
+    /// Reads the subscription. Returns true if nothing is left to read.
+    fn read_subscription(&mut self) -> bool {
+        let was_unread = self.follower.must_drain();
+        let (received, is_drained) = self.read_messages();
+        if received > 0 {
+            // Some of these may have arrived on a connection that was established meanwhile.
+            self.read_events(received);
+        }
+        if is_drained && was_unread {
+            if self.link.was_cut() {
+                self.follower.mark_cut();
+            }
+            self.follower.drained();
+        }
+        if self.follower.is_large() {
+            self.follower.trim(self.sink.position(&self.source.stream));
+        }
+        is_drained
+    }
+
+    /// Moves waiting messages into the backlog. Returns the number of batches, and true if nothing is left to read.
+    fn read_messages(&mut self) -> (usize, bool) {
+        let mut received = 0;
+        for _ in 0..MESSAGES_PER_ROUND {
+            if received > 0 && self.budget.is_exhausted() {
+                return (received, false);
+            }
+            match self.link.next_message() {
+                Ok(LiveMessage::WouldBlock) => return (received, true),
+                Ok(LiveMessage::Malformed(frames)) => self.malformed(frames),
+                Ok(LiveMessage::Batch(_, payload)) if !self.is_followed(&payload) => {}
+                Ok(LiveMessage::Batch(seq, payload)) => {
+                    received += 1;
+                    self.shared.counters.received.add(1);
+                    self.budget.add(payload.len());
+                    self.follower.receive(self.arrival(seq, payload), self.now_ms);
+                }
+                Err(error) => {
+                    self.socket_error("subscription", &error);
+                    return (received, true);
+                }
+            }
+        }
+        (received, false)
+    }
+
+    fn malformed(&self, frames: usize) {
+        self.shared.counters.bad_frames.add(1);
+        // Malformed messages of an earlier connection are not counted against the current one.
+        if !self.follower.must_drain() && self.status.warnings.add(Warning::Framing) {
+            let (stream, endpoint) = (&self.source.stream, &self.source.endpoint);
+            tracing::warn!(%stream, endpoint, frames, "message is not topic, 8-byte number and payload; skipped");
+        }
+    }
+
+    /// Counts a batch, live or replayed, and returns it with its digest.
+    pub(super) fn arrival(&self, seq: u64, payload: Payload) -> Arrival<Payload> {
+        self.status.count_received();
+        self.shared.counters.bytes.add(payload.len() as u64);
+        Arrival { seq, digest: xxh3_64(&payload), bytes: payload.len(), batch: payload }
+    }
+}

@@ -1,0 +1,78 @@
+//! A panic in a stream's task costs only that stream's backlog and connection. The stream is *halted* until it is
+//! reopened, and then continues from the index's position.
+
+use std::panic::AssertUnwindSafe;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::time::{Instant, sleep_until};
+
+use super::{Order, Stream};
+use crate::error::{catch_panic, panic_message};
+
+/// Shortest and longest delay before a stream that failed recently is reopened.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// Runs a stream until it is stopped, or until the sender of its orders is dropped.
+pub(crate) async fn run(mut stream: Stream, mut orders: UnboundedReceiver<Order>) {
+    let mut backoff = Duration::ZERO;
+    loop {
+        let began = Instant::now();
+        let panic = match AssertUnwindSafe(stream.follow(&mut orders)).catch_unwind().await {
+            // The link is closed before the stop is confirmed, so that its port is free then.
+            Ok(_confirmation) => return drop(stream),
+            Err(panic) => panic,
+        };
+        tracing::error!(stream = %stream.source.stream, error = panic_message(&*panic), "stream panicked; reopening it");
+        if began.elapsed() > BACKOFF.1 {
+            backoff = Duration::ZERO;
+        }
+        let Some(reopened) = stream.reopen(backoff, &mut orders).await else { return };
+        (stream, backoff) = (reopened, (backoff * 2).clamp(BACKOFF.0, BACKOFF.1));
+    }
+}
+
+impl Stream {
+    /// Closes the link, and opens another one after `delay`. Returns `None` if the stream is stopped meanwhile.
+    async fn reopen(self, delay: Duration, orders: &mut UnboundedReceiver<Order>) -> Option<Self> {
+        let Self { source, shared, sink, status, link, follower, budget, must_resume, .. } = self;
+        let mut must_resume = must_resume || follower.is_led();
+        status.set_halted(true);
+        status.set_publishers(0);
+        // Closing a socket may panic too.
+        let _ = catch_panic(|| drop((link, follower, budget)));
+        let mut due = Instant::now() + delay;
+        loop {
+            tokio::select! {
+                biased;
+                order = orders.recv() => match order? {
+                    Order::Lead(_) => must_resume = true,
+                    Order::StandBy(_) => must_resume = false,
+                    Order::Stop(_) => return None,
+                },
+                () = sleep_until(due) => match shared.environment.open(&source) {
+                    Ok(link) => {
+                        shared.counters.reopened.add(1);
+                        return Some(Self { must_resume, ..Self::new(source, shared, sink, status, link) });
+                    }
+                    Err(error) => {
+                        tracing::warn!(stream = %source.stream, %error, "cannot reopen the stream; retrying");
+                        due = Instant::now() + BACKOFF.0;
+                    }
+                },
+            }
+        }
+    }
+
+    /// Leads a reopened stream again if it was led. The panic may have left a proposal in flight, so the index's
+    /// position is final only after another one.
+    pub(super) async fn resume_after_panic(&mut self) {
+        if self.must_resume && self.sink.propose(&self.source.stream, Vec::new()).await.is_ok() {
+            self.lead(self.sink.position(&self.source.stream));
+        }
+        self.must_resume = false;
+        self.publish_status();
+        self.status.set_halted(false);
+    }
+}

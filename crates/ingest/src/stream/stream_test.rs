@@ -1,0 +1,237 @@
+//! A stream's task with a scripted link and a paused clock.
+#![allow(clippy::unwrap_used)]
+
+use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::task::{Context, Poll, Waker};
+
+use futures_util::future::BoxFuture;
+use kvindex_core::{Command, KvIndex, StreamId, WorkerId, WorkerSpec};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::*;
+use crate::link::{LinkEvent, LiveMessage, ReplayMessage};
+use crate::{Ingest, IngestConfig, IngestError, Rejected, StreamStatus};
+
+/// `[0, []]`: a batch without events.
+const EMPTY_BATCH: &[u8] = &[0x92, 0, 0x90];
+const SECOND: Duration = Duration::from_secs(1);
+
+/// An engine's side of all its links.
+#[derive(Default)]
+struct Script {
+    /// Number of batches published.
+    published: u64,
+    live: VecDeque<u64>,
+    replayed: VecDeque<ReplayMessage>,
+    answers_replays: bool,
+    is_connected: bool,
+    reader: Option<Waker>,
+}
+
+#[derive(Clone, Default)]
+struct Engine(Arc<Mutex<Script>>);
+
+impl Environment for Engine {
+    fn open(&self, _: &Subscription) -> Result<Box<dyn EngineLink>, IngestError> {
+        let mut script = self.0.lock();
+        (script.is_connected, script.live) = (false, VecDeque::new());
+        Ok(Box::new(self.clone()))
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        tokio::spawn(task);
+    }
+
+    fn unix_ms(&self) -> u64 {
+        0
+    }
+}
+
+impl EngineLink for Engine {
+    fn binds(&self) -> bool {
+        false
+    }
+
+    fn poll_ready(&mut self, context: &mut Context<'_>, with_replay: bool) -> Poll<()> {
+        let mut script = self.0.lock();
+        script.reader = Some(context.waker().clone());
+        let is_ready = !script.live.is_empty() || with_replay && !script.replayed.is_empty();
+        if is_ready { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    fn take_events(&mut self, _: u64) -> io::Result<Vec<LinkEvent>> {
+        let was_connected = std::mem::replace(&mut self.0.lock().is_connected, true);
+        Ok(if was_connected { Vec::new() } else { vec![LinkEvent::Joined(1)] })
+    }
+
+    fn keep_connected(&mut self, _: u64, _: bool) -> io::Result<Option<String>> {
+        Ok(None)
+    }
+
+    fn next_message(&mut self) -> io::Result<LiveMessage> {
+        let next = self.0.lock().live.pop_front();
+        Ok(next.map_or(LiveMessage::WouldBlock, |seq| LiveMessage::Batch(seq, EMPTY_BATCH.into())))
+    }
+
+    fn was_cut(&self) -> bool {
+        false
+    }
+
+    fn request_replay(&mut self, from: BatchSeq) -> io::Result<()> {
+        let mut script = self.0.lock();
+        let batches = (from.0..script.published).map(|seq| ReplayMessage::Batch(seq, EMPTY_BATCH.into()));
+        script.replayed = batches.chain([ReplayMessage::End]).filter(|_| script.answers_replays).collect();
+        Ok(())
+    }
+
+    fn next_replayed(&mut self) -> io::Result<ReplayMessage> {
+        Ok(self.0.lock().replayed.pop_front().unwrap_or(ReplayMessage::WouldBlock))
+    }
+
+    fn end_replay(&mut self) {
+        self.0.lock().replayed.clear();
+    }
+}
+
+/// An index whose proposals take time, or panic.
+#[derive(Default)]
+struct Sink {
+    index: KvIndex,
+    delay: Mutex<Duration>,
+    panics: AtomicUsize,
+}
+
+impl CommandSink for Sink {
+    fn propose<'a>(
+        &'a self,
+        stream: &'a StreamId,
+        commands: Vec<Command>,
+    ) -> BoxFuture<'a, Result<(), Rejected>> {
+        Box::pin(async move {
+            let panics = self.panics.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok();
+            assert!(!panics, "a test's panic in the sink");
+            let delay = *self.delay.lock();
+            sleep(delay).await;
+            self.index.propose(stream, commands).await
+        })
+    }
+
+    fn position(&self, stream: &StreamId) -> Option<Resume> {
+        self.index.position(stream)
+    }
+}
+
+struct Rig {
+    engine: Engine,
+    sink: Arc<Sink>,
+    ingest: Ingest,
+    stream: StreamId,
+}
+
+impl Rig {
+    /// Follows an engine that has `buffered` batches for a replay.
+    fn start(buffered: u64, delay: Duration) -> Self {
+        let (engine, sink) = (Engine::default(), Arc::new(Sink { delay: delay.into(), ..Sink::default() }));
+        *engine.0.lock() = Script { published: buffered, answers_replays: true, ..Script::default() };
+        let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
+        sink.index.apply(&Command::register(worker.clone()));
+        let source = Subscription::new(&worker, "publisher").with_replay("replay");
+        let ingest = Ingest::in_environment(IngestConfig::default(), engine.clone(), Arc::default());
+        let stream = source.stream.clone();
+        ingest.follow(source, Arc::clone(&sink)).unwrap();
+        Self { engine, sink, ingest, stream }
+    }
+
+    fn publish(&self) {
+        let script = &mut *self.engine.0.lock();
+        script.live.push_back(script.published);
+        script.published += 1;
+        script.reader.take().into_iter().for_each(Waker::wake);
+    }
+
+    fn status(&self) -> StreamStatus {
+        self.ingest.statuses().get(&self.stream).unwrap()
+    }
+
+    fn counters(&self) -> &IngestCounters {
+        self.ingest.statuses().counters()
+    }
+
+    /// Asserts that the index has all published batches, in the first generation.
+    fn assert_complete(&self) {
+        let (position, published) =
+            (self.sink.position(&self.stream).unwrap(), self.engine.0.lock().published);
+        assert_eq!((position.generation.0, position.applied), (0, Some(BatchSeq(published - 1))));
+        assert_eq!(
+            (self.counters().gaps.get(), self.status().phase, self.status().halted),
+            (0, Phase::Live, false)
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_proposals_do_not_make_a_replay_fail() {
+    let rig = Rig::start(5 * crate::limits::MESSAGES_PER_ROUND as u64, 30 * SECOND);
+    sleep(300 * SECOND).await;
+    rig.assert_complete();
+    assert_eq!(rig.counters().replays_failed.get(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unanswered_replay_fails_and_is_requested_again() {
+    let rig = Rig::start(3, Duration::ZERO);
+    rig.engine.0.lock().answers_replays = false;
+    sleep(IngestConfig::default().replay_timeout + SECOND / 10).await;
+    assert_eq!(rig.counters().replays_failed.get(), 1);
+    rig.engine.0.lock().answers_replays = true;
+    sleep(20 * SECOND).await;
+    rig.assert_complete();
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_receives_and_is_behind_during_a_proposal_and_orders_wait_for_it() {
+    let rig = Rig::start(0, 3 * SECOND);
+    sleep(SECOND).await;
+    for received in 1..=2 {
+        rig.publish();
+        sleep(SECOND).await;
+        assert_eq!((rig.status().received, rig.status().behind_ms), (received, Some(received * 1000)));
+    }
+    assert!(rig.ingest.stand_by(&rig.stream).await);
+    let position = rig.sink.position(&rig.stream);
+    assert_eq!(position.unwrap().applied, Some(BatchSeq(0)));
+    sleep(10 * SECOND).await;
+    assert_eq!(rig.sink.position(&rig.stream), position, "nothing is proposed on standby");
+    assert!(rig.ingest.lead(&rig.stream, position));
+    sleep(10 * SECOND).await;
+    rig.assert_complete();
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_is_reopened_after_panics_with_growing_pauses() {
+    let rig = Rig::start(3, Duration::ZERO);
+    sleep(SECOND).await;
+    rig.sink.panics.store(3, Relaxed);
+    rig.publish();
+    // Pauses of 0, 1 and 2 s.
+    sleep(SECOND / 2).await;
+    assert_eq!((rig.counters().reopened.get(), rig.status().halted), (1, true));
+    sleep(2 * SECOND).await;
+    assert_eq!((rig.counters().reopened.get(), rig.status().halted), (2, true));
+    sleep(SECOND).await;
+    rig.assert_complete();
+}
+
+#[tokio::test(start_paused = true)]
+async fn halted_stream_obeys_orders() {
+    let rig = Rig::start(3, Duration::ZERO);
+    rig.sink.panics.store(2, Relaxed);
+    sleep(SECOND / 2).await;
+    assert!(rig.status().halted && rig.ingest.stand_by(&rig.stream).await);
+    sleep(10 * SECOND).await;
+    assert!(!rig.status().halted && !rig.status().led && rig.sink.position(&rig.stream).is_none());
+    assert!(rig.ingest.unsubscribe(&rig.stream).await);
+    assert_eq!(rig.counters().held_bytes.get(), 0);
+}

@@ -1,0 +1,331 @@
+//! One stream's sockets: the SUB socket, which connects to the engine or is bound for it, the monitor that reports its
+//! connections, and the socket of a replay.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
+use kvindex_core::{BatchSeq, StreamId};
+use kvindex_net::Endpoint;
+use zmq::SocketEvent;
+
+use super::connection::{LinkFailure, ReconnectTracker};
+use super::peers::{MonitorEvent, PublisherTracker};
+use super::readiness::AsyncSocket;
+use super::replay;
+use super::resolver::{ResolvedEndpoint, find_reachable};
+use super::watchdog::{MeteredContext, MeteredSocket};
+use crate::error::catch_panic;
+use crate::limits::MAX_FRAME_BYTES;
+use crate::link::{EngineLink, LinkEvent, LiveMessage, ReplayMessage};
+use crate::subscription::Subscription;
+
+/// Capacity of the receive queue for each publisher, in messages. It is small so that a burst fits into the byte budget:
+/// 512 MiB hold batches of 50 KB on 1,000 streams. More messages wait in the kernel and in the engine's own queue
+/// (100,000 in vLLM and SGLang).
+const RECEIVE_HIGH_WATER_MARK: i32 = 8;
+/// Shortest and longest pause between attempts to connect, in milliseconds.
+const RECONNECT_MS: (i32, i32) = (100, 5_000);
+/// TCP keep-alive: idle seconds before the first probe, seconds between probes, and number of probes. A vanished node
+/// is detected within a minute.
+const KEEPALIVE_S: (i32, i32, i32) = (30, 10, 3);
+/// Longest wait for a bound port to be released, which normally takes one thread switch.
+const UNBIND_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The sockets of one stream.
+pub(super) struct ZeroMqLink {
+    stream: StreamId,
+    context: Arc<MeteredContext>,
+    subscription: AsyncSocket,
+    peers: PublisherTracker,
+    connection: ReconnectTracker,
+    /// Bound address in ZeroMQ's form.
+    bound: Option<String>,
+    /// Address that the subscription connects to, in ZeroMQ's form. `None` if it is bound, or until the engine's host
+    /// name is resolved.
+    target: Option<String>,
+    /// Resolved address of the engine, if its host is a name.
+    resolved: Option<ResolvedEndpoint>,
+    lookup: Option<MaybeDone<BoxFuture<'static, Option<SocketAddr>>>>,
+    replay_endpoint: Option<String>,
+    replay: Option<AsyncSocket>,
+}
+
+/// Creates a stream's SUB socket, which is not connected yet.
+pub(super) fn open_subscriber(
+    context: &MeteredContext,
+    source: &Subscription,
+    endpoint: &Endpoint,
+) -> zmq::Result<Arc<MeteredSocket>> {
+    let label = format!("subscription of {}", source.stream);
+    let socket = context.socket(zmq::SUB, label, &monitor_events(endpoint.binds()))?;
+    configure(&socket.lock(), &source.topic)?;
+    Ok(socket)
+}
+
+impl ZeroMqLink {
+    /// Binds `endpoint`, or connects to it as soon as its address is known.
+    pub(super) fn open(
+        context: Arc<MeteredContext>,
+        subscription: AsyncSocket,
+        source: &Subscription,
+        endpoint: &Endpoint,
+    ) -> zmq::Result<Self> {
+        let mut link = Self {
+            stream: source.stream.clone(),
+            context,
+            subscription,
+            peers: PublisherTracker::default(),
+            connection: ReconnectTracker::default(),
+            bound: None,
+            target: None,
+            resolved: endpoint.dns_address().map(ResolvedEndpoint::new),
+            lookup: None,
+            replay_endpoint: source.replay_endpoint.clone(),
+            replay: None,
+        };
+        if endpoint.binds() {
+            link.subscription.get().lock().bind(&endpoint.address())?;
+            link.bound = link.subscription.get().lock().get_last_endpoint()?.ok();
+        } else if link.resolved.is_none() {
+            link.connect(&endpoint.address())?;
+        }
+        Ok(link)
+    }
+
+    /// Starts a lookup of the engine's name if one is due, and connects to a new address that the last one has found.
+    fn resolve(&mut self, now_ms: u64, has_unread: bool) -> zmq::Result<()> {
+        let Some(resolved) = &mut self.resolved else { return Ok(()) };
+        let found = match &self.lookup {
+            Some(MaybeDone::Future(_)) => return Ok(()),
+            // Reconnecting would discard unread messages of the previous connection. The lookup will be repeated.
+            Some(MaybeDone::Done(found)) => found.filter(|_| !has_unread),
+            _ => None,
+        };
+        let due = resolved.due_lookup(self.peers.publishers() > 0, now_ms);
+        self.lookup = due.map(|host| maybe_done(find_reachable(host).boxed()));
+        resolved.set_resolved(found).map_or(Ok(()), |address| self.connect(&format!("tcp://{address}")))
+    }
+
+    /// Connects to `target`, and disconnects from the previous target.
+    fn connect(&mut self, target: &str) -> zmq::Result<()> {
+        if let Some(before) = self.target.replace(target.to_owned()) {
+            // libzmq may have dropped it already.
+            let _ = self.subscription.get().lock().disconnect(&before);
+        }
+        self.subscription.get().lock().connect(target)
+    }
+
+    /// Reconnects if libzmq has given up or waits in vain. Returns the reason if it was not reported yet.
+    fn reconnect_if_due(&mut self, now_ms: u64) -> zmq::Result<Option<LinkFailure>> {
+        let Some(target) = self.target.as_ref().filter(|_| self.connection.is_due(now_ms)).cloned() else {
+            return Ok(None);
+        };
+        // Reconnecting would discard unread messages of the previous connection.
+        if self.subscription.get().lock().get_events()?.contains(zmq::POLLIN) {
+            return Ok(None);
+        }
+        self.connect(&target)?;
+        Ok(self.connection.reconnecting())
+    }
+
+    /// Returns the replay endpoint in ZeroMQ's form. If it has the publisher's host name, the publisher's resolved
+    /// address is used.
+    fn replay_address(&self, endpoint: &str) -> String {
+        let named = Endpoint::parse_replay(endpoint).ok().and_then(|endpoint| endpoint.dns_address());
+        let same_host = self
+            .resolved
+            .as_ref()
+            .zip(named)
+            .and_then(|(resolved, named)| resolved.same_host_address(&named));
+        same_host.map_or_else(|| endpoint.to_owned(), |address| format!("tcp://{address}"))
+    }
+
+    fn on_event(&mut self, event: SocketEvent, value: u32, now_ms: u64) -> Option<LinkEvent> {
+        let failure = self.connection.on_event(event, value, now_ms);
+        let change = match event {
+            SocketEvent::CONNECTED => MonitorEvent::Connected(value),
+            SocketEvent::CONNECT_RETRIED => MonitorEvent::Connecting,
+            SocketEvent::ACCEPTED => MonitorEvent::Accepted(value),
+            // The handshake counts, not the TCP connection: a proxy accepts connections even if the engine is down.
+            SocketEvent::HANDSHAKE_SUCCEEDED => MonitorEvent::HandshakeSucceeded,
+            SocketEvent::DISCONNECTED => MonitorEvent::Closed(value),
+            SocketEvent::CLOSED => return None, // a listener was closed
+            _ => MonitorEvent::HandshakeFailed,
+        };
+        let before = self.peers.publishers();
+        self.peers.on_event(change);
+        let publishers = self.peers.publishers();
+        match publishers.cmp(&before) {
+            std::cmp::Ordering::Greater => Some(LinkEvent::Joined(publishers)),
+            std::cmp::Ordering::Less => Some(LinkEvent::Left(publishers)),
+            std::cmp::Ordering::Equal => failure.map(|failure| LinkEvent::Failed(failure.to_string())),
+        }
+    }
+
+    /// Releases the port and waits for it. ZeroMQ closes a listener asynchronously, but the port must be free when the
+    /// worker is registered again.
+    fn unbind(&self, bound: &str) -> zmq::Result<()> {
+        let socket = self.subscription.get();
+        socket.lock().unbind(bound)?;
+        let end = Instant::now() + UNBIND_TIMEOUT;
+        while Instant::now() < end
+            && !socket.take_events()?.iter().any(|(event, _)| *event == SocketEvent::CLOSED)
+        {
+            // With a short timeout, because the watchdog may read the event first.
+            zmq::poll(&mut [zmq::PollItem::from_fd(socket.monitor_signal(), zmq::POLLIN)], 10)?;
+        }
+        Ok(())
+    }
+}
+
+impl EngineLink for ZeroMqLink {
+    fn binds(&self) -> bool {
+        self.bound.is_some()
+    }
+
+    fn poll_ready(&mut self, context: &mut Context<'_>, with_replay: bool) -> Poll<()> {
+        let replay = self.replay.as_ref().filter(|_| with_replay);
+        let is_ready = self.lookup.as_mut().is_some_and(|lookup| lookup.poll_unpin(context).is_ready())
+            || self.subscription.has_message(context)
+            || self.subscription.has_events(context)
+            || replay.is_some_and(|replay| replay.has_message(context) || replay.get().was_cut());
+        if is_ready { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    fn take_events(&mut self, now_ms: u64) -> io::Result<Vec<LinkEvent>> {
+        let events = self.subscription.get().take_events()?.into_iter();
+        Ok(events.filter_map(|(event, value)| self.on_event(event, value, now_ms)).collect())
+    }
+
+    fn keep_connected(&mut self, now_ms: u64, has_unread: bool) -> io::Result<Option<String>> {
+        let failure =
+            catch_panic(|| self.resolve(now_ms, has_unread).and_then(|()| self.reconnect_if_due(now_ms)))??;
+        Ok(failure.map(|failure| failure.to_string()))
+    }
+
+    fn next_message(&mut self) -> io::Result<LiveMessage> {
+        let Some(frames) = self.subscription.get().receive()? else { return Ok(LiveMessage::WouldBlock) };
+        let [_, seq, payload] = &frames[..] else { return Ok(LiveMessage::Malformed(frames.len())) };
+        Ok(match <[u8; 8]>::try_from(&**seq).map(u64::from_be_bytes) {
+            // A copy, because a message keeps the properties of its peer's handshake alive, which may be large.
+            Ok(seq) if seq != u64::MAX => LiveMessage::Batch(seq, Arc::from(&**payload)),
+            _ => LiveMessage::Malformed(frames.len()),
+        })
+    }
+
+    fn was_cut(&self) -> bool {
+        self.subscription.get().was_cut()
+    }
+
+    fn request_replay(&mut self, from: BatchSeq) -> io::Result<()> {
+        let endpoint =
+            self.replay_endpoint.as_deref().ok_or_else(|| io::Error::other("no replay endpoint"))?;
+        let endpoint = self.replay_address(endpoint);
+        self.replay = Some(catch_panic(|| replay::request(&self.context, &self.stream, &endpoint, from))??);
+        Ok(())
+    }
+
+    fn next_replayed(&mut self) -> io::Result<ReplayMessage> {
+        let Some(socket) = &self.replay else { return Ok(ReplayMessage::WouldBlock) };
+        Ok(replay::next_message(socket.get())?)
+    }
+
+    fn end_replay(&mut self) {
+        self.replay = None;
+    }
+}
+
+impl Drop for ZeroMqLink {
+    fn drop(&mut self) {
+        if let Some(bound) = self.bound.take()
+            && let Err(error) = catch_panic(|| self.unbind(&bound)).and_then(|unbound| Ok(unbound?))
+        {
+            tracing::debug!(bound, %error, "cannot confirm that the port is released");
+        }
+    }
+}
+
+fn configure(subscription: &zmq::Socket, topic: &str) -> zmq::Result<()> {
+    subscription.set_ipv6(true)?;
+    subscription.set_rcvhwm(RECEIVE_HIGH_WATER_MARK)?;
+    subscription.set_maxmsgsize(MAX_FRAME_BYTES)?;
+    subscription.set_reconnect_ivl(RECONNECT_MS.0)?;
+    subscription.set_reconnect_ivl_max(RECONNECT_MS.1)?;
+    subscription.set_tcp_keepalive(1)?;
+    subscription.set_tcp_keepalive_idle(KEEPALIVE_S.0)?;
+    subscription.set_tcp_keepalive_intvl(KEEPALIVE_S.1)?;
+    subscription.set_tcp_keepalive_cnt(KEEPALIVE_S.2)?;
+    subscription.set_subscribe(topic.as_bytes())
+}
+
+/// Returns the events that [`ZeroMqLink::on_event`] handles, and the one that [`ZeroMqLink::unbind`] waits for.
+fn monitor_events(binds: bool) -> Vec<SocketEvent> {
+    let mut events = vec![
+        SocketEvent::CONNECTED,
+        SocketEvent::CONNECT_RETRIED,
+        SocketEvent::ACCEPTED,
+        SocketEvent::HANDSHAKE_SUCCEEDED,
+        SocketEvent::HANDSHAKE_FAILED_NO_DETAIL,
+        SocketEvent::HANDSHAKE_FAILED_PROTOCOL,
+        SocketEvent::HANDSHAKE_FAILED_AUTH,
+        SocketEvent::DISCONNECTED,
+    ];
+    if binds {
+        events.push(SocketEvent::CLOSED);
+    }
+    events
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use kvindex_core::{WorkerId, WorkerSpec};
+
+    use super::*;
+    use crate::link::Environment;
+    use crate::zeromq::ZeroMq;
+
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    /// Returns a publisher with a context of its own, and its endpoint. Dropping the context closes its connections at
+    /// once.
+    fn publisher() -> (zmq::Context, zmq::Socket, String) {
+        let context = zmq::Context::new();
+        let socket = context.socket(zmq::PUB).unwrap();
+        socket.set_linger(0).unwrap();
+        socket.bind("tcp://127.0.0.1:*").unwrap();
+        let endpoint = socket.get_last_endpoint().unwrap().unwrap();
+        (context, socket, endpoint)
+    }
+
+    /// Has no timer, so it waits forever if a wake-up is lost.
+    async fn until_joined(link: &mut dyn EngineLink) {
+        while !link.take_events(0).unwrap().contains(&LinkEvent::Joined(1)) {
+            std::future::poll_fn(|context| link.poll_ready(context, false)).await;
+        }
+    }
+
+    /// Regression test for a bug found by the soak test: after many engines had come and gone, a node received no
+    /// events any more.
+    #[tokio::test]
+    async fn closing_engine_and_link_together_does_not_block_others() {
+        let zeromq = ZeroMq::start(tokio::runtime::Handle::current(), 0, Arc::default()).unwrap();
+        let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
+        for name in 0..200 {
+            let (theirs, socket, endpoint) = publisher();
+            let mut link = zeromq.open(&Subscription::new(&worker, endpoint)).unwrap();
+            let joined = tokio::time::timeout(PATIENCE, until_joined(&mut *link)).await;
+            assert!(joined.is_ok(), "round {name}: the I/O thread is blocked");
+            let gone = std::thread::spawn(move || drop((socket, theirs)));
+            // Vary whether the engine or the link is closed first.
+            std::thread::sleep(Duration::from_micros(name * 7 % 300));
+            drop(link);
+            gone.join().unwrap();
+        }
+    }
+}

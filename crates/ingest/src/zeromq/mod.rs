@@ -1,0 +1,114 @@
+//! Links to engines over ZeroMQ, and the checks before one is opened. Each error names the field.
+
+mod connection;
+mod contexts;
+mod link;
+mod peers;
+mod readiness;
+mod replay;
+mod resolver;
+mod watchdog;
+
+use std::io;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use futures_util::future::BoxFuture;
+use kvindex_net::Endpoint;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+use crate::counters::IngestCounters;
+use crate::error::{IngestError, catch_panic};
+use crate::limits::MAX_ENDPOINT_BYTES;
+use crate::link::{EngineLink, Environment};
+use crate::subscription::Subscription;
+use contexts::ContextPool;
+use link::ZeroMqLink;
+use readiness::AsyncSocket;
+use replay::open_dealer;
+use watchdog::Watchdog;
+
+/// Real sockets, a tokio runtime and the system's clock.
+pub(crate) struct ZeroMq {
+    runtime: Handle,
+    contexts: Mutex<ContextPool>,
+}
+
+impl ZeroMq {
+    /// Starts the thread that keeps libzmq within what the streams leave of `budget` bytes.
+    pub(crate) fn start(runtime: Handle, budget: usize, counters: Arc<IngestCounters>) -> io::Result<Self> {
+        Ok(Self { runtime, contexts: Mutex::new(ContextPool::new(Watchdog::start(budget, counters)?)) })
+    }
+}
+
+impl Environment for ZeroMq {
+    fn open(&self, source: &Subscription) -> Result<Box<dyn EngineLink>, IngestError> {
+        check_text("topic", &source.topic)?;
+        let endpoint = check_endpoint("endpoint", &source.endpoint, Endpoint::parse)?;
+        let context = self.contexts.lock().acquire().map_err(IngestError::System)?;
+        if let Some(replay) = &source.replay_endpoint {
+            check_endpoint("replay_endpoint", replay, Endpoint::parse_replay)?;
+            // Opened once, to validate the endpoint.
+            let opened = catch_panic(|| open_dealer(&context, &source.stream, replay).map(drop));
+            opened
+                .map_err(IngestError::System)?
+                .map_err(|error| bad_endpoint("replay_endpoint", replay, error))?;
+        }
+        let socket = catch_panic(|| link::open_subscriber(&context, source, &endpoint));
+        let _runtime = self.runtime.enter();
+        let socket = AsyncSocket::new(socket.map_err(IngestError::System)??).map_err(IngestError::System)?;
+        let opened = catch_panic(|| ZeroMqLink::open(context, socket, source, &endpoint));
+        match opened.map_err(IngestError::System)? {
+            Ok(link) => Ok(Box::new(link)),
+            Err(source) if endpoint.binds() && !is_internal_error(source) => {
+                Err(IngestError::NotBound { field: "endpoint", endpoint: endpoint.to_string(), source })
+            }
+            Err(error) => Err(bad_endpoint("endpoint", &source.endpoint, error)),
+        }
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.runtime.spawn(task);
+    }
+
+    fn unix_ms(&self) -> u64 {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
+fn bad_endpoint(field: &'static str, endpoint: &str, source: zmq::Error) -> IngestError {
+    match source {
+        zmq::Error::EINVAL | zmq::Error::EPROTONOSUPPORT | zmq::Error::ENOCOMPATPROTO => {
+            IngestError::BadEndpoint { field, endpoint: endpoint.into(), source }
+        }
+        other => IngestError::Socket(other),
+    }
+}
+
+/// Returns true if a bind failed for a reason other than the address: no sockets are left, or the service is shutting
+/// down.
+fn is_internal_error(error: zmq::Error) -> bool {
+    matches!(error, zmq::Error::EMFILE | zmq::Error::ETERM | zmq::Error::ENOTSOCK | zmq::Error::EMTHREAD)
+}
+
+fn check_text(field: &'static str, text: &str) -> Result<(), IngestError> {
+    match text.len() {
+        len if len > MAX_ENDPOINT_BYTES => {
+            Err(IngestError::TooLong { field, len, limit: MAX_ENDPOINT_BYTES })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Rejects endpoints that ZeroMQ accepts but that cannot belong to an engine (other transports), or whose errors ZeroMQ
+/// would detect only later and not report (invalid ports).
+fn check_endpoint(
+    field: &'static str,
+    endpoint: &str,
+    parse: impl Fn(&str) -> Result<Endpoint, String>,
+) -> Result<Endpoint, IngestError> {
+    check_text(field, endpoint)?;
+    parse(endpoint).map_err(|message| IngestError::UnsupportedEndpoint { field, message })
+}

@@ -1,0 +1,63 @@
+//! Lets a tokio task wait for a ZeroMQ socket. Its descriptor signals only a *change*, and any call on the socket may
+//! consume the signal. So the socket's state is checked before each wait.
+#![allow(unsafe_code)] // libzmq owns the descriptors.
+
+use std::io;
+use std::os::fd::RawFd;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use super::watchdog::MeteredSocket;
+
+/// A socket that is registered with the current runtime.
+pub(super) struct AsyncSocket {
+    // First, so that they are deregistered before libzmq closes the descriptors.
+    signal: AsyncFd<RawFd>,
+    monitor_signal: AsyncFd<RawFd>,
+    socket: Arc<MeteredSocket>,
+}
+
+impl AsyncSocket {
+    pub(super) fn new(socket: Arc<MeteredSocket>) -> io::Result<Self> {
+        let descriptor = socket.lock().get_fd()?;
+        // SAFETY: libzmq keeps both descriptors open until `socket` is dropped, which happens after their registrations.
+        let register =
+            |descriptor| unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE) };
+        Ok(Self { signal: register(descriptor)?, monitor_signal: register(socket.monitor_signal())?, socket })
+    }
+
+    pub(super) fn get(&self) -> &MeteredSocket {
+        &self.socket
+    }
+
+    /// Returns true if a message can be received. Otherwise the task is woken when one arrives, or when the watchdog has
+    /// used the socket.
+    pub(super) fn has_message(&self, context: &mut Context<'_>) -> bool {
+        self.socket.reader.register(context.waker());
+        loop {
+            // The next read reports an error.
+            if !self.socket.lock().get_events().is_ok_and(|events| !events.contains(zmq::POLLIN)) {
+                return true;
+            }
+            if !take_signal(&self.signal, context) {
+                return false;
+            }
+        }
+    }
+
+    /// Returns true if the monitor may have events, which the caller must then take. Otherwise the task is woken when
+    /// it has.
+    pub(super) fn has_events(&self, context: &mut Context<'_>) -> bool {
+        self.socket.has_events() || take_signal(&self.monitor_signal, context)
+    }
+}
+
+fn take_signal(signal: &AsyncFd<RawFd>, context: &mut Context<'_>) -> bool {
+    // An error means that the runtime shuts down.
+    let Poll::Ready(Ok(mut ready)) = signal.poll_read_ready(context) else { return false };
+    ready.clear_ready();
+    true
+}

@@ -1,0 +1,129 @@
+//! Resolves the host names of engine endpoints. libzmq tries only one address of a name, an IPv6 one if there is any,
+//! and never reaches an engine that listens on the other family. Here all addresses are tried in parallel, and ZeroMQ
+//! gets the first one that accepts a connection.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use kvindex_net::{HostPort, race, resolve};
+
+/// Time limit for one lookup.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Shortest and longest pause between two lookups for one engine, in milliseconds. Same as ZeroMQ's reconnect
+/// intervals.
+const BACKOFF_MS: (u64, u64) = (100, 5_000);
+
+/// Returns the first address that accepts a TCP connection. The connection is closed without sending data.
+pub(super) async fn find_reachable(host: HostPort) -> Option<SocketAddr> {
+    let deadline = Instant::now() + LOOKUP_TIMEOUT;
+    let found = match resolve(&host, deadline).await {
+        Ok(targets) => {
+            let connect = |target| async move { TcpStream::connect(target).await.map(|_| target) };
+            race(targets, deadline, connect).await
+        }
+        Err(error) => Err(error),
+    };
+    found.inspect_err(|error| tracing::debug!(%host, %error, "engine host lookup failed; retrying")).ok()
+}
+
+/// The resolved address of one engine, and the schedule of its lookups.
+#[derive(Debug)]
+pub(super) struct ResolvedEndpoint {
+    host: HostPort,
+    /// The address that ZeroMQ connects to.
+    address: Option<SocketAddr>,
+    next_ms: u64,
+    backoff_ms: u64,
+}
+
+impl ResolvedEndpoint {
+    pub(super) fn new(host: HostPort) -> Self {
+        Self { host, address: None, next_ms: 0, backoff_ms: BACKOFF_MS.0 }
+    }
+
+    /// Returns the host to look up, if a lookup is due. None is due while the engine is connected.
+    pub(super) fn due_lookup(&mut self, connected: bool, now_ms: u64) -> Option<HostPort> {
+        if connected {
+            (self.next_ms, self.backoff_ms) = (now_ms, BACKOFF_MS.0);
+            return None;
+        }
+        if now_ms < self.next_ms {
+            return None;
+        }
+        self.next_ms = now_ms.saturating_add(self.backoff_ms);
+        self.backoff_ms = (self.backoff_ms * 2).min(BACKOFF_MS.1);
+        Some(self.host.clone())
+    }
+
+    /// Stores a lookup result. Returns the address if ZeroMQ must connect to a new one.
+    pub(super) fn set_resolved(&mut self, address: Option<SocketAddr>) -> Option<SocketAddr> {
+        let address = address.filter(|address| self.address != Some(*address))?;
+        self.address = Some(address);
+        Some(address)
+    }
+
+    /// Returns the resolved address with the port of `other` if both have the same host name. Used for the replay
+    /// socket.
+    pub(super) fn same_host_address(&self, other: &HostPort) -> Option<SocketAddr> {
+        let resolved = self.address.filter(|_| other.host == self.host.host)?;
+        Some(SocketAddr::new(resolved.ip(), other.port))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn address(text: &str) -> SocketAddr {
+        text.parse().unwrap()
+    }
+
+    fn resolved() -> ResolvedEndpoint {
+        ResolvedEndpoint::new(HostPort::parse("engine:5557").unwrap())
+    }
+
+    #[test]
+    fn failed_lookups_are_repeated_with_growing_delays() {
+        let mut resolved = resolved();
+        let mut asked = Vec::new();
+        for now in (0..20_000).step_by(10) {
+            if resolved.due_lookup(false, now).is_some() {
+                asked.push(now);
+                assert_eq!(resolved.set_resolved(None), None);
+            }
+        }
+        assert_eq!(asked, [0, 100, 300, 700, 1500, 3100, 6300, 11_300, 16_300]);
+        // After a disconnect the next lookup is immediate.
+        assert_eq!(resolved.due_lookup(true, 20_000), None);
+        assert!(resolved.due_lookup(false, 20_010).is_some());
+    }
+
+    #[test]
+    fn new_address_replaces_the_old_one() {
+        let mut resolved = resolved();
+        let (a, b) = (address("10.0.0.1:5557"), address("[fd00::1]:5557"));
+        assert_eq!(resolved.set_resolved(Some(a)), Some(a));
+        assert_eq!(resolved.set_resolved(Some(a)), None, "ZeroMQ connects again by itself");
+        assert_eq!(resolved.set_resolved(None), None);
+        assert_eq!(resolved.set_resolved(Some(b)), Some(b));
+        let replay = |text: &str| resolved.same_host_address(&HostPort::parse(text).unwrap());
+        assert_eq!(replay("engine:5558"), Some(address("[fd00::1]:5558")));
+        assert_eq!(replay("other:5558"), None);
+    }
+
+    #[tokio::test]
+    async fn search_returns_the_reachable_address() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        // `localhost` may also resolve to ::1, where no socket listens.
+        let host = HostPort::parse(&format!("localhost:{port}")).unwrap();
+        assert_eq!(find_reachable(host.clone()).await, Some(listener.local_addr().unwrap()));
+        drop(listener);
+        assert_eq!(find_reachable(host).await, None);
+    }
+}

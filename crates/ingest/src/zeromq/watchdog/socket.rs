@@ -1,0 +1,357 @@
+//! A ZeroMQ socket that its reader shares with the watchdog. Both read its monitor, so the watchdog knows a new
+//! connection while the reader is busy.
+
+use std::cmp::Reverse;
+use std::os::fd::RawFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::task::AtomicWaker;
+use parking_lot::{Mutex, MutexGuard};
+use zmq::SocketEvent;
+
+use super::context::CopyingContext;
+use super::kernel::Descriptor;
+use super::usage::{Reading, Usage, wire_bytes};
+use crate::error::catch_panic;
+
+/// Monitor events that open or end a connection.
+const CONNECTION_EVENTS: [SocketEvent; 4] =
+    [SocketEvent::CONNECTED, SocketEvent::CONNECT_RETRIED, SocketEvent::ACCEPTED, SocketEvent::DISCONNECTED];
+
+/// Most monitor events that wait for the reader. Further ones wait in libzmq, which stops reading after 2,000.
+const MAX_EVENTS: usize = 65_536;
+
+/// Frames of a message that are kept. No protocol here has that many.
+const KEPT_FRAMES: usize = 5;
+
+/// Shortest interval between two log lines about one socket.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Longest time for discarding the messages of one socket, because new peers may keep sending.
+const DISCARD_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// Makes the monitors' addresses unique.
+static MONITORS: AtomicU64 = AtomicU64::new(0);
+
+/// A socket that counts the memory which libzmq holds for it.
+pub(crate) struct MeteredSocket {
+    socket: Mutex<zmq::Socket>,
+    meter: Mutex<Meter>,
+    monitor_address: String,
+    monitor_signal: RawFd,
+    label: String,
+    /// Woken when the watchdog has taken a signal that the reader waits for.
+    pub(crate) reader: AtomicWaker,
+    /// Last, so that it is dropped after the sockets.
+    _context: Arc<CopyingContext>,
+}
+
+struct Meter {
+    monitor: zmq::Socket,
+    /// Events that the reader wants.
+    wanted: Vec<SocketEvent>,
+    events: Vec<(SocketEvent, u32)>,
+    connections: Vec<Connection>,
+    /// Whether connections are accepted, so that there can be several.
+    accepts: bool,
+    /// Bytes of ended connections. Their complete messages stay in the queue.
+    ended_bytes: u64,
+    /// A connection ended since the last check, so its last bytes were not counted.
+    has_uncounted_bytes: bool,
+    /// When the watchdog last logged that it closed a connection or discarded messages.
+    cut_at: Option<Instant>,
+    has_discarded: bool,
+}
+
+struct Connection {
+    descriptor: Descriptor,
+    usage: Usage,
+}
+
+impl MeteredSocket {
+    pub(super) fn open(
+        context: &Arc<CopyingContext>,
+        kind: zmq::SocketType,
+        label: String,
+        events: &[SocketEvent],
+    ) -> zmq::Result<Self> {
+        let socket = context.socket(kind)?;
+        socket.set_linger(0)?;
+        let monitor_address = format!("inproc://monitor-{}", MONITORS.fetch_add(1, Ordering::Relaxed));
+        let mask = events.iter().chain(&CONNECTION_EVENTS).fold(0, |mask, event| mask | event.to_raw());
+        socket.monitor(&monitor_address, mask.into())?;
+        let monitor = context.socket(zmq::PAIR)?;
+        monitor.set_linger(0)?;
+        monitor.connect(&monitor_address)?;
+        let monitor_signal = monitor.get_fd()?;
+        let mut meter = Meter {
+            monitor,
+            wanted: events.to_vec(),
+            events: Vec::new(),
+            connections: Vec::new(),
+            accepts: false,
+            ended_bytes: 0,
+            has_uncounted_bytes: false,
+            cut_at: None,
+            has_discarded: false,
+        };
+        // libzmq signals new events only after a read has found none.
+        meter.read_monitor()?;
+        Ok(Self {
+            socket: socket.into(),
+            meter: meter.into(),
+            monitor_address,
+            monitor_signal,
+            label,
+            reader: AtomicWaker::new(),
+            _context: Arc::clone(context),
+        })
+    }
+
+    /// Returns the socket, to configure, connect or poll it. Read it with [`MeteredSocket::receive`] only.
+    pub(crate) fn lock(&self) -> MutexGuard<'_, zmq::Socket> {
+        self.socket.lock()
+    }
+
+    /// Returns the next complete message without blocking. Frames after the fifth are dropped.
+    pub(crate) fn receive(&self) -> zmq::Result<Option<Vec<zmq::Message>>> {
+        self.receive_from(&self.socket.lock())
+    }
+
+    fn receive_from(&self, socket: &zmq::Socket) -> zmq::Result<Option<Vec<zmq::Message>>> {
+        let Some((mut frames, bytes)) = receive(socket)? else {
+            self.meter.lock().drained();
+            return Ok(None);
+        };
+        self.meter.lock().deliver(frames.first_mut(), bytes)?;
+        Ok(Some(frames))
+    }
+
+    /// Returns the monitor's events since the last call, each with its descriptor or error number.
+    pub(crate) fn take_events(&self) -> zmq::Result<Vec<(SocketEvent, u32)>> {
+        let mut meter = self.meter.lock();
+        meter.read_monitor()?;
+        let events = std::mem::take(&mut meter.events);
+        if events.len() == MAX_EVENTS {
+            meter.read_monitor()?;
+        }
+        Ok(events)
+    }
+
+    /// Returns a descriptor that is readable when the monitor has new events. See also [`MeteredSocket::has_events`].
+    pub(crate) fn monitor_signal(&self) -> RawFd {
+        self.monitor_signal
+    }
+
+    /// Returns true if events wait that the descriptor does not report, because the watchdog has read them.
+    pub(crate) fn has_events(&self) -> bool {
+        !self.meter.lock().events.is_empty()
+    }
+
+    /// Returns true if the watchdog has closed a connection or discarded messages.
+    pub(crate) fn was_cut(&self) -> bool {
+        self.meter.lock().cut_at.is_some()
+    }
+
+    /// Returns true if the watchdog has discarded messages, so that later ones do not continue the earlier ones.
+    pub(crate) fn has_discarded(&self) -> bool {
+        self.meter.lock().has_discarded
+    }
+
+    /// Reads the kernel's counters of all connections.
+    pub(super) fn sample(&self) -> Reading {
+        let mut meter = self.meter.lock();
+        // The reader gets the same error, and logs it.
+        let _ = meter.read_monitor();
+        if !meter.events.is_empty() {
+            self.reader.wake();
+        }
+        let mut total = Reading::default();
+        meter.end_connections(|connection| {
+            let Some(read) = connection.descriptor.bytes_read() else { return true };
+            let sample = connection.usage.sample(read);
+            total.increase += sample.increase;
+            total.max_overhead += sample.max_overhead;
+            false
+        });
+        if meter.has_uncounted_bytes {
+            total.max_overhead = u64::MAX;
+        }
+        total
+    }
+
+    /// Adds the overhead for the last sample. Returns the bytes that libzmq holds for this socket.
+    pub(super) fn charge(&self, overhead: u64) -> u64 {
+        let mut meter = self.meter.lock();
+        if std::mem::take(&mut meter.has_uncounted_bytes) {
+            meter.ended_bytes += overhead;
+        }
+        meter.connections.iter_mut().for_each(|connection| connection.usage.charge(overhead));
+        meter.held()
+    }
+
+    /// Closes the connections that hold most, until they held `excess` bytes together. Returns their number.
+    pub(super) fn close_largest(&self, mut excess: u64) -> u64 {
+        let mut meter = self.meter.lock();
+        meter.connections.sort_unstable_by_key(|connection| Reverse(connection.usage.held()));
+        let closed = meter.close(|held| {
+            let closes = excess > 0 && held > 0;
+            excess = excess.saturating_sub(held);
+            closes
+        });
+        if closed > 0 {
+            meter.report(&self.label, "connection closed");
+            self.reader.wake();
+        }
+        closed
+    }
+
+    /// Closes all connections, and discards the unread messages unless the reader is using the socket. Returns the
+    /// number of closed connections.
+    pub(super) fn discard(&self) -> u64 {
+        let mut meter = self.meter.lock();
+        // Without a disconnect, the loss of the last messages would go unnoticed.
+        let closed = meter.close(|_| true);
+        meter.has_discarded = true;
+        meter.report(&self.label, "unread messages discarded");
+        drop(meter);
+        if let Some(socket) = self.socket.try_lock() {
+            let end = Instant::now() + DISCARD_TIMEOUT;
+            while Instant::now() < end && matches!(self.receive_from(&socket), Ok(Some(_))) {}
+        }
+        self.reader.wake();
+        closed
+    }
+}
+
+impl Drop for MeteredSocket {
+    /// Stops the monitor while its reader still exists. Otherwise, if an engine disconnects while its socket is being
+    /// closed, ZeroMQ's I/O thread waits forever for a reader and blocks all other engines of the context.
+    fn drop(&mut self) {
+        let stopped = catch_panic(|| {
+            // Read the pending events first: they could block an event that is being sent at this moment.
+            self.take_events()?;
+            // Replace the monitor by one without events.
+            self.lock().monitor(&self.monitor_address, 0)
+        });
+        if let Err(error) = stopped.and_then(|stopped| Ok(stopped?)) {
+            tracing::debug!(%error, socket = self.label, "cannot stop the socket monitor");
+        }
+    }
+}
+
+impl Meter {
+    fn held(&self) -> u64 {
+        self.ended_bytes + self.connections.iter().map(|connection| connection.usage.held()).sum::<u64>()
+    }
+
+    /// Updates the connections from the monitor. libzmq reports a disconnect before it closes the descriptor, so a
+    /// descriptor that was reused before its first event was read here is removed by the same call.
+    fn read_monitor(&mut self) -> zmq::Result<()> {
+        while self.events.len() < MAX_EVENTS
+            && let Some((frames, _)) = receive(&self.monitor)?
+        {
+            let Some((event, value)) = frames.first().and_then(|frame| parse_event(frame)) else { continue };
+            let fd = value.cast_signed();
+            match event {
+                // A connecting socket has one connection at most, and does not report an end that kvindex requested.
+                SocketEvent::CONNECTED | SocketEvent::CONNECT_RETRIED => self.end_connections(|_| true),
+                SocketEvent::DISCONNECTED => {
+                    self.end_connections(|connection| connection.descriptor.number() == fd);
+                    self.has_uncounted_bytes = true;
+                }
+                _ => {}
+            }
+            self.accepts |= event == SocketEvent::ACCEPTED;
+            if matches!(event, SocketEvent::CONNECTED | SocketEvent::ACCEPTED)
+                && let Some(descriptor) = Descriptor::new(fd)
+            {
+                self.connections.push(Connection { descriptor, usage: Usage::default() });
+            }
+            if self.wanted.contains(&event) {
+                self.events.push((event, value));
+            }
+        }
+        Ok(())
+    }
+
+    fn end_connections(&mut self, has_ended: impl FnMut(&mut Connection) -> bool) {
+        for connection in self.connections.extract_if(.., has_ended) {
+            self.ended_bytes += connection.usage.held();
+        }
+    }
+
+    /// Closes the connections for whose held bytes `closes` returns true. Returns their number.
+    fn close(&mut self, mut closes: impl FnMut(u64) -> bool) -> u64 {
+        let before = self.connections.len();
+        self.end_connections(|connection| {
+            let closes = closes(connection.usage.held());
+            if closes {
+                connection.descriptor.reset();
+            }
+            closes
+        });
+        (before - self.connections.len()) as u64
+    }
+
+    fn report(&mut self, socket: &str, outcome: &str) {
+        if self.cut_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            self.cut_at = Some(Instant::now());
+            let bytes = self.held();
+            tracing::warn!(socket, bytes, "unread data of an engine exceeds limits.max_backlog; {outcome}");
+        }
+    }
+
+    /// Subtracts a delivered message from its connection.
+    fn deliver(&mut self, frame: Option<&mut zmq::Message>, bytes: u64) -> zmq::Result<()> {
+        if self.connections.is_empty() {
+            self.read_monitor()?;
+        }
+        // libzmq sets this property for `ZMQ_SRCFD`, and a peer cannot replace it. ZMTP 1 and 2 have no properties.
+        let source = |frame: Option<&mut zmq::Message>| frame?.gets("__fd")?.parse::<RawFd>().ok();
+        let fd = self.accepts.then(|| source(frame).unwrap_or(-1));
+        let is_source = |connection: &Connection| fd.is_none_or(|fd| fd == connection.descriptor.number());
+        if !self.connections.iter().any(is_source) {
+            self.read_monitor()?;
+        }
+        match self.connections.iter_mut().find(|connection| is_source(connection)) {
+            Some(connection) => connection.usage.deliver(bytes),
+            None => self.ended_bytes = self.ended_bytes.saturating_sub(bytes),
+        }
+        Ok(())
+    }
+
+    fn drained(&mut self) {
+        (self.ended_bytes, self.has_uncounted_bytes) = (0, false);
+        self.connections.iter_mut().for_each(|connection| connection.usage.drained());
+    }
+}
+
+fn parse_event(frame: &[u8]) -> Option<(SocketEvent, u32)> {
+    let (number, value) = frame.split_first_chunk::<2>()?;
+    Some((SocketEvent::from_raw(u16::from_ne_bytes(*number)), u32::from_ne_bytes(*value.first_chunk::<4>()?)))
+}
+
+/// Returns the first frames of the next message without blocking, and the bytes that all its frames had on the wire.
+fn receive(socket: &zmq::Socket) -> zmq::Result<Option<(Vec<zmq::Message>, u64)>> {
+    let (mut frames, mut bytes) = (Vec::with_capacity(KEPT_FRAMES), 0);
+    loop {
+        // ZeroMQ delivers messages as a whole, so the later frames are already available.
+        let frame = match socket.recv_msg(zmq::DONTWAIT) {
+            Ok(frame) => frame,
+            Err(zmq::Error::EAGAIN) => return Ok(None),
+            Err(zmq::Error::EINTR) => continue,
+            Err(error) => return Err(error),
+        };
+        bytes += wire_bytes(frame.len());
+        let more = frame.get_more();
+        if frames.len() < KEPT_FRAMES {
+            frames.push(frame);
+        }
+        if !more {
+            return Ok(Some((frames, bytes)));
+        }
+    }
+}

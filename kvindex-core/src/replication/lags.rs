@@ -1,0 +1,62 @@
+//! Reads how far a node's shards are behind, without access to the shards. Every query does this.
+
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+use openraft::type_config::alias::WatchReceiverOf;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::placement::shard_of;
+use super::progress::{LagTracker, ShardLag};
+use super::raft::Raft;
+use crate::ids::WorkerId;
+
+/// The current lags of a node's shards. Keeps neither the shards nor their state machine alive.
+#[derive(Clone, Default)]
+pub struct ShardLags(pub(super) Vec<LagReader>);
+
+#[derive(Clone)]
+pub(crate) struct LagReader {
+    pub(super) metrics: WatchReceiverOf<Raft, openraft::RaftMetrics<Raft>>,
+    pub(super) progress: Arc<LagTracker>,
+}
+
+impl ShardLags {
+    /// Returns the lag in each shard, starting with shard 0.
+    pub fn iter(&self) -> impl Iterator<Item = ShardLag> + '_ {
+        self.0.iter().map(LagReader::read)
+    }
+
+    /// Returns the lag in the shard of a worker; `None` if there are no shards.
+    #[must_use]
+    pub fn of_worker(&self, worker: &WorkerId) -> Option<ShardLag> {
+        let shards = u16::try_from(self.0.len()).ok().filter(|shards| *shards > 0)?;
+        Some(self.0[usize::from(shard_of(worker, shards).0)].read())
+    }
+}
+
+impl fmt::Debug for ShardLags {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+impl LagReader {
+    fn read(&self) -> ShardLag {
+        self.progress.lag(since_quorum_ack(&self.metrics.borrow_watched()))
+    }
+}
+
+/// Returns the time since a quorum last confirmed this leader, which had applied everything committed by then. `None`
+/// if this node does not lead. A leader cut off from the others still considers itself the leader.
+pub(super) fn since_quorum_ack(metrics: &openraft::RaftMetrics<Raft>) -> Option<Duration> {
+    // Until an entry of its own term is applied, a leader does not know what earlier leaders have committed.
+    let applied = metrics.last_applied.map(|at| at.leader_id.term);
+    if metrics.state != ServerState::Leader || applied != Some(metrics.current_term) {
+        return None;
+    }
+    let alone = metrics.membership_config.voter_ids().count() == 1;
+    let acked = metrics.last_quorum_acked.map(|at| openraft::Instant::elapsed(&*at));
+    if alone { Some(Duration::ZERO) } else { acked }
+}
