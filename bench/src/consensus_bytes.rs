@@ -8,7 +8,7 @@ use anyhow::Context;
 use kvindex_core::Command;
 use kvindex_core::command::Change;
 use kvindex_core::ids::Registration;
-use kvindex_core::replication::{EntryEncoder, ShardCommand, decode, encode};
+use kvindex_core::replication::{EntryEncoder, ShardCommand, Versions, decode, encode};
 use kvindex_recording::Recording;
 
 use crate::ingest::{commands, decode_all, hash_all, workers};
@@ -87,7 +87,7 @@ impl Log {
 
     fn add(&mut self, entry: EntryEncoder) -> anyhow::Result<()> {
         self.entries += 1;
-        self.bytes += entry.finish()?.len();
+        self.bytes += entry.finish(Versions::OWN.newest)?.len();
         Ok(())
     }
 }
@@ -148,12 +148,12 @@ fn times(commands: &[(u64, ShardCommand)], blocks: usize, rounds: usize) -> anyh
     for _ in 0..rounds {
         let (mut writing, mut reading) = (Duration::ZERO, Duration::ZERO);
         for part in commands.chunks(BATCHES_PER_ENTRY) {
-            let (time, entry) = timed(|| encode(part));
+            let (time, entry) = timed(|| encode(Versions::OWN.newest, part));
             writing += time;
             let entry = entry?;
             let (time, read) = timed(|| decode(&entry));
             reading += time;
-            anyhow::ensure!(read? == part, "an entry changed in a round trip");
+            anyhow::ensure!(read?.commands == part, "an entry changed in a round trip");
         }
         encoding.push(writing);
         decoding.push(reading);

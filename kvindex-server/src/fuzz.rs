@@ -48,10 +48,11 @@ pub fn event_batch(payload: &[u8]) -> bool {
 /// Panics if the result changes, or if it is larger than the input justifies.
 #[must_use]
 pub fn log_entry(entry: &[u8]) -> bool {
-    let Ok(commands) = replication::decode(entry) else { return false };
-    assert!(count_hashes(&commands) <= 17 * entry.len() / 8, "more hashes than the bytes justify");
-    let again = replication::encode(&commands).expect("decoded commands can be encoded");
-    assert_eq!(replication::decode(&again).as_ref(), Ok(&commands));
+    let Ok(decoded) = replication::decode(entry) else { return false };
+    assert!(count_hashes(&decoded.commands) <= 17 * entry.len() / 8, "more hashes than the bytes justify");
+    let again =
+        replication::encode(decoded.version, &decoded.commands).expect("decoded commands can be encoded");
+    assert_eq!(replication::decode(&again).as_ref(), Ok(&decoded));
     true
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::counters::IngestCounters;
 use crate::limits::PROPOSAL_BYTES;
@@ -26,6 +26,8 @@ pub(crate) struct Budget {
     backlogs: Mutex<Vec<Arc<BacklogSize>>>,
     /// See [`BudgetShare::max_proposal_bytes`].
     max_proposal_bytes: AtomicUsize,
+    /// Bytes of all commands in flight. They cannot be dropped, and each stream may have one large batch there.
+    in_flight: watch::Sender<usize>,
     counters: Arc<IngestCounters>,
 }
 
@@ -45,6 +47,7 @@ pub(crate) struct BudgetShare {
     backlog: Arc<BacklogSize>,
     /// The stream's part of the total, with its commands in flight.
     counted: usize,
+    in_flight: usize,
 }
 
 impl Budget {
@@ -53,6 +56,7 @@ impl Budget {
             limit,
             backlogs: Mutex::default(),
             max_proposal_bytes: AtomicUsize::new(0),
+            in_flight: watch::Sender::new(0),
             counters,
         })
     }
@@ -62,7 +66,18 @@ impl Budget {
         let backlog =
             Arc::new(BacklogSize { bytes: 0.into(), level: usize::MAX.into(), over_level: Notify::new() });
         self.change_streams(|backlogs| backlogs.push(Arc::clone(&backlog)));
-        BudgetShare { budget: Arc::clone(self), backlog, counted: 0 }
+        BudgetShare { budget: Arc::clone(self), backlog, counted: 0, in_flight: 0 }
+    }
+
+    /// Returns true if commands in flight take more than half of the budget. No stream may add to them then.
+    pub(crate) fn has_too_much_in_flight(&self) -> bool {
+        *self.in_flight.borrow() > self.limit / 2
+    }
+
+    /// Resolves when [`Budget::has_too_much_in_flight`] is false.
+    pub(crate) async fn until_less_in_flight(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.in_flight.subscribe().wait_for(|bytes| *bytes <= self.limit / 2).await;
     }
 
     fn change_streams(&self, change: impl FnOnce(&mut Vec<Arc<BacklogSize>>)) {
@@ -111,6 +126,14 @@ impl BudgetShare {
         self.backlog.bytes.store(buffered, Relaxed);
         self.budget.counters.held_bytes.change(self.counted, buffered + in_flight);
         self.counted = buffered + in_flight;
+        let before = std::mem::replace(&mut self.in_flight, in_flight);
+        if before != in_flight {
+            self.budget.in_flight.send_if_modified(|total| {
+                let may_have_waiters = *total > self.budget.limit / 2;
+                *total = *total - before + in_flight;
+                may_have_waiters
+            });
+        }
     }
 
     /// Returns true if no more data may be read before [`BudgetShare::enforce`] is called.

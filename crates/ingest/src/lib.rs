@@ -5,12 +5,13 @@
 #![doc = include_str!("../examples/follow.rs")]
 //! ```
 //!
-//! Each stream is one tokio task. Start reading in `stream/mod.rs`, which has its loop:
+//! Each stream is one tokio task. Its loop is in `stream/mod.rs`, and has a file for each step:
 //!
 //! ```text
-//! link ─▶ backlog (standby) ─▶ sequencer ─▶ decode ─▶ batcher ─▶ CommandSink::propose().await
-//!   ▲                              │
-//!   └────── replay request ────────┘
+//! receive.rs           sequence.rs              effects.rs                  mod.rs
+//! link ─▶ backlog ─▶   sequencer: in order ─▶   decode, hash, batch up ─▶   CommandSink::propose().await
+//!   ▲                      │
+//!   └── replay request ────┘
 //! ```
 //!
 //! `zeromq` has the sockets behind a [`link`]. `budget` and `zeromq/watchdog` limit the memory of all this.

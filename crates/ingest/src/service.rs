@@ -48,7 +48,7 @@ pub enum StartMode {
 
 /// Follows the event streams of engines, each in a task of its own. Dropping it ends the tasks.
 pub struct Ingest {
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     statuses: Arc<StreamStatuses>,
     /// The sender of each task's orders; `None` after the shutdown.
     tasks: Mutex<Option<BTreeMap<StreamId, mpsc::UnboundedSender<Order>>>>,
@@ -131,11 +131,15 @@ impl Ingest {
             return Err(IngestError::AlreadyFollowed(id));
         }
         let link = self.shared.environment.open(&source)?;
-        let status = Arc::new(SharedStatus::new(link.binds()));
+        let status = Arc::new(SharedStatus::new(link.binds(), self.shared.clock.now_ms()));
         let mut stream = Stream::new(source, Arc::clone(&self.shared), sink, Arc::clone(&status), link);
         if let StartMode::Led(resume) = mode {
             stream.lead(resume);
         }
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "orders come from the embedder, and `lead` must not wait or fail"
+        )]
         let (orders, received) = mpsc::unbounded_channel();
         self.statuses.table.write().insert(id.clone(), status);
         tasks.insert(id, orders);

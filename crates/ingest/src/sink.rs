@@ -12,7 +12,7 @@ use crate::sequencer::Resume;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rejected;
 
-/// Applies the commands of streams. [`KvIndex`] implements it.
+/// Applies the commands of streams. [`KvIndex`] implements it, and so does the server's `cluster/proposer.rs`.
 pub trait CommandSink: Send + Sync + 'static {
     /// Applies commands of one stream, in order. Resolves once they and all earlier ones are applied, also if there are
     /// none. A stream has one call at a time.

@@ -30,7 +30,7 @@ pub struct StreamStatus {
     pub publishers: u32,
     /// Problems found in the engine's messages.
     pub warnings: Warnings,
-    /// True if no events are processed because the stream's task has panicked and is not reopened yet.
+    /// True if no events are processed: the stream's task has panicked and is not reopened yet, or has not run for 3 s.
     pub halted: bool,
     /// Whether the engine's block hashes match its hash profile.
     pub hash_check: HashCheck,
@@ -94,6 +94,9 @@ pub(super) struct StreamProgress {
 
 const NOT_BEHIND: u64 = u64::MAX;
 
+/// A task runs at least once a second. After this many milliseconds without that, its thread hangs or is overloaded.
+const HALTED_AFTER_MS: u64 = 3_000;
+
 /// Status of one stream, shared between threads.
 #[derive(Debug)]
 pub(super) struct SharedStatus {
@@ -102,7 +105,8 @@ pub(super) struct SharedStatus {
     phase: AtomicU8,
     publishers: AtomicU32,
     pub(super) warnings: SharedWarnings,
-    halted: AtomicBool,
+    /// The stream counts as halted from this time on.
+    halted_from_ms: AtomicU64,
     hash_check: AtomicU8,
     behind_since_ms: AtomicU64,
     generation: AtomicU64,
@@ -113,14 +117,14 @@ pub(super) struct SharedStatus {
 
 impl SharedStatus {
     /// Creates the status of a stream that has received nothing.
-    pub(super) fn new(binds: bool) -> Self {
+    pub(super) fn new(binds: bool, now_ms: u64) -> Self {
         Self {
             binds,
             led: AtomicBool::new(false),
             phase: AtomicU8::new(0),
             publishers: AtomicU32::new(0),
             warnings: SharedWarnings::default(),
-            halted: AtomicBool::new(false),
+            halted_from_ms: AtomicU64::new(now_ms + HALTED_AFTER_MS),
             hash_check: AtomicU8::new(0),
             behind_since_ms: AtomicU64::new(NOT_BEHIND),
             generation: AtomicU64::new(0),
@@ -154,8 +158,12 @@ impl SharedStatus {
         self.publishers.store(u32::try_from(publishers).unwrap_or(u32::MAX), Ordering::Relaxed);
     }
 
-    pub(super) fn set_halted(&self, halted: bool) {
-        self.halted.store(halted, Ordering::Relaxed);
+    pub(super) fn mark_running(&self, now_ms: u64) {
+        self.halted_from_ms.store(now_ms + HALTED_AFTER_MS, Ordering::Relaxed);
+    }
+
+    pub(super) fn mark_halted(&self) {
+        self.halted_from_ms.store(0, Ordering::Relaxed);
     }
 
     pub(super) fn set_hash_check(&self, state: HashCheck) {
@@ -187,7 +195,7 @@ impl SharedStatus {
             binds: self.binds,
             publishers,
             warnings: self.warnings.read(),
-            halted: self.halted.load(Ordering::Relaxed),
+            halted: now_ms >= self.halted_from_ms.load(Ordering::Relaxed),
             hash_check,
             behind_ms: (since != NOT_BEHIND).then(|| now_ms.saturating_sub(since)),
             generation: Generation(self.generation.load(Ordering::Relaxed)),

@@ -42,7 +42,7 @@ impl From<Warning> for Warnings {
     }
 }
 
-/// A stream's warnings, written by its ingest thread and read by queries.
+/// A stream's warnings, written by its task and read by queries.
 #[derive(Debug, Default)]
 pub(super) struct SharedWarnings(AtomicU8);
 

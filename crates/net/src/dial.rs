@@ -11,7 +11,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::address::{HostPort, canonical};
-use super::socket;
+use super::remote::Remote;
 
 /// Delay between the starts of two attempts, as recommended by RFC 8305.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -132,7 +132,7 @@ where
 
 async fn connect(target: SocketAddr) -> io::Result<TcpStream> {
     let socket = if target.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    socket::tune_peer(&SockRef::from(&socket))?;
+    Remote::Peer.tune(&SockRef::from(&socket))?;
     socket.connect(target).await
 }
 

@@ -14,9 +14,9 @@ mod listen;
 mod metrics;
 mod path;
 mod protocol_detection;
+mod remote;
 mod response_body;
 mod server;
-mod socket;
 #[cfg(test)]
 #[path = "../../../testing/support/test_clock.rs"]
 mod test_clock;
@@ -33,13 +33,12 @@ pub use eager::detach;
 pub use endpoints::Endpoint;
 pub use file_watcher::FileWatcher;
 pub use http_client::HttpClient;
-pub use limiter::{ConnectionLimiter, ConnectionPermit, is_within_fair_share};
+pub use limiter::{ConnectionLimiter, is_within_fair_share};
 pub use listen::listen;
 pub use metrics::NetMetrics;
 pub use path::{CallOutcome, PathHealth, PathState};
-pub use protocol_detection::{ClientProtocol, detect_protocol, reject_connection};
+pub use remote::{Http2Settings, Remote};
 pub use response_body::size_hint_with;
 pub use server::{ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve};
-pub use socket::tune_peer;
 pub use tls::{CertificateReload, ClientAuth, PeerTls, TlsError, TlsFile, TlsFiles, examine_certificates};
 pub use tls::{PublicTls, explain_tls_error};

@@ -49,7 +49,7 @@ struct OpenConnections {
 
 /// Permit for a connection. Released when dropped.
 #[derive(Debug)]
-pub struct ConnectionPermit {
+pub(crate) struct ConnectionPermit {
     listener: &'static str,
     metrics: NetMetrics,
     address: IpAddr,
@@ -64,7 +64,7 @@ impl ConnectionLimiter {
     }
 
     /// Returns the next connection within the limit, and the address of its client. Cancel safe.
-    pub async fn accept(&self, listener: &TcpListener) -> (TcpStream, SocketAddr, ConnectionPermit) {
+    pub(crate) async fn accept(&self, listener: &TcpListener) -> (TcpStream, SocketAddr, ConnectionPermit) {
         loop {
             match listener.accept().await {
                 Ok((stream, from)) => {

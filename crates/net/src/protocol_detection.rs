@@ -10,7 +10,7 @@ use super::tls;
 
 /// Protocol that a client starts with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClientProtocol {
+pub(crate) enum ClientProtocol {
     /// A TLS handshake.
     Tls,
     /// HTTP/2 without TLS.
@@ -29,7 +29,7 @@ const PEEK_INTERVAL: Duration = Duration::from_millis(10);
 const REJECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Waits for the first bytes and returns their protocol. The caller sets the timeout.
-pub async fn detect_protocol(stream: &TcpStream) -> io::Result<ClientProtocol> {
+pub(crate) async fn detect_protocol(stream: &TcpStream) -> io::Result<ClientProtocol> {
     let mut head = [0; PREFACE.len()];
     loop {
         let count = stream.peek(&mut head).await?;
@@ -52,7 +52,7 @@ fn classify(head: &[u8]) -> Option<ClientProtocol> {
 }
 
 /// Sends `reason` to a client in its protocol, and closes the connection.
-pub async fn reject_connection(mut stream: TcpStream, protocol: ClientProtocol, reason: &str) {
+pub(crate) async fn reject_connection(mut stream: TcpStream, protocol: ClientProtocol, reason: &str) {
     let response = match protocol {
         ClientProtocol::Http2 => goaway(reason),
         // A TLS client reports that the response is not TLS, which is the reason.

@@ -17,15 +17,15 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use super::coalescing::coalesce_writes;
 use super::eager::EagerExecutor;
 use super::limiter::{ConnectionLimiter, ConnectionPermit, counted_address};
-use super::protocol_detection::{self, ClientProtocol};
+use super::protocol_detection::{ClientProtocol, detect_protocol, reject_connection};
+use super::remote::Remote;
 use super::response_body::{ResponseBody, StallDetector};
-use super::socket;
-use super::tls::{PublicTls, explain_tls_error};
+use super::tls::{PeerTls, PublicTls, explain_tls_error};
 
 /// Time limit for detecting the protocol, including the TLS handshake; on HTTP/1 also for the first request. Slower
 /// clients would occupy connections that others could use.
@@ -36,19 +36,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Time limit for a client to read the next piece of a response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Idle time before an HTTP/2 ping, and the time limit for its reply.
-const PING: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(10));
-
-/// Maximum number of concurrent calls per HTTP/2 connection, and of calls that may be cancelled before they are
-/// processed: a deadline may end all of them at once, and this must not close the connection.
-const MAX_STREAMS: u32 = 200;
-
-/// Maximum size of an HTTP/2 frame from a client. A prompt of 100,000 tokens takes 7 such frames instead of 25 of the
-/// default 16 KiB, and each frame has a fixed cost. Larger frames gain nothing (docs/benchmarks/questions.md). An
-/// unauthenticated client can make the server buffer up to six frames: the current one, and five of an unfinished
-/// header. HTTP/1 buffers about as much.
-const MAX_FRAME_BYTES: u32 = 64 << 10;
 
 /// Whether a request on this connection was authenticated; an extension of every request.
 #[derive(Debug, Clone, Default)]
@@ -91,6 +78,8 @@ pub trait RequestHandler: Send + Sync + 'static {
 pub struct Server {
     /// The bound socket.
     pub listener: TcpListener,
+    /// What connects to it.
+    pub remote: Remote,
     /// Limit on open connections.
     pub limiter: ConnectionLimiter,
     /// Whether connections use TLS.
@@ -125,14 +114,18 @@ pub enum TlsMode {
     Public(PublicTls),
     /// TLS of the metrics listener.
     Metrics(PublicTls),
+    /// TLS of the peer listener.
+    Peer(PeerTls),
 }
 
 impl TlsMode {
-    fn acceptor(&self) -> Option<TlsAcceptor> {
+    /// Runs the handshake. Fails without TLS.
+    async fn accept(&self, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
         match self {
-            Self::Plaintext => None,
-            Self::Public(tls) => Some(tls.public()),
-            Self::Metrics(tls) => Some(tls.metrics()),
+            Self::Plaintext => Err(std::io::ErrorKind::Unsupported.into()),
+            Self::Public(tls) => tls.public().accept(stream).await,
+            Self::Metrics(tls) => tls.metrics().accept(stream).await,
+            Self::Peer(tls) => tls.accept(stream).await,
         }
     }
 }
@@ -141,7 +134,7 @@ impl TlsMode {
 /// the future aborts them.
 pub async fn serve(server: Server, handler: impl RequestHandler, mut stopping: watch::Receiver<bool>) {
     let handler = Arc::new(handler);
-    let Server { listener, limiter, tls_mode, timeouts } = server;
+    let Server { listener, remote, limiter, tls_mode, timeouts } = server;
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -151,7 +144,7 @@ pub async fn serve(server: Server, handler: impl RequestHandler, mut stopping: w
                 // Fails if the connection is already closed.
                 let Ok(to) = stream.local_addr() else { continue };
                 let info = ConnectionInfo::new(from, to, !matches!(tls_mode, TlsMode::Plaintext));
-                let client = ClientConnection { from, info, handler: Arc::clone(&handler), timeouts, _permit: permit };
+                let client = ClientConnection { from, remote, info, handler: Arc::clone(&handler), timeouts, _permit: permit };
                 connections.spawn(client.serve(stream, tls_mode.clone(), stopping.clone()));
             }
         }
@@ -175,6 +168,7 @@ async fn stopped(stopping: &mut watch::Receiver<bool>) {
 /// One connection.
 struct ClientConnection<H> {
     from: SocketAddr,
+    remote: Remote,
     info: ConnectionInfo,
     handler: Arc<H>,
     timeouts: Timeouts,
@@ -183,12 +177,12 @@ struct ClientConnection<H> {
 
 impl<H: RequestHandler> ClientConnection<H> {
     async fn serve(self, stream: TcpStream, tls_mode: TlsMode, mut stopping: watch::Receiver<bool>) {
-        if socket::tune_client(&stream).is_err() {
+        if self.remote.tune(&(&stream).into()).is_err() {
             return; // already closed
         }
         let from = self.from;
         let detected = tokio::select! {
-            detected = tokio::time::timeout(self.timeouts.handshake, protocol_detection::detect_protocol(&stream)) => detected,
+            detected = tokio::time::timeout(self.timeouts.handshake, detect_protocol(&stream)) => detected,
             () = stopped(&mut stopping) => return,
         };
         let protocol = match detected {
@@ -196,43 +190,36 @@ impl<H: RequestHandler> ClientConnection<H> {
             Ok(Err(_)) => return, // closed without data, for example by a load balancer's probe
             Err(_) => return tracing::debug!(%from, "closed connection: no data received"),
         };
-        match (tls_mode.acceptor(), protocol) {
-            (None, ClientProtocol::Tls) => {
-                tracing::debug!(%from, "rejected TLS client: tls.cert is not set");
-                protocol_detection::reject_connection(
-                    stream,
-                    protocol,
-                    "this port does not use TLS: use http://",
-                )
-                .await;
-            }
-            (None, _) => {
-                self.drive(stream, protocol == ClientProtocol::Http2, stopping).await;
-            }
-            (Some(acceptor), ClientProtocol::Tls) => self.handshake(acceptor, stream, stopping).await,
-            (Some(_), _) => {
-                tracing::debug!(%from, "rejected unencrypted client: this port requires TLS");
-                protocol_detection::reject_connection(
-                    stream,
-                    protocol,
-                    "this port requires TLS: use https://",
-                )
-                .await;
-            }
+        if self.info.is_tls != (protocol == ClientProtocol::Tls) {
+            let reason = self.remote.tls_mismatch(self.info.is_tls);
+            self.log_refusal(reason);
+            reject_connection(stream, protocol, reason).await;
+        } else if self.info.is_tls {
+            self.handshake(&tls_mode, stream, stopping).await;
+        } else {
+            self.drive(stream, protocol == ClientProtocol::Http2, stopping).await;
         }
     }
 
-    async fn handshake(self, acceptor: TlsAcceptor, stream: TcpStream, mut stopping: watch::Receiver<bool>) {
+    /// A refused client can tell its user. A refused node may only see a closed connection.
+    fn log_refusal(&self, reason: &str) {
+        match self.remote {
+            Remote::Client => tracing::debug!(from = %self.from, reason, "refused connection"),
+            Remote::Peer => tracing::info!(from = %self.from, reason, "refused connection to the peer port"),
+        }
+    }
+
+    async fn handshake(self, tls_mode: &TlsMode, stream: TcpStream, mut stopping: watch::Receiver<bool>) {
         let from = self.from;
         let accepted = tokio::select! {
-            accepted = tokio::time::timeout(self.timeouts.handshake, acceptor.accept(stream)) => accepted,
+            accepted = tokio::time::timeout(self.timeouts.handshake, tls_mode.accept(stream)) => accepted,
             () = stopped(&mut stopping) => return,
         };
         let stream = match accepted {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
                 let reason = explain_tls_error(&error).unwrap_or_else(|| error.to_string());
-                return tracing::debug!(%from, reason, "TLS handshake failed");
+                return self.log_refusal(&reason);
             }
             Err(_) => return tracing::debug!(%from, "TLS handshake timed out"),
         };
@@ -267,7 +254,7 @@ impl<H: RequestHandler> ClientConnection<H> {
             })
         });
         let executor = EagerExecutor::default();
-        let http = http(executor.clone(), http2, self.timeouts.idle);
+        let http = http(executor.clone(), self.remote, http2, self.timeouts.idle);
         let (stream, mut flusher) = coalesce_writes(stream);
         let connection = http.serve_connection(TokioIo::new(stream), service);
         tokio::pin!(connection);
@@ -311,12 +298,23 @@ impl<H: RequestHandler> ClientConnection<H> {
 }
 
 /// Returns the HTTP settings for one version, which is already known from the first bytes or the TLS handshake.
-fn http(executor: EagerExecutor, http2: bool, idle: Duration) -> auto::Builder<EagerExecutor> {
-    let mut http = auto::Builder::new(executor);
+fn http(
+    executor: EagerExecutor,
+    remote: Remote,
+    http2: bool,
+    idle: Duration,
+) -> auto::Builder<EagerExecutor> {
+    let (mut http, settings) = (auto::Builder::new(executor), remote.http2());
     http.http1().timer(TokioTimer::new()).header_read_timeout(idle);
-    http.http2().timer(TokioTimer::new()).keep_alive_interval(PING.0).keep_alive_timeout(PING.1);
-    http.http2().max_frame_size(MAX_FRAME_BYTES);
-    http.http2().max_concurrent_streams(MAX_STREAMS).max_pending_accept_reset_streams(MAX_STREAMS as usize);
+    http.http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(settings.ping_interval)
+        .keep_alive_timeout(settings.ping_timeout)
+        .initial_stream_window_size(settings.stream_window)
+        .initial_connection_window_size(settings.connection_window)
+        .max_frame_size(settings.max_frame)
+        .max_concurrent_streams(settings.max_streams)
+        .max_pending_accept_reset_streams(settings.max_streams as usize);
     if http2 { http.http2_only() } else { http.http1_only() }
 }
 

@@ -74,7 +74,11 @@ fn open_with(listen: &str, limit: usize, tls: bool, timeouts: Timeouts) -> Serve
         .route("/slow", get(slow))
         .route("/known", get(known))
         .route("/large", get(|| async { vec![7u8; LARGE] }));
-    let task = tokio::spawn(serve(Server { listener, limiter, tls_mode, timeouts }, router, stopping));
+    let task = tokio::spawn(serve(
+        Server { listener, remote: Remote::Client, limiter, tls_mode, timeouts },
+        router,
+        stopping,
+    ));
     Served { address, metrics, stop, slow_call_began, task, _folder: folder }
 }
 
@@ -269,7 +273,7 @@ async fn many_cancelled_calls_do_not_close_their_connection() {
         [&length[1..], &[kind, flags], &id.to_be_bytes(), payload].concat()
     };
     let mut frames = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[])].concat();
-    for id in (1..2 * MAX_STREAMS).step_by(2) {
+    for id in (1..2 * Remote::Client.http2().max_streams).step_by(2) {
         // GET http://x/, then CANCEL.
         frames.extend(frame(1, 5, id, &[0x82, 0x86, 0x84, 0x41, 1, b'x']));
         frames.extend(frame(3, 0, id, &[0, 0, 0, 8]));

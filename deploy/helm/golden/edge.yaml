@@ -76,10 +76,9 @@ data:
     source = "kubernetes"
     
     [server]
+    data_dir = "/var/lib/kvindex/node"
     listen = "[::]:9590"
     log_format = "json"
-    snapshot_interval = "1m"
-    snapshot_path = "/var/lib/kvindex/index.snapshot"
 
 ---
 # Source: kvindex/templates/rbac.yaml
@@ -209,7 +208,7 @@ spec:
         app.kubernetes.io/name: kvindex
         app.kubernetes.io/instance: kvindex
       annotations:
-        kvindex/restart-when-changed: 466522d4515bbfdbd9b49c0471cee667d0e63499e52122f072713a475184a1df
+        kvindex/restart-when-changed: 73c46ea99f314733c3c1c5e10ca24f6a6ed0044e1b3256db41636d7b6579518c
     spec:
       serviceAccountName: kvindex
       # Only discovery uses the API server.

@@ -750,14 +750,6 @@ spec:
             summary: "Watchers lost {{ $value | humanize }} changes"
             description: "The watchers read more slowly than changes occur."
             runbook_url: https://runbooks.example/kvindex#kvindexwatcherslosechanges
-        - alert: KvindexSnapshotFails
-          expr: 'sum by (namespace, job, instance) (increase(kvindex_snapshot_failures_total[1h])) > 0'
-          labels:
-            severity: warning
-          annotations:
-            summary: "{{ $labels.instance }} cannot write its snapshot"
-            description: "After a restart the node would load an older index."
-            runbook_url: https://runbooks.example/kvindex#kvindexsnapshotfails
     - name: kvindex cluster
       rules:
         - alert: KvindexShardWithoutLeader

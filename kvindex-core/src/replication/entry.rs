@@ -1,4 +1,4 @@
-//! Byte format of a log entry: a version byte, then a [`Body`] in [postcard](https://postcard.jamesmunns.com).
+//! Byte format of a log entry: its [`Version`] as one byte, then a [`Body`] in [postcard](https://postcard.jamesmunns.com).
 //!
 //! The body contains the entry's commands one after another, each in postcard too, and usually compressed with LZ4.
 //! postcard stores neither names nor types: any change of a command's fields or variants needs a new version.
@@ -11,13 +11,21 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 
-use super::ShardCommand;
+use super::{ShardCommand, Version, VersionError, Versions};
 
-/// The format version that is written, and the only one that can be read.
-const VERSION: u8 = 1;
 /// Maximum ratio of uncompressed to compressed size. Bounds the memory that a few bytes can request. Commands that
 /// compress better are stored uncompressed.
 const MAX_COMPRESSION: usize = 8;
+
+/// A decoded log entry.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Entry {
+    /// The cluster's version when the entry was written. Its rules apply to the commands, however late a node applies
+    /// them.
+    pub version: Version,
+    /// The commands, in order.
+    pub commands: Vec<ShardCommand>,
+}
 
 /// The encoded commands of an entry.
 #[derive(Serialize, Deserialize)]
@@ -35,9 +43,9 @@ enum Body<'a> {
 /// production these errors indicate another program version or a bug, not a disk error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// Written by a newer version of the program.
-    #[error("entry of version {0}, this program reads version {VERSION}: upgrade this node first")]
-    Newer(u8),
+    /// This program does not speak the entry's version.
+    #[error(transparent)]
+    Version(#[from] VersionError),
     /// The entry does not have the format of its version.
     #[error("invalid log entry: {0}")]
     Invalid(String),
@@ -47,16 +55,16 @@ fn invalid(why: impl std::fmt::Display) -> CodecError {
     CodecError::Invalid(why.to_string())
 }
 
-/// Encodes commands as one log entry.
+/// Encodes commands as one log entry, in the format of `version`.
 ///
 /// # Errors
-/// Returns an error if a command cannot be serialized.
-pub fn encode(commands: &[ShardCommand]) -> Result<Bytes, CodecError> {
+/// Returns an error if a command cannot be serialized, or if this program does not speak the version.
+pub fn encode(version: Version, commands: &[ShardCommand]) -> Result<Bytes, CodecError> {
     let mut encoder = EntryEncoder::new();
     for command in commands {
         encoder.push(command)?;
     }
-    encoder.finish()
+    encoder.finish(version)
 }
 
 /// Encodes commands one by one, so that the caller can limit the size of the entry.
@@ -98,34 +106,42 @@ impl EntryEncoder {
     ///
     /// # Errors
     /// See [`encode`].
-    pub fn finish(self) -> Result<Bytes, CodecError> {
+    pub fn finish(self, version: Version) -> Result<Bytes, CodecError> {
+        Versions::OWN.check(version)?;
         let (size, block) = (self.commands.len(), lz4_flex::block::compress(&self.commands));
         let body = if block.len() < size && size <= block.len() * MAX_COMPRESSION {
             Body::Lz4 { size, block: &block }
         } else {
             Body::Plain(&self.commands)
         };
-        postcard::to_stdvec(&(VERSION, body)).map(Bytes::from).map_err(invalid)
+        #[cfg(feature = "next-version")]
+        if version == Version(2) {
+            return postcard::to_stdvec(&(version, u8::MAX, body)).map(Bytes::from).map_err(invalid);
+        }
+        postcard::to_stdvec(&(version, body)).map(Bytes::from).map_err(invalid)
     }
 }
 
-/// Returns the commands of an entry, exactly as they were encoded.
+/// Returns an entry exactly as it was encoded.
 ///
 /// # Errors
 /// Returns an error if the bytes are not an entry that this program can read.
-pub fn decode(entry: &[u8]) -> Result<Vec<ShardCommand>, CodecError> {
-    let bytes = match entry {
-        [VERSION, body @ ..] => decompress(body)?,
+pub fn decode(entry: &[u8]) -> Result<Entry, CodecError> {
+    let (version, body) = match entry {
         [] | [0, ..] => return Err(invalid("no format version")),
-        [newer, ..] => return Err(CodecError::Newer(*newer)),
+        #[cfg(feature = "next-version")]
+        [2, u8::MAX, body @ ..] => (Version(2), body),
+        [version, body @ ..] => (Version(*version), body),
     };
+    Versions::OWN.check(version)?;
+    let bytes = decompress(body)?;
     let (mut commands, mut rest) = (Vec::new(), &*bytes);
     while !rest.is_empty() {
         let (command, after) = postcard::take_from_bytes(rest).map_err(invalid)?;
         commands.push(command);
         rest = after;
     }
-    Ok(commands)
+    Ok(Entry { version, commands })
 }
 
 /// Returns the encoded commands in a body.

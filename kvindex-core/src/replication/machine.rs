@@ -4,8 +4,9 @@
 use bytes::Bytes;
 use std::fmt::Debug;
 
-use super::command::ShardCommand;
+use super::entry::Entry;
 use super::ids::ShardId;
+use super::version::{Version, Versions};
 use crate::ids::WorkerId;
 
 /// Position of an entry in a shard's log. The positions applied in a shard only increase.
@@ -46,13 +47,18 @@ impl WorkerRange {
 /// The replicated state of a node, shared by all its shards. Calls for different shards may be concurrent; calls for
 /// one shard are sequential.
 pub trait StateMachine: Debug + Send + Sync + 'static {
-    /// Applies the commands of one log entry. Must be deterministic: the same entries in the same order lead to the
+    /// Applies one log entry, by the rules of its version. Must be deterministic: the same entries in the same order lead to the
     /// same state on every node. On the leader, the returned bytes are sent to the proposer; other nodes drop them.
     ///
     /// # Errors
     /// Returns an error if the entry cannot be decoded or applied. The shard then stops on this node, because skipping
     /// the entry would make its state differ from that of the other nodes.
-    fn apply(&self, shard: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String>;
+    fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, String>;
+
+    /// Returns the version in which new entries are written. All members must speak it.
+    fn version(&self) -> Version {
+        Versions::OWN.oldest
+    }
 
     /// Exports the next workers whose ids are greater than `after`: up to `max_entries` index entries, but at least one
     /// worker. The shard applies entries between two calls.
@@ -68,13 +74,7 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// See [`StateMachine::apply`].
-    fn replay(
-        &self,
-        shard: ShardId,
-        at: LogPosition,
-        commands: Vec<ShardCommand>,
-        last: &WorkerId,
-    ) -> Result<(), String>;
+    fn replay(&self, shard: ShardId, at: LogPosition, entry: Entry, last: &WorkerId) -> Result<(), String>;
 
     /// Reports that a snapshot is imported completely. `at` is the position of its last entry.
     fn imported(&self, shard: ShardId, at: LogPosition);

@@ -26,6 +26,7 @@ mod snapshot;
 mod state;
 mod status;
 mod transport;
+mod version;
 mod wire;
 
 #[cfg(test)]
@@ -34,7 +35,7 @@ mod golden_test;
 pub use atomic_file::replace_file;
 pub use command::ShardCommand;
 pub use counters::{LogCounters, ProposalCounters};
-pub use entry::{CodecError, EntryEncoder, decode, encode};
+pub use entry::{CodecError, Entry, EntryEncoder, decode, encode};
 pub use envelope::{ClusterId, Refusal};
 pub use ids::{NodeAddress, NodeId, ShardId};
 pub use lags::ShardLags;
@@ -47,3 +48,4 @@ pub use shard::{ProposeError, ReadError, ReadLevel};
 pub use snapshot::{FileSnapshotStore, MemorySnapshotStore, SnapshotFile, SnapshotStore};
 pub use status::{MemberStatus, Role, ShardStatus};
 pub use transport::{Transport, TransportError};
+pub use version::{Version, VersionError, Versions};

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::command::ShardCommand;
 use super::counters::{LogCounters, ProposalCounters};
+use super::entry::{self, CodecError};
 use super::envelope::{ClusterId, Envelope, Refusal};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::lags::ShardLags;
@@ -22,6 +23,7 @@ use super::shard::{ProposeError, ReadError, ReadLevel, Shard, ShardDeps};
 use super::snapshot::SnapshotStore;
 use super::status::ShardStatus;
 use super::transport::Transport;
+use super::version::Version;
 use crate::ids::WorkerId;
 
 /// Time after which the same rejection is logged again.
@@ -76,6 +78,7 @@ pub struct Replica {
     shards: Vec<Arc<Shard>>,
     lags: ShardLags,
     logs: LogStore,
+    machine: Arc<dyn StateMachine>,
     proposals: ProposalCounters,
     /// The last rejection that was logged, and when.
     last_refusal: parking_lot::Mutex<Option<(Refusal, Instant)>>,
@@ -97,6 +100,7 @@ impl Replica {
             shards,
             lags: ShardLags::default(),
             logs: deps.logs.clone(),
+            machine: Arc::clone(&deps.machine),
             proposals: ProposalCounters::default(),
             last_refusal: Default::default(),
         };
@@ -166,7 +170,21 @@ impl Replica {
         Ok(())
     }
 
-    /// Proposes an encoded entry (see [`encode`](super::encode)) if this node leads the shard. Returns its log position
+    /// Returns the cluster's version as this node knows it.
+    #[must_use]
+    pub fn version(&self) -> Version {
+        self.machine.version()
+    }
+
+    /// Encodes commands as one log entry, in the cluster's version.
+    ///
+    /// # Errors
+    /// See [`encode`](super::encode).
+    pub fn encode(&self, commands: &[ShardCommand]) -> Result<Bytes, CodecError> {
+        entry::encode(self.version(), commands)
+    }
+
+    /// Proposes an encoded entry (see [`Replica::encode`]) if this node leads the shard. Returns its log position
     /// and the result of [`StateMachine::apply`].
     ///
     /// # Errors
@@ -206,7 +224,10 @@ impl Replica {
         commands: &[ShardCommand],
         timeout: Duration,
     ) -> Result<(LogPosition, Bytes), ProposeError> {
-        self.shard(shard)?.propose(commands, Instant::now() + timeout).await
+        let entry = self
+            .encode(commands)
+            .map_err(|error| ProposeError::Refused { shard, reason: error.to_string() })?;
+        self.shard(shard)?.propose(entry, Instant::now() + timeout).await
     }
 
     /// Waits until reads of `shards` on this node satisfy `level`.

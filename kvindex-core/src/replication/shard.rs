@@ -14,8 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::command::ShardCommand;
-use super::entry;
 use super::envelope::{ClusterId, Envelope};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::lags::{LagReader, since_quorum_ack};
@@ -198,15 +196,12 @@ impl Shard {
         }
     }
 
-    /// Proposes commands through the leader, on any node. Retries until `deadline` while there is no leader.
+    /// Proposes an entry through the leader, on any node. Retries until `deadline` while there is no leader.
     pub(crate) async fn propose(
         &self,
-        commands: &[ShardCommand],
+        entry: Bytes,
         deadline: Instant,
     ) -> Result<(LogPosition, Bytes), ProposeError> {
-        let shard = self.id;
-        let entry = entry::encode(commands)
-            .map_err(|error| ProposeError::Refused { shard, reason: error.to_string() })?;
         loop {
             let failed = match self.propose_as_leader(entry.clone(), deadline).await {
                 Err(ProposeError::NotLeader { leader, .. }) => {

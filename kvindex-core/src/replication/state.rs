@@ -71,9 +71,9 @@ impl ShardState {
         let answer = match payload {
             EntryPayload::Blank => Answer::default(),
             EntryPayload::Normal(Payload(bytes)) => {
-                let commands =
+                let entry =
                     entry::decode(&bytes).map_err(|error| self.apply_error(at, &error.to_string()))?;
-                let answer = self.machine.apply(self.shard, position(at), commands);
+                let answer = self.machine.apply(self.shard, position(at), entry);
                 applied.record_entry(at, bytes);
                 Answer(answer.map_err(|reason| self.apply_error(at, &reason))?)
             }

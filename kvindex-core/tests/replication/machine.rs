@@ -1,7 +1,9 @@
 //! State machine for the tests: an index, and for each shard a counter of host commands.
 
 use bytes::Bytes;
-use kvindex_core::replication::{LogPosition, Piece, ShardCommand, ShardId, StateMachine, WorkerRange};
+use kvindex_core::replication::{
+    Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, WorkerRange,
+};
 use kvindex_core::{Command, KvIndex, WorkerId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -14,11 +16,11 @@ pub(crate) struct Counting {
 }
 
 impl StateMachine for Counting {
-    fn apply(&self, shard: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String> {
+    fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, String> {
         let before = self.applied.lock().insert(shard, at.index);
         assert!(before.is_none_or(|before| before < at.index), "{shard}: {before:?} before {}", at.index);
         let mut answer = String::new();
-        for command in commands {
+        for command in entry.commands {
             match command {
                 ShardCommand::Index(command) => {
                     self.index.lock().apply(&command);
@@ -43,7 +45,7 @@ impl StateMachine for Counting {
         Ok(())
     }
 
-    fn replay(&self, _: ShardId, _: LogPosition, _: Vec<ShardCommand>, _: &WorkerId) -> Result<(), String> {
+    fn replay(&self, _: ShardId, _: LogPosition, _: Entry, _: &WorkerId) -> Result<(), String> {
         Err("a snapshot of one piece has no entries".into())
     }
 

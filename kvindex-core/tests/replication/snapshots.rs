@@ -5,7 +5,7 @@ use futures_util::future::BoxFuture;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::log_store::LogStore;
 use kvindex_core::replication::{
-    ClusterId, FileSnapshotStore, LogPosition, MemorySnapshotStore, NodeId, NodeIdentity, Piece,
+    ClusterId, Entry, FileSnapshotStore, LogPosition, MemorySnapshotStore, NodeId, NodeIdentity, Piece,
     RaftSettings, Replica, ReplicaDeps, ShardCommand, ShardId, SnapshotFile, SnapshotStore, StateMachine,
     WorkerRange,
 };
@@ -47,7 +47,7 @@ impl Recording {
 }
 
 impl StateMachine for Recording {
-    fn apply(&self, _: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String> {
+    fn apply(&self, _: ShardId, at: LogPosition, Entry { commands, .. }: Entry) -> Result<Bytes, String> {
         self.record(at, &commands, &WorkerRange::default());
         Ok(Bytes::new())
     }
@@ -68,7 +68,7 @@ impl StateMachine for Recording {
         &self,
         _: ShardId,
         at: LogPosition,
-        commands: Vec<ShardCommand>,
+        Entry { commands, .. }: Entry,
         last: &WorkerId,
     ) -> Result<(), String> {
         *self.replayed.lock() += 1;

@@ -1,7 +1,7 @@
 //! Proposals and reads.
 
 use kvindex_core::replication::log_store::{LogBackend, LogChange, StateField};
-use kvindex_core::replication::{ProposeError, ReadLevel, ShardId, encode};
+use kvindex_core::replication::{ProposeError, ReadLevel, ShardId, Version, encode};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ async fn follower_error_names_the_leader() {
     let rig = Rig::found(3, 1).await;
     let leader = rig.leader(0).unwrap();
     let follower = (1..=3).find(|node| *node != leader).unwrap();
-    let entry = encode(&unregister("a")).unwrap();
+    let entry = encode(Version(1), &unregister("a")).unwrap();
     let refused =
         rig.replica(follower).propose_as_leader(ShardId(0), entry.clone(), PATIENCE).await.unwrap_err();
     assert!(

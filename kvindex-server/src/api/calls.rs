@@ -29,7 +29,7 @@ const LONG_BATCH: usize = 32;
 /// Number of hot prefixes returned by default.
 const DEFAULT_HOT_PREFIXES: usize = 20;
 
-/// Maximum number of hot prefixes returned. As many are counted per tenant.
+/// Maximum number of hot prefixes returned. As many are counted per model.
 const MAX_HOT_PREFIXES: usize = 256;
 
 /// A query that is validated and charged to the rate limits.
@@ -265,6 +265,7 @@ impl Api {
         let _slot = self.report_slot(caller, arrived).await?;
         let tenants = self
             .node
+            .hits()
             .hot_prefixes(|tenant| named.is_none_or(|named| named == tenant) && caller.can_access(tenant));
         Ok(convert::hot_response(&tenants, request, limit))
     }
@@ -447,7 +448,7 @@ impl Api {
             // It may just have been registered through another node.
             self.catch_up_on(worker).await?;
         }
-        let published = self.cluster.publish(self.node.hash_batch(publication)?).await?;
+        let published = self.cluster.publish(publication.hash(&self.node)?).await?;
         Ok(v1::PublishResponse { applied_seq: published.applied.0, duplicate: published.duplicate })
     }
 }

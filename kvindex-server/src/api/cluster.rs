@@ -191,6 +191,9 @@ impl Api {
                 ApiErrorKind::Unavailable,
                 "the cluster is still being created; retry later",
             )),
+            DirectoryAnswer::Incompatible(error) => {
+                Err(ApiError::new(ApiErrorKind::Precondition, error.to_string()))
+            }
             DirectoryAnswer::Unknown => {
                 Err(ApiError::for_field(ApiErrorKind::NotFound, "node_id", "is not a node of this cluster"))
             }

@@ -9,6 +9,7 @@ use super::Api;
 use super::arrived::Arrived;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
+use crate::cluster::hits::{forward_report, hits_of_peers};
 use crate::hits::{
     self, Bin, HitCounts, ModelTimeline, QueryContext, QueryScope, RETENTION_MS, RouteReport, Timeline,
     UnmatchedRequest,
@@ -89,7 +90,7 @@ impl Api {
             return Ok(v1::ReportRouteResponse {});
         }
         if let Some(unmatched) = unmatched {
-            self.node.report_unmatched(&worker, &unmatched);
+            self.node.hits().report_unmatched(&worker, &unmatched);
             return Ok(v1::ReportRouteResponse {});
         }
         let report = RouteReport {
@@ -101,8 +102,8 @@ impl Api {
             prompt_tokens: prompt_tokens.map(capped),
         };
         match sample_id >> 32 {
-            node if node == self.node_id() => self.node.report_route(report),
-            node => self.cluster.forward_report(NodeId(node), report).await,
+            node if node == self.node_id() => self.node.hits().report_route(report),
+            node => forward_report(&self.cluster, NodeId(node), report).await,
         }
         Ok(v1::ReportRouteResponse {})
     }
@@ -124,16 +125,16 @@ impl Api {
             ));
         }
         let slot = self.report_slot(caller, arrived).await?;
-        let mut names = self.node.counted_models();
+        let mut names = self.node.hits().counted_models();
         names.retain(|(tenant, model)| {
             caller.can_access(tenant)
                 && named.is_none_or(|named| named == tenant)
                 && request.model.as_ref().is_none_or(|named| named == model)
         });
         names.sort_unstable();
-        let (mut models, mut missing_nodes) = (self.node.hit_timelines(&names, window_ms), Vec::new());
+        let (mut models, mut missing_nodes) = (self.node.hits().timelines(&names, window_ms), Vec::new());
         drop(slot);
-        for answer in self.cluster.hits_of_peers(names, window_ms).await {
+        for answer in hits_of_peers(&self.cluster, names, window_ms).await {
             missing_nodes.extend(answer.as_ref().err().map(|node| node.0));
             for other in answer.unwrap_or_default() {
                 if let Some(own) =

@@ -422,7 +422,7 @@ fn healthy(api: &Api, text: &'static str) -> Response {
     }
 }
 
-/// Returns 200 while the node accepts calls: after it has loaded its snapshot and, in a cluster, has applied everything
+/// Returns 200 while the node accepts calls: after it has loaded its snapshots and has applied everything
 /// committed before, until it stops. Engines that are still loading have no effect.
 #[utoipa::path(get, path = "/readyz", responses(
     (status = 200, description = "Ready", body = String),

@@ -158,7 +158,7 @@ impl Api {
         let others = [
             metrics::process::registry(self.data_dir.as_deref()),
             self.pools.registry(),
-            self.node.hit_metrics(),
+            self.node.hits().metrics(),
             crate::cluster::metrics::registry(&self.cluster),
         ];
         self.node.render_metrics(&others)

@@ -120,7 +120,7 @@ impl Api {
         });
         for engine in &mut engines {
             engine.model.served =
-                self.node.engine_report(&engine.worker).and_then(|report| report.models.clone());
+                self.node.reports().get(&engine.worker).and_then(|report| report.models.clone());
         }
         fastrand::shuffle(&mut engines);
         // Engines that have answered the node come first.

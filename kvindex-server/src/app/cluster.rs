@@ -118,6 +118,7 @@ async fn start_with_peers(
         );
     }
     let transport = Arc::new(GrpcTransport::with(LinkSettings::default(), tls.clone(), metrics.clone()));
+    tasks.spawn("idle peer links", Arc::clone(&transport).drop_idle_links());
     let cluster = Cluster::new(cluster_deps(&config.cluster, address, node, ingest, transport)?);
     cluster.rejoin().await?;
     let handler = Arc::new(PeerAcceptor(Arc::clone(&cluster)));

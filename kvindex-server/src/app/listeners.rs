@@ -11,7 +11,7 @@ use crate::api::{self, Api};
 use crate::config::{Config, LiveConfig};
 use crate::node::Metrics;
 use crate::tasks::Tasks;
-use kvindex_net::{ConnectionLimiter, PublicTls, Server, Timeouts, TlsError, TlsMode};
+use kvindex_net::{ConnectionLimiter, PublicTls, Remote, Server, Timeouts, TlsError, TlsMode};
 
 /// Maximum number of connections to the metrics listener: a few scrapers and probes.
 const METRICS_CONNECTIONS: usize = 256;
@@ -92,6 +92,7 @@ pub(crate) fn serve(
     let separate_metrics = listeners.metrics.is_some();
     let public = Server {
         listener: listeners.public,
+        remote: Remote::Client,
         limiter: limiter("public", config.net.max_connections),
         tls_mode: tls_mode(TlsMode::Public),
         timeouts,
@@ -100,7 +101,13 @@ pub(crate) fn serve(
     tasks.spawn_graceful("public listener", serve_and_drain(public, routes, live.clone(), tasks.stopping()));
     if let Some(listener) = listeners.metrics {
         let limiter = limiter("metrics", METRICS_CONNECTIONS);
-        let server = Server { listener, limiter, tls_mode: tls_mode(TlsMode::Metrics), timeouts };
+        let server = Server {
+            listener,
+            remote: Remote::Client,
+            limiter,
+            tls_mode: tls_mode(TlsMode::Metrics),
+            timeouts,
+        };
         let served = serve_and_drain(server, api::Routes::metrics(api), live.clone(), tasks.stopping());
         tasks.spawn_graceful("metrics listener", served);
     }

@@ -13,10 +13,10 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
-use kvindex_core::replication::{Replica, Role, ShardId, encode};
+use kvindex_core::replication::{Replica, Role, ShardId};
 use kvindex_core::{StreamId, WorkerId};
 
-use super::catch_up::MIN_SUBSCRIPTION_AGE;
+use super::catch_up::{MIN_SUBSCRIPTION_AGE, transfer_if_cold};
 use super::proposer::Proposer;
 use super::streams::{DesiredStream, Streams};
 use super::{Cluster, MemberState};
@@ -222,13 +222,7 @@ impl StreamAssignment {
     async fn reconcile(&self, cluster: &Cluster, member: &MemberState) -> bool {
         let (node, replica) = (&*cluster.node, &*member.replica);
         let mut assignments = self.assignments.lock().await;
-        for stream in std::mem::take(&mut *self.wakeups.fallen_back.lock()) {
-            // Its proposals may still be committed, so the shard needs another empty entry.
-            assignments.ready.remove(&replica.shard_of(&stream.worker));
-            if let Some(subscribed) = assignments.subscribed.get_mut(&stream) {
-                subscribed.leader_term = None;
-            }
-        }
+        self.stand_by_fallen_back(&mut assignments, |stream| replica.shard_of(&stream.worker)).await;
         let all_ready = self.commit_first_entries(&mut assignments, cluster, member).await;
         let wanted = wanted(node);
         self.failed.lock().retain(|stream, _| wanted.contains_key(stream));
@@ -244,6 +238,23 @@ impl StreamAssignment {
         all_ready
     }
 
+    /// Their proposals may still be committed, so the shards of these streams need another empty entry.
+    async fn stand_by_fallen_back(
+        &self,
+        assignments: &mut Assignments,
+        shard_of: impl Fn(&StreamId) -> ShardId,
+    ) {
+        let fallen_back = std::mem::take(&mut *self.wakeups.fallen_back.lock());
+        for stream in fallen_back {
+            assignments.ready.remove(&shard_of(&stream));
+            let subscribed = assignments.subscribed.get_mut(&stream);
+            // The report may be older than the last order to lead.
+            if subscribed.and_then(|subscribed| subscribed.leader_term.take()).is_some() {
+                self.streams.stand_by(&stream).await;
+            }
+        }
+    }
+
     /// Commits an empty entry in each shard that this node newly leads. Returns true if all led shards have one.
     async fn commit_first_entries(
         &self,
@@ -251,7 +262,7 @@ impl StreamAssignment {
         cluster: &Cluster,
         MemberState { replica, proposer, .. }: &MemberState,
     ) -> bool {
-        let Ok(empty_entry) = encode(&[]) else { return true };
+        let Ok(empty_entry) = replica.encode(&[]) else { return true };
         let led: BTreeMap<ShardId, u64> = (replica.status().into_iter())
             .filter(|status| status.role == Role::Leader)
             .map(|status| (status.shard, status.term))
@@ -263,7 +274,7 @@ impl StreamAssignment {
         }
         let new = led.iter().filter(|(shard, _)| !assignments.ready.contains_key(shard));
         let committed = new.map(async |(shard, term)| {
-            if cluster.transfer_if_cold(*shard).await {
+            if transfer_if_cold(cluster, *shard).await {
                 return None;
             }
             // A stream whose stand-by was cancelled may still propose.
@@ -412,6 +423,15 @@ mod tests {
         let gone = tokio::time::timeout(Duration::from_millis(20), assignment.pause(&one.worker)).await;
         assert!(gone.is_err() && assignment.paused.lock().is_empty());
         assert!(assignment.wakeups.fallen_back.lock().contains(&one));
+    }
+
+    #[tokio::test]
+    async fn round_waits_until_a_reported_stream_is_on_standby() {
+        let (assignment, one) = (StreamAssignment::new(Arc::new(Stuck), true), stream(0));
+        let mut assignments = Assignments::default();
+        assignments.subscribed.insert(one.clone(), followed(&one, Some(3)));
+        assignment.wakeups.fell_back(one);
+        assert!(assignment.stand_by_fallen_back(&mut assignments, |_| ShardId(0)).now_or_never().is_none());
     }
 
     /// A round may take seconds, so a node may lose a shard and lead it again between two rounds.

@@ -5,16 +5,17 @@
 //! plan, has every other founder store it, and only then starts the shards' first election. After a crash in between,
 //! the founder continues from the stored plan.
 
-use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, NodeIdentity, ReadLevel, Replica, ShardId};
+use kvindex_core::replication::{
+    ClusterId, NodeAddress, NodeId, NodeIdentity, ReadLevel, Replica, ShardId, VersionError, Versions,
+};
 
 use super::changes::ClusterError;
 use super::directory::{DirectoryAnswer, DirectoryChange, KnownNode};
-use super::messages::{self, BootstrapPlan, Greeting, NodeRequest, NodeResponse};
+use super::messages::{BootstrapPlan, Greeting, NodeRequest, NodeResponse};
 use super::{Cluster, NodeRecord, discovery};
 use crate::config::DEFAULT_SHARDS;
 use crate::node::is_cut_off;
@@ -59,6 +60,16 @@ pub(super) struct GreetingReplies {
     pub(super) errors: Vec<String>,
 }
 
+impl GreetingReplies {
+    /// Checks that this node speaks the latest version that a member of `cluster` reports.
+    pub(super) fn check_version_of(&self, cluster: ClusterId) -> Result<(), VersionError> {
+        let greetings = self.greetings.values().map(|(_, greeting)| greeting);
+        let members = greetings.filter(|greeting| greeting.member.is_some_and(|(id, _)| id == cluster));
+        let version = members.filter_map(|greeting| greeting.cluster_version).max();
+        version.map_or(Ok(()), |version| Versions::OWN.check(version))
+    }
+}
+
 impl Cluster {
     /// Records why this node is not a member. Returns true if the reason is new. Does nothing on a member.
     fn set_wait_reason(&self, obstacle: &str) -> bool {
@@ -80,22 +91,14 @@ impl Cluster {
                 .map_or(self.settings.shards.unwrap_or(DEFAULT_SHARDS), |identity| identity.shards),
             size: self.settings.size,
             led: self.is_up_to_date(),
+            versions: Versions::OWN,
+            cluster_version: self.directory().version(),
         }
     }
 
     /// Returns true if this node is a member, and is not cut off from any shard.
     pub(crate) fn is_up_to_date(&self) -> bool {
         self.replica().is_some_and(|replica| !replica.lags().iter().any(is_cut_off))
-    }
-
-    pub(super) async fn call_peer(
-        &self,
-        address: &str,
-        request: &NodeRequest,
-        timeout: Duration,
-    ) -> Result<NodeResponse, String> {
-        let answer = self.transport.call(address, messages::write(request), timeout).await;
-        messages::read(&answer.map_err(|error| error.to_string())?)
     }
 
     /// Greets all configured peers, and ignores this process itself.
@@ -140,7 +143,11 @@ impl Cluster {
     }
 
     async fn join(&self, address: &str) -> Result<(), String> {
-        let request = NodeRequest::Join { address: self.settings.address.clone(), nonce: self.process_nonce };
+        let request = NodeRequest::Join {
+            address: self.settings.address.clone(),
+            nonce: self.process_nonce,
+            versions: Versions::OWN,
+        };
         let answer = self.call_peer(address, &request, self.settings.change_timeout).await?;
         let NodeResponse::Joined { cluster, node, shards } = answer else {
             return Err(format!("{address} did not admit this node: {}", answer.into_reason()));
@@ -183,6 +190,12 @@ impl Cluster {
                     "{} is configured for a cluster of {} nodes with {} shards, this node for {} with {}: use the \
                      same cluster.size and cluster.shards on all nodes",
                     other.address, other.size, other.shards, own.size, own.shards
+                ));
+            }
+            if other.versions.oldest != own.versions.oldest {
+                return Err(format!(
+                    "{} would create a cluster of version {}, this node one of version {}: use the same release on all nodes",
+                    other.address, other.versions.oldest, own.versions.oldest
                 ));
             }
         }
@@ -229,7 +242,7 @@ impl Cluster {
             tracing::warn!(%error, "first election failed; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        let change = DirectoryChange::Found { nodes };
+        let change = DirectoryChange::Found { nodes, version: Versions::OWN.oldest };
         while let Err(error) = self.change_directory(change.clone()).await {
             tracing::debug!(%error, "writing the directory failed; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
@@ -304,33 +317,7 @@ impl Cluster {
         }
     }
 
-    /// Handles a request from another node and returns the encoded reply.
-    pub(super) async fn handle_node_request(self: &Arc<Self>, request: &[u8]) -> Bytes {
-        let answer = match messages::read(request) {
-            Ok(NodeRequest::Hello(other)) => self.handle_hello(&other),
-            Ok(NodeRequest::Found(plan)) => self.accept_plan(&plan).await,
-            Ok(NodeRequest::Join { address, nonce }) => self.admit(address, nonce).await,
-            Ok(NodeRequest::Change { cluster, shard, command }) => {
-                self.handle_change(cluster, shard, command).await
-            }
-            Ok(NodeRequest::HandOver { cluster, shard, to }) => {
-                self.handle_transfer(cluster, shard, to).await
-            }
-            Ok(NodeRequest::Warm { cluster, shard }) => self.handle_warm_probe(cluster, shard),
-            Ok(NodeRequest::Evict { cluster, node, keep }) => self.handle_eviction(cluster, node, keep).await,
-            Ok(NodeRequest::Report { cluster, report }) => self.if_member_of(cluster, || {
-                self.node.report_route(report);
-                NodeResponse::Done
-            }),
-            Ok(NodeRequest::Hits { cluster, models, window_ms }) => {
-                self.if_member_of(cluster, || NodeResponse::Hits(self.node.hit_timelines(&models, window_ms)))
-            }
-            Err(reason) => NodeResponse::Refused(reason),
-        };
-        messages::write(&answer)
-    }
-
-    fn handle_hello(&self, other: &Greeting) -> NodeResponse {
+    pub(super) fn handle_hello(&self, other: &Greeting) -> NodeResponse {
         if let (Some(member), Some((cluster, node))) = (self.member.get(), other.member)
             && cluster == member.replica.identity().cluster
             && member.machine.directory().was_removed(node)
@@ -340,7 +327,7 @@ impl Cluster {
         NodeResponse::Hello(self.greeting())
     }
 
-    async fn accept_plan(&self, plan: &BootstrapPlan) -> NodeResponse {
+    pub(super) async fn accept_plan(&self, plan: &BootstrapPlan) -> NodeResponse {
         if let Some(replica) = self.replica() {
             let ours = replica.identity().cluster;
             return if ours == plan.cluster {
@@ -380,7 +367,7 @@ impl Cluster {
         }
     }
 
-    async fn admit(&self, address: NodeAddress, nonce: u64) -> NodeResponse {
+    pub(super) async fn admit(&self, address: NodeAddress, nonce: u64, versions: Versions) -> NodeResponse {
         let Some(replica) = self.replica() else {
             return NodeResponse::Refused("this node has not joined a cluster yet".into());
         };
@@ -388,9 +375,10 @@ impl Cluster {
         if let Err(reason) = self.check_still_joining(&address, nonce).await {
             return NodeResponse::Refused(reason);
         }
-        match self.change_directory(DirectoryChange::Admit { address, nonce, size: self.settings.size }).await
-        {
+        let change = DirectoryChange::Admit { address, nonce, size: self.settings.size, versions };
+        match self.change_directory(change).await {
             Ok(DirectoryAnswer::Admitted(node)) => NodeResponse::Joined { cluster, node, shards },
+            Ok(DirectoryAnswer::Incompatible(error)) => NodeResponse::Refused(error.to_string()),
             Ok(other) => NodeResponse::Refused(format!("{other:?}")),
             Err(error @ ClusterError::UnknownOutcome { .. }) => NodeResponse::Unsure(error.to_string()),
             Err(error) => NodeResponse::Refused(error.to_string()),

@@ -7,13 +7,11 @@ use tokio::time::{Instant, sleep};
 
 use kvindex_core::WorkerId;
 use kvindex_core::command::StreamEvents;
-use kvindex_core::replication::{
-    ClusterId, NodeId, ProposeError, Replica, Role, ShardCommand, ShardId, encode,
-};
+use kvindex_core::replication::{NodeId, ProposeError, Replica, Role, ShardCommand, ShardId};
 
 use super::Cluster;
 use super::directory::{DirectoryAnswer, DirectoryChange};
-use super::messages::{HostCommand, NodeRequest, NodeResponse};
+use super::messages::{Greeting, HostCommand, MemberRequest, NodeRequest, NodeResponse};
 use super::state_machine::DIRECTORY_SHARD;
 use crate::node::{
     ChangeAnswer, PublishError, Published, RegisterError, Registered, WorkerChange, WorkerOrigin,
@@ -184,10 +182,9 @@ impl Cluster {
         if !self.transport.admits(address) {
             return Err(no_leader("the leader does not respond"));
         }
-        let cluster = replica.identity().cluster;
-        let request = NodeRequest::Change { cluster, shard, command: command.clone() };
+        let request = MemberRequest::Change { shard, command: command.clone() };
         let remaining = deadline.saturating_duration_since(Instant::now());
-        match self.call_peer(address, &request, remaining).await {
+        match self.call_member(address, request, remaining).await {
             Ok(NodeResponse::Changed(answer)) => Ok(answer),
             Ok(NodeResponse::NotLeader(_)) => Err(no_leader("leadership is changing")),
             Ok(NodeResponse::Refused(reason)) => Err(ClusterError::Refused(reason)),
@@ -205,7 +202,8 @@ impl Cluster {
         command: &HostCommand,
         deadline: Instant,
     ) -> Result<Bytes, ClusterError> {
-        let entry = encode(&[ShardCommand::Host(command.to_bytes())])
+        let entry = replica
+            .encode(&[ShardCommand::Host(command.to_bytes())])
             .map_err(|error| ClusterError::Refused(error.to_string()))?;
         let with_streams = match command {
             HostCommand::Worker(change) => self.worker_with_changing_streams(change),
@@ -239,15 +237,13 @@ impl Cluster {
         (has_streams && before.as_ref() != after).then(|| change.worker())
     }
 
+    /// Makes a change that another node has forwarded.
     pub(super) async fn handle_change(
         &self,
-        cluster: ClusterId,
+        replica: &Replica,
         shard: ShardId,
         command: HostCommand,
     ) -> NodeResponse {
-        let Some(replica) = self.replica().filter(|replica| replica.identity().cluster == cluster) else {
-            return NodeResponse::Refused("this node belongs to another cluster, or to none".into());
-        };
         if replica.shard_status(shard).is_none_or(|status| status.role != Role::Leader) {
             return NodeResponse::NotLeader(replica.shard_status(shard).and_then(|status| status.leader));
         }
@@ -277,12 +273,19 @@ impl Cluster {
 
     /// Returns true if a node responds at `address` and has the id `node`.
     pub(crate) async fn responds(&self, node: NodeId, address: &str) -> bool {
-        let Some(me) = self.replica().map(|replica| replica.identity()) else { return false };
+        self.greeting_of(node, address).await.is_some()
+    }
+
+    /// Returns the greeting of the member `node`, if it responds at `address`.
+    pub(super) async fn greeting_of(&self, node: NodeId, address: &str) -> Option<Greeting> {
+        let me = self.replica()?.identity();
         if me.node == node {
-            return true;
+            return Some(self.greeting());
         }
-        let answer = self.call_peer(address, &NodeRequest::Hello(self.greeting()), PROBE_TIMEOUT).await;
-        matches!(answer, Ok(NodeResponse::Hello(other)) if other.member == Some((me.cluster, node)))
+        match self.call_peer(address, &NodeRequest::Hello(self.greeting()), PROBE_TIMEOUT).await {
+            Ok(NodeResponse::Hello(other)) if other.member == Some((me.cluster, node)) => Some(other),
+            _ => None,
+        }
     }
 
     /// Checks that a quorum of each shard led by this node has caught up, without counting `node`.
@@ -327,26 +330,11 @@ impl Cluster {
             return Ok(replica.transfer_leadership(shard, to).await?);
         }
         let address = &status.members.get(&leader).ok_or_else(no_leader)?.address.peer;
-        let request = NodeRequest::HandOver { cluster: replica.identity().cluster, shard, to };
-        match self.call_peer(address, &request, self.settings.change_timeout).await {
+        let request = MemberRequest::HandOver { shard, to };
+        match self.call_member(address, request, self.settings.change_timeout).await {
             Ok(NodeResponse::Done) => Ok(()),
             Ok(other) => Err(refused(other.into_reason())),
             Err(reason) => Err(ClusterError::UnknownOutcome { reason }),
-        }
-    }
-
-    pub(super) async fn handle_transfer(
-        &self,
-        cluster: ClusterId,
-        shard: ShardId,
-        to: NodeId,
-    ) -> NodeResponse {
-        let Some(replica) = self.replica().filter(|replica| replica.identity().cluster == cluster) else {
-            return NodeResponse::Refused("this node belongs to another cluster, or to none".into());
-        };
-        match replica.transfer_leadership(shard, to).await {
-            Ok(()) => NodeResponse::Done,
-            Err(error) => NodeResponse::Refused(error.to_string()),
         }
     }
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvindex_core::replication::{Role, ShardCommand, ShardId, encode};
+use kvindex_core::replication::{Role, ShardCommand, ShardId};
 
 use super::{Cluster, HostCommand};
 
@@ -63,18 +63,12 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
         tokio::time::sleep(cluster.settings.checkpoint_interval).await;
         for status in member.replica.status().into_iter().filter(|status| status.role == Role::Leader) {
             let Some(command) = member.machine.checkpoints(status.shard).next_command() else { continue };
-            let Ok(entry) = encode(&[ShardCommand::Host(command.to_bytes())]) else { continue };
+            let Ok(entry) = member.replica.encode(&[ShardCommand::Host(command.to_bytes())]) else {
+                continue;
+            };
             if let Err(error) = member.replica.propose_as_leader(status.shard, entry, TIMEOUT).await {
                 tracing::debug!(%error, "checkpoint failed; retrying at the next interval");
             }
         }
-    }
-}
-
-impl Cluster {
-    /// Returns true if this node's digest of a shard differed from the leader's at the last comparison.
-    #[must_use]
-    pub fn has_diverged(&self, shard: ShardId) -> bool {
-        self.member.get().is_some_and(|member| member.machine.checkpoints(shard).diverged)
     }
 }

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-use kvindex_core::replication::{NodeAddress, NodeId};
+use kvindex_core::replication::{NodeAddress, NodeId, Version, VersionError, Versions};
 
 /// A node that belongs to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,11 +17,12 @@ pub struct KnownNode {
     pub voter: bool,
 }
 
-/// The cluster's nodes and the last id that was given out.
+/// The cluster's nodes, the last id that was given out, and its version.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Directory {
     last_id: u64,
     nodes: BTreeMap<NodeId, KnownNode>,
+    version: Option<Version>,
 }
 
 /// A change of the directory.
@@ -31,6 +32,8 @@ pub enum DirectoryChange {
     Found {
         /// The founding nodes, all of them voters.
         nodes: BTreeMap<NodeId, KnownNode>,
+        /// The first version of the cluster.
+        version: Version,
     },
     /// Admits a node without data. Removes the previous node at this address, because its data is lost.
     Admit {
@@ -40,6 +43,8 @@ pub enum DirectoryChange {
         nonce: u64,
         /// The node becomes a voter if there are fewer voters than this: `cluster.size` of the admitting node.
         size: u16,
+        /// Versions that the node speaks. They must include the cluster's.
+        versions: Versions,
     },
     /// Makes a node a voter or a learner.
     Vote {
@@ -57,6 +62,13 @@ pub enum DirectoryChange {
     },
     /// Removes a node permanently.
     Remove(NodeId),
+    /// Raises the cluster's version, unless a node has joined that is not in `nodes`.
+    Upgrade {
+        /// The new version.
+        version: Version,
+        /// The nodes that have announced it.
+        nodes: Vec<NodeId>,
+    },
 }
 
 /// Result of a [`DirectoryChange`].
@@ -66,10 +78,12 @@ pub enum DirectoryAnswer {
     Admitted(NodeId),
     /// The change is applied.
     Done,
-    /// The directory does not contain the node.
+    /// The directory does not contain the node, or has one that the change does not know.
     Unknown,
     /// The cluster is still being founded; retry later.
     NotFounded,
+    /// The node is not admitted because of its versions.
+    Incompatible(VersionError),
 }
 
 impl Directory {
@@ -91,6 +105,12 @@ impl Directory {
         node.0 <= self.last_id && !self.nodes.contains_key(&node)
     }
 
+    /// Returns the cluster's version; `None` if it is not founded yet. It never decreases.
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        self.version
+    }
+
     /// Returns true if the cluster is not founded yet.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -100,17 +120,27 @@ impl Directory {
     /// Applies a change.
     pub fn apply(&mut self, change: DirectoryChange) -> DirectoryAnswer {
         match change {
-            // The founding nodes must be listed first: an earlier node would get one of their ids.
-            DirectoryChange::Admit { .. } if self.is_empty() => DirectoryAnswer::NotFounded,
-            DirectoryChange::Found { nodes } => {
+            DirectoryChange::Found { nodes, version } => {
                 if self.is_empty() {
                     self.last_id = nodes.keys().last().map_or(0, |id| id.0);
-                    self.nodes = nodes;
+                    (self.nodes, self.version) = (nodes, Some(version));
                 }
                 DirectoryAnswer::Done
             }
-            DirectoryChange::Admit { address, nonce, size } => {
-                DirectoryAnswer::Admitted(self.admit(address, nonce, size))
+            DirectoryChange::Admit { address, nonce, size, versions } => {
+                match self.version.map(|version| versions.check(version)) {
+                    // The founding nodes must be listed first: an earlier node would get one of their ids.
+                    None => DirectoryAnswer::NotFounded,
+                    Some(Err(error)) => DirectoryAnswer::Incompatible(error),
+                    Some(Ok(())) => DirectoryAnswer::Admitted(self.admit(address, nonce, size)),
+                }
+            }
+            DirectoryChange::Upgrade { version, nodes } => {
+                if self.is_empty() || !self.nodes.keys().all(|node| nodes.contains(node)) {
+                    return DirectoryAnswer::Unknown;
+                }
+                self.version = self.version.max(Some(version));
+                DirectoryAnswer::Done
             }
             DirectoryChange::Vote { node, voter } => self.update(node, |known| known.voter = voter),
             DirectoryChange::Move { node, address } => self.update(node, |known| known.address = address),
@@ -158,12 +188,17 @@ mod tests {
         let mut directory = Directory::default();
         let founder = |n: u16| KnownNode { address: address(n), nonce: n.into(), voter: true };
         let nodes = BTreeMap::from([(NodeId(1), founder(1)), (NodeId(2), founder(2))]);
-        directory.apply(DirectoryChange::Found { nodes });
+        directory.apply(DirectoryChange::Found { nodes, version: Version(1) });
         directory
     }
 
     fn admit(directory: &mut Directory, port: u16, nonce: u64) -> DirectoryAnswer {
-        directory.apply(DirectoryChange::Admit { address: address(port), nonce, size: 2 })
+        directory.apply(DirectoryChange::Admit {
+            address: address(port),
+            nonce,
+            size: 2,
+            versions: Versions::OWN,
+        })
     }
 
     #[test]
@@ -176,7 +211,7 @@ mod tests {
         assert_eq!(admit(&mut directory, 3, 8), DirectoryAnswer::Admitted(NodeId(4)));
         assert!(directory.was_removed(NodeId(3)) && !directory.was_removed(NodeId(5)));
         // A second founding has no effect.
-        directory.apply(DirectoryChange::Found { nodes: BTreeMap::new() });
+        directory.apply(DirectoryChange::Found { nodes: BTreeMap::new(), version: Version(1) });
         assert!(directory.get(NodeId(4)).is_some());
     }
 
@@ -205,6 +240,34 @@ mod tests {
         assert!(directory.get(NodeId(3)).is_some_and(|known| !known.voter));
         directory.apply(DirectoryChange::Vote { node: NodeId(3), voter: true });
         assert!(directory.get(NodeId(3)).is_some_and(|known| known.voter));
+    }
+
+    #[test]
+    fn version_rises_only_with_all_nodes_and_never_falls() {
+        let mut directory = founded();
+        admit(&mut directory, 3, 7);
+        let mut upgrade = |version, nodes: u64| {
+            let nodes = (1..=nodes).map(NodeId).collect();
+            directory.apply(DirectoryChange::Upgrade { version: Version(version), nodes });
+            directory.version().map(|version| version.0)
+        };
+        assert_eq!([upgrade(3, 2), upgrade(3, 3), upgrade(2, 3)], [Some(1), Some(3), Some(3)]);
+    }
+
+    #[test]
+    fn node_that_is_too_old_or_too_new_is_not_admitted_and_replaces_none() {
+        let mut directory = founded();
+        directory.apply(DirectoryChange::Upgrade { version: Version(3), nodes: vec![NodeId(1), NodeId(2)] });
+        let before = directory.clone();
+        for (oldest, newest, expected) in [(1, 2, "too old"), (4, 5, "too new")] {
+            let versions = Versions { oldest: Version(oldest), newest: Version(newest) };
+            let answer =
+                directory.apply(DirectoryChange::Admit { address: address(2), nonce: 9, size: 2, versions });
+            assert!(
+                matches!(answer, DirectoryAnswer::Incompatible(error) if error.to_string().contains(expected))
+            );
+        }
+        assert_eq!(directory, before);
     }
 
     #[test]

@@ -1,34 +1,35 @@
-//! Link to one peer address. However many calls wait, its task keeps at most one connection and one connection attempt.
-//! It connects only when there are calls, and ends when the link is dropped.
+//! Link to one peer address: a gRPC channel that connects when there are calls. However many calls wait, it has at most
+//! one connection and one connection attempt.
 
-use hyper::body::Incoming;
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
+use kvindex_net::{HostPort, PeerTls, Remote};
 use kvindex_proto::peer::v1::peer_client::PeerClient;
 use parking_lot::Mutex;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
-use tonic::body::Body;
-use tonic::codegen::{BoxFuture, Service, http};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{Instant, timeout_at};
+use tonic::transport::{Channel, Endpoint};
 
-use super::link_limits::{CONNECTION_WINDOW, MAX_FRAME, MAX_MESSAGE, PeerIo, STREAM_WINDOW};
-use kvindex_net::{DialError, HostPort, PathHealth, PeerTls};
+/// Maximum size of a body in bytes. Snapshots are sent in much smaller parts, and log entries are smaller still.
+pub(super) const MAX_BODY: usize = 64 << 20;
 
-/// After a failed attempt, calls fail at once for this long. A peer that is down costs ten attempts a second, and a
-/// recovered one is found well within a second.
+/// Maximum size of a message in bytes: a body and its framing.
+pub(super) const MAX_MESSAGE: usize = MAX_BODY + 64;
+
+/// After an attempt, calls without a connection fail at once for this long. A peer that is down costs ten attempts a
+/// second, and a recovered one is found well within a second.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// A connection that ends sooner than this does not count as a recovery.
-const MIN_STABLE_UPTIME: Duration = Duration::from_secs(1);
+/// The same result of an attempt is logged again only after this time without attempts.
+const LOG_AFTER_QUIET: Duration = Duration::from_secs(10);
 
 /// Timeouts of links to other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LinkSettings {
-    /// Time limit for connecting, including the DNS lookup.
+    /// Time limit for connecting, including the DNS lookup and the TLS handshake.
     pub connect_timeout: Duration,
     /// Interval between two keep-alive probes of a silent connection.
     pub keep_alive_interval: Duration,
@@ -42,268 +43,114 @@ impl Default for LinkSettings {
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(2),
-            keep_alive_interval: Duration::from_secs(1),
-            keep_alive_timeout: Duration::from_secs(3),
+            keep_alive_interval: Remote::Peer.http2().ping_interval,
+            keep_alive_timeout: Remote::Peer.http2().ping_timeout,
             idle: Duration::from_secs(60),
         }
     }
 }
 
-/// gRPC client of one connection.
-pub(super) type LinkClient = PeerClient<Http2Sender>;
-
-/// The sending half of one HTTP/2 connection.
-#[derive(Debug, Clone)]
-pub(super) struct Http2Sender(http2::SendRequest<Body>);
-
-impl Service<http::Request<Body>> for Http2Sender {
-    type Response = http::Response<Incoming>;
-    type Error = hyper::Error;
-    type Future = BoxFuture<Self::Response, Self::Error>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.0.poll_ready(context)
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        Box::pin(self.0.send_request(request))
-    }
+/// Returns a client that is not connected yet. Dropping its last clone closes the connection.
+pub(super) fn open(address: &str, settings: LinkSettings, tls: Option<PeerTls>) -> PeerClient<Channel> {
+    let http2 = Remote::Peer.http2();
+    let endpoint = endpoint(address)
+        .initial_stream_window_size(http2.stream_window)
+        .initial_connection_window_size(http2.connection_window)
+        .max_frame_size(http2.max_frame)
+        .http2_keep_alive_interval(settings.keep_alive_interval)
+        .keep_alive_timeout(settings.keep_alive_timeout)
+        .keep_alive_while_idle(true);
+    let (address, timeout) = (address.to_owned(), settings.connect_timeout);
+    let connector = Arc::new(Connector { address, timeout, tls, last: Mutex::default() });
+    let channel =
+        endpoint.connect_with_connector_lazy(tower::service_fn(move |_| Arc::clone(&connector).connect()));
+    PeerClient::new(channel).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE)
 }
 
-#[derive(Debug, Clone)]
-enum PeerLinkState {
-    /// A connection attempt is running.
-    Connecting,
-    /// Connected. A break may not be detected yet.
-    Up { sender: Http2Sender, client: LinkClient },
-    /// Not connected; calls before `retry_at` fail at once.
-    Down { failure: PeerLinkError, retry_at: Instant },
+/// Only sets the `:authority` header, which must not have the interface name of an IPv6 address. The connector
+/// determines the target, and reports an invalid address.
+fn endpoint(address: &str) -> Endpoint {
+    let without_interface = |address: HostPort| match address.host.ip() {
+        Some(ip) => HostPort::from(SocketAddr::new(ip, address.port)),
+        None => address,
+    };
+    let authority = HostPort::parse(address).ok().map(without_interface);
+    let endpoint = authority.and_then(|authority| Endpoint::from_shared(format!("http://{authority}")).ok());
+    endpoint.unwrap_or_else(|| Endpoint::from_static("http://peer"))
 }
 
-/// Reason why there is no connection. `silent` is true if the peer did not respond at all.
-#[derive(Debug, Clone)]
-pub(super) struct PeerLinkError {
-    pub(super) reason: Arc<str>,
-    pub(super) silent: bool,
-}
+/// A connection with or without TLS.
+trait PeerIo: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl PeerLinkError {
-    fn new(reason: impl Into<Arc<str>>) -> Self {
-        Self { reason: reason.into(), silent: false }
-    }
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> PeerIo for S {}
 
-    /// Converts an error of the connection. TLS errors get their own explanation.
-    fn from_error(error: &(dyn std::error::Error + 'static)) -> Self {
-        let reason = kvindex_net::explain_tls_error(error).unwrap_or_else(|| with_causes(error));
-        Self { reason: reason.into(), silent: is_timeout(error) }
-    }
-}
-
-/// The link to one address. Dropping it closes the connection.
-#[derive(Debug)]
-pub(super) struct PeerLink {
-    pub(super) path: PathHealth,
-    state: watch::Receiver<PeerLinkState>,
-    /// Requests a connection attempt. Capacity 1: if it is full, an attempt is already requested.
-    connect_requests: mpsc::Sender<()>,
-    last_used: Mutex<Instant>,
-}
-
-impl PeerLink {
-    /// Starts connecting. `on_idle` is called at intervals to check whether the link has been idle for too long.
-    pub(super) fn open(
-        address: &str,
-        (settings, tls): (LinkSettings, Option<PeerTls>),
-        on_idle: impl Fn() + Send + Sync + 'static,
-    ) -> Self {
-        let (publish, state) = watch::channel(PeerLinkState::Connecting);
-        let (connect_requests, calls) = mpsc::channel(1);
-        let task = LinkTask {
-            address: address.to_owned(),
-            settings,
-            tls,
-            publish,
-            calls,
-            on_idle: Box::new(on_idle),
-        };
-        tokio::spawn(task.run());
-        Self { path: PathHealth::default(), state, connect_requests, last_used: Mutex::new(Instant::now()) }
-    }
-
-    /// Returns true if the link's task has ended, which it does only by a panic while the link exists.
-    pub(super) fn has_failed(&self) -> bool {
-        self.connect_requests.is_closed()
-    }
-
-    /// Records that a call begins.
-    pub(super) fn touch(&self) {
-        *self.last_used.lock() = Instant::now();
-    }
-
-    /// Returns the time since the last call began.
-    pub(super) fn idle_for(&self) -> Duration {
-        self.last_used.lock().elapsed()
-    }
-
-    /// Waits for a connection, or returns the reason why there is none. Calls during an attempt share its result.
-    pub(super) async fn client(&self) -> Result<LinkClient, PeerLinkError> {
-        let mut state = self.state.clone();
-        let mut requested = false;
-        loop {
-            match &*state.borrow_and_update() {
-                PeerLinkState::Up { sender, client } if !sender.0.is_closed() => return Ok(client.clone()),
-                // The task has not noticed the break yet, or is connecting.
-                PeerLinkState::Up { .. } | PeerLinkState::Connecting => {}
-                PeerLinkState::Down { failure, retry_at } => {
-                    if requested || Instant::now() < *retry_at {
-                        return Err(failure.clone());
-                    }
-                    requested = true;
-                    let _ = self.connect_requests.try_send(());
-                }
-            }
-            if state.changed().await.is_err() {
-                return Err(PeerLinkError::new("this node is stopping"));
-            }
-        }
-    }
-}
-
-/// The task that maintains a link's connection.
-struct LinkTask {
+/// Makes the connections of one channel.
+struct Connector {
     address: String,
-    settings: LinkSettings,
+    timeout: Duration,
     tls: Option<PeerTls>,
-    publish: watch::Sender<PeerLinkState>,
-    calls: mpsc::Receiver<()>,
-    on_idle: Box<dyn Fn() + Send + Sync>,
+    last: Mutex<Option<Attempt>>,
 }
 
-type Http2Connection = http2::Connection<TokioIo<Box<dyn PeerIo>>, Body, TokioExecutor>;
+struct Attempt {
+    ended: Instant,
+    failure: Option<(io::ErrorKind, String)>,
+}
 
-impl LinkTask {
-    async fn run(mut self) {
-        // Repeated failures are logged once: a peer that stays unreachable, and one that closes every connection.
-        let (mut unreachable, mut flapping) = (false, false);
+impl Connector {
+    async fn connect(self: Arc<Self>) -> io::Result<TokioIo<Box<dyn PeerIo>>> {
+        if let Some(recent) = self.last.lock().as_ref().filter(|last| last.ended.elapsed() < RETRY_AFTER) {
+            let closed = (io::ErrorKind::ConnectionReset, "connection closed by the peer".into());
+            let (kind, reason) = recent.failure.clone().unwrap_or(closed);
+            return Err(io::Error::new(kind, reason));
+        }
         loop {
-            match self.connect().await {
-                Ok((up, connection)) => {
-                    let since = Instant::now();
-                    self.publish.send_replace(up);
-                    if !flapping {
-                        tracing::info!(peer = %self.address, "peer link up");
-                    }
-                    let Some(failure) = self.until_broken(connection).await else { return };
-                    let brief = since.elapsed() < MIN_STABLE_UPTIME;
-                    if !(brief && flapping) {
-                        tracing::info!(peer = %self.address, reason = %failure.reason, "peer link lost");
-                    }
-                    (unreachable, flapping) = (false, brief);
-                    self.publish.send_replace(PeerLinkState::Down { failure, retry_at: since + RETRY_AFTER });
-                }
-                Err(failure) => {
-                    if !unreachable {
-                        tracing::info!(peer = %self.address, reason = %failure.reason, "peer cannot be reached");
-                    }
-                    (unreachable, flapping) = (true, false);
-                    // Calls that requested this attempt get its result, not another attempt.
-                    let _ = self.calls.try_recv();
-                    let retry_at = Instant::now() + RETRY_AFTER;
-                    self.publish.send_replace(PeerLinkState::Down { failure, retry_at });
-                }
+            let began = Instant::now();
+            let result = self.dial().await;
+            // The channel polls an attempt only while a call waits. A much later call needs a new one.
+            if began.elapsed() <= self.timeout + RETRY_AFTER {
+                self.record(result.as_ref().err());
+                return result.map(TokioIo::new);
             }
-            if !self.next_call().await {
-                return;
-            }
-            self.publish.send_replace(PeerLinkState::Connecting);
         }
     }
 
-    async fn connect(&self) -> Result<(PeerLinkState, Http2Connection), PeerLinkError> {
-        let timeout = self.settings.connect_timeout;
-        let dialled = kvindex_net::dial(&self.address, timeout).await;
-        let stream = dialled.map_err(|DialError { reason, timed_out: silent }| PeerLinkError {
-            reason: reason.into(),
-            silent,
+    async fn dial(&self) -> io::Result<Box<dyn PeerIo>> {
+        let deadline = Instant::now() + self.timeout;
+        let stream = kvindex_net::dial(&self.address, self.timeout).await.map_err(|error| {
+            let kind = if error.timed_out { io::ErrorKind::TimedOut } else { io::ErrorKind::Other };
+            io::Error::new(kind, error)
         })?;
-        let handshake = async {
-            let stream: Box<dyn PeerIo> = match &self.tls {
-                None => Box::new(stream),
-                Some(tls) => {
-                    let secured = tls.connect(&self.address, stream).await;
-                    Box::new(secured.map_err(|error| PeerLinkError::from_error(&error))?)
-                }
-            };
-            self.http()
-                .handshake(TokioIo::new(stream))
-                .await
-                .map_err(|error| PeerLinkError::from_error(&error))
+        let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
+        let Ok(secured) = timeout_at(deadline, tls.connect(&self.address, stream)).await else {
+            let reason = format!("no handshake within {} ms", self.timeout.as_millis());
+            return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
         };
-        let Ok(handshake) = tokio::time::timeout(timeout, handshake).await else {
-            let reason = format!("no handshake within {} ms", timeout.as_millis());
-            return Err(PeerLinkError { reason: reason.into(), silent: true });
-        };
-        let (sender, connection) = handshake?;
-        let sender = Http2Sender(sender);
-        let client = self.client(sender.clone())?;
-        Ok((PeerLinkState::Up { sender, client }, connection))
+        Ok(Box::new(secured?))
     }
 
-    fn http(&self) -> http2::Builder<TokioExecutor> {
-        let mut http = http2::Builder::new(TokioExecutor::new());
-        http.timer(TokioTimer::new())
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_frame_size(MAX_FRAME)
-            .keep_alive_interval(self.settings.keep_alive_interval)
-            .keep_alive_timeout(self.settings.keep_alive_timeout)
-            .keep_alive_while_idle(true);
-        http
-    }
-
-    fn client(&self, sender: Http2Sender) -> Result<LinkClient, PeerLinkError> {
-        // Only used as a header: the connection determines the target. The interface name of an IPv6 address must not
-        // be in it.
-        let authority = HostPort::parse(&self.address).map_or_else(
-            |_| self.address.clone(),
-            |address| {
-                address.host.ip().map_or_else(
-                    || address.to_string(),
-                    |ip| HostPort::from(SocketAddr::new(ip, address.port)).to_string(),
-                )
-            },
-        );
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
-        let origin = http::Uri::builder().scheme(scheme).authority(authority).path_and_query("/").build();
-        let origin = origin.map_err(|error| PeerLinkError::new(format!("not host:port: {error}")))?;
-        Ok(PeerClient::with_origin(sender, origin)
-            .max_decoding_message_size(MAX_MESSAGE)
-            .max_encoding_message_size(MAX_MESSAGE))
-    }
-
-    /// Drives a connection until it ends and returns the reason; `None` if the link was dropped.
-    async fn until_broken(&mut self, connection: Http2Connection) -> Option<PeerLinkError> {
-        tokio::pin!(connection);
-        loop {
-            tokio::select! {
-                ended = &mut connection => return Some(match ended {
-                    Ok(()) => PeerLinkError::new("closed by the peer"),
-                    Err(error) => PeerLinkError::from_error(&error),
-                }),
-                // A late request for this connection, which exists already.
-                called = self.next_call() => if !called { return None },
-            }
+    /// Logs repeated results once: a peer that stays unreachable, and one that closes every connection.
+    fn record(&self, error: Option<&io::Error>) {
+        let failure = error.map(|error| (error.kind(), describe(error)));
+        let mut last = self.last.lock();
+        let is_repeated = last.as_ref().is_some_and(|last| {
+            last.failure.is_some() == failure.is_some() && last.ended.elapsed() < LOG_AFTER_QUIET
+        });
+        match &failure {
+            _ if is_repeated => {}
+            None => tracing::info!(peer = %self.address, "peer link up"),
+            Some((_, reason)) => tracing::info!(peer = %self.address, reason, "peer cannot be reached"),
         }
+        *last = Some(Attempt { ended: Instant::now(), failure });
     }
+}
 
-    /// Waits until a call requests a connection. Returns false if the link was dropped.
-    async fn next_call(&mut self) -> bool {
-        loop {
-            tokio::select! {
-                called = self.calls.recv() => return called.is_some(),
-                () = tokio::time::sleep(self.settings.idle / 4) => (self.on_idle)(),
-            }
-        }
+/// Returns the text of a connection's error. TLS errors get their own explanation.
+pub(super) fn describe(error: &(dyn std::error::Error + 'static)) -> String {
+    match error.source() {
+        // Its own text is only "transport error".
+        Some(cause) if error.is::<tonic::transport::Error>() => describe(cause),
+        _ => kvindex_net::explain_tls_error(error).unwrap_or_else(|| with_causes(error)),
     }
 }
 
@@ -324,7 +171,7 @@ pub(super) fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 /// Formats an error and its causes in one line. The outermost error alone often gives no reason.
-pub(super) fn with_causes(error: &dyn std::error::Error) -> String {
+fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {

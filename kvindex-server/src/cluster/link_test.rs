@@ -43,6 +43,20 @@ async fn mute(keep: bool) -> (String, Arc<AtomicUsize>) {
     (address, seen)
 }
 
+/// Returns an address that does not respond to connection attempts, and the sockets that keep it so.
+async fn full_listener() -> (String, impl Sized) {
+    // The kernel drops connections that do not fit into the backlog, which resembles packet loss.
+    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    socket.bind(&"127.0.0.1:0".parse::<std::net::SocketAddr>().unwrap().into()).unwrap();
+    socket.listen(0).unwrap();
+    let address = socket.local_addr().unwrap().as_socket().unwrap();
+    let connect =
+        || tokio::time::timeout(Duration::from_millis(200), tokio::net::TcpStream::connect(address));
+    let fill: Vec<_> = join_all((0..4).map(|_| connect())).await;
+    assert!(fill.iter().any(Result::is_err), "the backlog accepted all connections");
+    (address.to_string(), (socket, fill))
+}
+
 #[tokio::test]
 async fn refused_connections_fail_calls_before_their_timeout() {
     let port = ReservedPort::new().unwrap();
@@ -114,24 +128,30 @@ async fn only_silent_peers_are_blocked() {
 #[tokio::test]
 async fn full_accept_queue_fails_calls_within_their_timeout() {
     ignore_stalls();
-    // The kernel drops connections that do not fit into the backlog, which resembles packet loss.
-    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-    socket.bind(&"127.0.0.1:0".parse::<std::net::SocketAddr>().unwrap().into()).unwrap();
-    socket.listen(0).unwrap();
-    let address = socket.local_addr().unwrap().as_socket().unwrap();
-    let connect =
-        || tokio::time::timeout(Duration::from_millis(200), tokio::net::TcpStream::connect(address));
-    let fill: Vec<_> = join_all((0..4).map(|_| connect())).await;
-    assert!(fill.iter().any(Result::is_err), "the backlog accepted all connections");
+    let (address, _sockets) = full_listener().await;
     let settings = LinkSettings { connect_timeout: Duration::from_millis(500), ..LinkSettings::default() };
     let transport = GrpcTransport::new(settings);
-    let error = call_error(&transport, &address.to_string(), Duration::from_millis(100)).await;
+    let error = call_error(&transport, &address, Duration::from_millis(100)).await;
     assert!(matches!(error, TransportError::Timeout { .. }), "{error}");
-    let error = call_error(&transport, &address.to_string(), SOON).await;
+    let error = call_error(&transport, &address, SOON).await;
     assert!(
         matches!(&error, TransportError::Unreachable { reason, .. } if reason.contains("no connection")),
         "{error}"
     );
+}
+
+#[tokio::test]
+async fn call_does_not_get_the_result_of_an_abandoned_attempt() {
+    ignore_stalls();
+    let (address, _sockets) = full_listener().await;
+    let settings = LinkSettings { connect_timeout: Duration::from_millis(300), ..LinkSettings::default() };
+    let transport = GrpcTransport::new(settings);
+    for _ in 0..2 {
+        // The first call leaves before its attempt fails. The second one must wait for a new attempt.
+        let error = call_error(&transport, &address, Duration::from_millis(100)).await;
+        assert!(matches!(error, TransportError::Timeout { .. }), "{error}");
+        tokio::time::sleep(Duration::from_millis(600)).await;
+    }
 }
 
 #[tokio::test]
@@ -170,7 +190,8 @@ async fn only_idle_links_are_dropped() {
     let (address, _) = mute(true).await;
     let (quiet, _) = mute(true).await;
     let idle = Duration::from_millis(200);
-    let transport = GrpcTransport::new(LinkSettings { idle, ..long_timeouts() });
+    let transport = Arc::new(GrpcTransport::new(LinkSettings { idle, ..long_timeouts() }));
+    tokio::spawn(Arc::clone(&transport).drop_idle_links());
     call_error(&transport, &quiet, Duration::from_millis(20)).await;
     // One call that lasts longer than the idle time.
     let links = async {

@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use kvindex_core::replication::{NodeId, ProposeError, Replica, Role, ShardId, ShardStatus};
 
+use super::catch_up::{is_warm_at, warm_successor};
 use super::{Cluster, Directory};
 
 /// Interval between two rounds.
@@ -91,7 +92,7 @@ async fn step(
         && caught_up(&preferred)
         && led_since.elapsed() >= MIN_LEADER_TENURE
         && let Some(member) = status.members.get(&preferred)
-        && cluster.is_warm_at(&member.address.peer, shard).await
+        && is_warm_at(cluster, &member.address.peer, shard).await
     {
         tracing::info!(%shard, to = %preferred, "transferring leadership to balance the load");
         return replica.transfer_leadership(shard, preferred).await;
@@ -119,7 +120,7 @@ pub(super) async fn transfer_all_leadership(cluster: &Cluster, replica: &Replica
             let furthest = others.max_by_key(|(_, member)| member.matched).map(|(node, _)| *node);
             let (Role::Leader, Some(furthest)) = (status.role, furthest) else { continue };
             left += 1;
-            let successor = cluster.warm_successor(&status).await.unwrap_or(furthest);
+            let successor = warm_successor(cluster, &status).await.unwrap_or(furthest);
             // During a change of voters, the shard may still need the vote of this node.
             if !status.changing_voters {
                 // Retried in the next iteration.

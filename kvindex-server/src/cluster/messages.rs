@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId};
+use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId, Version, Versions};
 
 use super::directory::{DirectoryChange, KnownNode};
 use crate::hits::{ModelTimeline, RouteReport};
@@ -15,7 +15,8 @@ use crate::node::WorkerChange;
 const NODE_MESSAGE_TAG: u8 = 0;
 const VERSION: u8 = 1;
 
-/// A node's identity and the cluster that it belongs to or wants to found.
+/// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version must be able to read it,
+/// so its format never changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Greeting {
     /// The node's cluster and its id there; `None` before it is a member.
@@ -30,6 +31,10 @@ pub(crate) struct Greeting {
     pub(crate) size: u16,
     /// True if the node has had recent contact with a leader of every shard that a quorum follows.
     pub(crate) led: bool,
+    /// Versions that the node's program speaks.
+    pub(crate) versions: Versions,
+    /// Version of its cluster, if the node knows it.
+    pub(crate) cluster_version: Option<Version>,
 }
 
 /// Bootstrap plan of the founding node.
@@ -59,19 +64,26 @@ pub(crate) enum NodeRequest {
     /// Asks the receiver to found the cluster according to the plan.
     Found(BootstrapPlan),
     /// Asks for an id in the receiver's cluster.
-    Join { address: NodeAddress, nonce: u64 },
+    Join { address: NodeAddress, nonce: u64, versions: Versions },
+    /// A request that the receiver refuses unless it is a member of this cluster.
+    Member(ClusterId, MemberRequest),
+}
+
+/// Request from one member of a cluster to another.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) enum MemberRequest {
     /// Asks the shard's leader to propose a change.
-    Change { cluster: ClusterId, shard: ShardId, command: HostCommand },
+    Change { shard: ShardId, command: HostCommand },
     /// Asks the shard's leader to transfer leadership to `to`.
-    HandOver { cluster: ClusterId, shard: ShardId, to: NodeId },
+    HandOver { shard: ShardId, to: NodeId },
     /// Asks whether the receiver can continue the shard's streams.
-    Warm { cluster: ClusterId, shard: ShardId },
+    Warm { shard: ShardId },
     /// Asks shard 0's leader to evict blocks until `keep` entries are left, the most that `node` can hold.
-    Evict { cluster: ClusterId, node: NodeId, keep: u64 },
+    Evict { node: NodeId, keep: u64 },
     /// Passes on a router's report about a query that the receiver has sampled.
-    Report { cluster: ClusterId, report: RouteReport },
+    Report(RouteReport),
     /// Asks for the receiver's hit statistics of some tenants' models.
-    Hits { cluster: ClusterId, models: Vec<(String, String)>, window_ms: u64 },
+    Hits { models: Vec<(String, String)>, window_ms: u64 },
 }
 
 /// Reply to a [`NodeRequest`].
@@ -162,7 +174,7 @@ mod tests {
     }
 
     fn requests() -> Vec<NodeRequest> {
-        let cluster = ClusterId(0x1234);
+        let (cluster, versions) = (ClusterId(0x1234), Versions { oldest: Version(1), newest: Version(2) });
         let greeting = Greeting {
             member: Some((cluster, NodeId(2))),
             address: address(),
@@ -170,21 +182,28 @@ mod tests {
             shards: 8,
             size: 3,
             led: true,
+            versions,
+            cluster_version: Some(Version(1)),
         };
         let known = KnownNode { address: address(), nonce: 5, voter: true };
         let nodes = BTreeMap::from([(NodeId(1), known)]);
         let worker = WorkerId::new("vllm-0").unwrap();
-        let change = |command| NodeRequest::Change { cluster, shard: ShardId(1), command };
+        let member = |request| NodeRequest::Member(cluster, request);
+        let change = |command| member(MemberRequest::Change { shard: ShardId(1), command });
         vec![
             NodeRequest::Hello(greeting),
             NodeRequest::Found(BootstrapPlan { cluster, shards: 8, nodes: nodes.clone() }),
-            NodeRequest::Join { address: address(), nonce: 7 },
+            NodeRequest::Join { address: address(), nonce: 7, versions },
             change(HostCommand::Worker(WorkerChange::Unregister { worker })),
-            change(HostCommand::Directory(DirectoryChange::Found { nodes })),
+            change(HostCommand::Directory(DirectoryChange::Found { nodes, version: Version(1) })),
+            change(HostCommand::Directory(DirectoryChange::Upgrade {
+                version: Version(2),
+                nodes: vec![NodeId(1)],
+            })),
             change(HostCommand::Directory(DirectoryChange::Remove(NodeId(2)))),
-            NodeRequest::HandOver { cluster, shard: ShardId(1), to: NodeId(2) },
-            NodeRequest::Warm { cluster, shard: ShardId(1) },
-            NodeRequest::Evict { cluster, node: NodeId(2), keep: 1 << 40 },
+            member(MemberRequest::HandOver { shard: ShardId(1), to: NodeId(2) }),
+            member(MemberRequest::Warm { shard: ShardId(1) }),
+            member(MemberRequest::Evict { node: NodeId(2), keep: 1 << 40 }),
         ]
     }
 

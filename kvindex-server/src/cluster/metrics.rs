@@ -4,10 +4,10 @@
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
-use kvindex_core::replication::{Role, ShardStatus};
+use kvindex_core::replication::{Role, ShardStatus, Version, Versions};
 
 use super::Cluster;
 use crate::node::metrics::HistogramSnapshot;
@@ -63,6 +63,14 @@ fn nodes(registry: &mut Registry, cluster: &Cluster) {
     let wanted = Gauge::<i64>::default();
     wanted.set(gauge_value(cluster.settings().size.into()));
     registry.register("cluster_size", "Configured number of voting nodes", wanted);
+    let gauge = |version: Option<Version>| ConstGauge::new(version.map_or(0, |version| i64::from(version.0)));
+    let help = "Version of formats and rules that the cluster uses; 0 until this node knows it";
+    registry.register("cluster_version", help, gauge(cluster.directory().version()));
+    registry.register(
+        "newest_version",
+        "Newest cluster version that this node speaks",
+        gauge(Some(Versions::OWN.newest)),
+    );
 }
 
 fn shards(registry: &mut Registry, cluster: &Cluster) {

@@ -10,21 +10,22 @@ mod checkpoints;
 mod directory;
 mod discovery;
 mod eviction;
-mod hits;
+pub(crate) mod hits;
 mod identity;
 mod link;
-mod link_limits;
 mod membership;
 mod messages;
 pub(crate) mod metrics;
 mod proposer;
 mod rejoin;
+mod requests;
 mod service;
 mod settings;
 mod state_machine;
 mod storage;
 mod streams;
 mod transport;
+mod upgrade;
 
 pub use changes::{ClusterError, PushError, WorkerError};
 pub use checkpoints::Checkpoint;
@@ -56,11 +57,12 @@ use kvindex_core::WorkerId;
 use kvindex_core::replication::log_store::LogStore;
 use kvindex_core::replication::{
     ClusterId, NodeId, ReadError, ReadLevel, Replica, ReplicaDeps, ShardId, ShardStatus, StartError,
-    Transport,
+    Transport, VersionError,
 };
 
 use crate::node::Node;
 use assignment::StreamAssignment;
+use messages::{MemberRequest, NodeRequest, NodeResponse};
 
 /// Reason why a node cannot join or rejoin its cluster.
 #[derive(Debug, thiserror::Error)]
@@ -71,6 +73,9 @@ pub enum JoinError {
     /// The shards cannot be started.
     #[error(transparent)]
     Start(#[from] StartError),
+    /// This node does not speak its cluster's version.
+    #[error(transparent)]
+    Version(#[from] VersionError),
     /// A node without a peer port cannot create its cluster.
     #[error("{0}")]
     NotCreated(String),
@@ -203,7 +208,7 @@ impl Cluster {
     /// # Errors
     /// Returns an error if the stored data cannot be used, or if another process runs as this node.
     pub async fn rejoin(&self) -> Result<(), JoinError> {
-        self.rejoin_if_known().await?;
+        rejoin::rejoin_if_known(self).await?;
         if self.settings.is_alone() && self.replica().is_none() {
             self.join_or_bootstrap().await.map_err(JoinError::NotCreated)?;
         }
@@ -224,13 +229,14 @@ impl Cluster {
     /// Returns the tasks that join the cluster and then do the work of a member, with their names. The caller must run
     /// them. None of them returns; drop them to stop.
     #[must_use]
-    pub fn tasks(self: &Arc<Self>) -> [(&'static str, BoxFuture<'static, ()>); 6] {
+    pub fn tasks(self: &Arc<Self>) -> [(&'static str, BoxFuture<'static, ()>); 7] {
         [
             ("cluster bootstrap", bootstrap::run(Arc::clone(self)).boxed()),
             ("cluster membership", membership::run(Arc::clone(self)).boxed()),
             ("stream assignment", assignment::run(Arc::clone(self)).boxed()),
             ("eviction", eviction::run(Arc::clone(self)).boxed()),
             ("digest comparison", checkpoints::run(Arc::clone(self)).boxed()),
+            ("cluster version", upgrade::run(Arc::clone(self)).boxed()),
             ("log compaction", Arc::clone(self).compact_logs().boxed()),
         ]
     }
@@ -346,14 +352,44 @@ impl Cluster {
     }
 
     /// Handles a message from another node and returns the reply.
-    pub async fn handle(self: &Arc<Self>, request: Bytes) -> Bytes {
+    pub async fn handle(&self, request: Bytes) -> Bytes {
         if messages::is_node_message(&request) {
-            return self.handle_node_request(&request).await;
+            return messages::write(&match messages::read(&request) {
+                Ok(request) => requests::handle(self, request).await,
+                Err(reason) => NodeResponse::Refused(reason),
+            });
         }
         match self.replica() {
             Some(replica) => replica.handle(&request).await,
             None => Replica::not_joined_response(),
         }
+    }
+
+    async fn call_peer(
+        &self,
+        address: &str,
+        request: &NodeRequest,
+        timeout: Duration,
+    ) -> Result<NodeResponse, String> {
+        let answer = self.transport.call(address, messages::write(request), timeout).await;
+        messages::read(&answer.map_err(|error| error.to_string())?)
+    }
+
+    /// Calls another member of this node's cluster.
+    async fn call_member(
+        &self,
+        address: &str,
+        request: MemberRequest,
+        timeout: Duration,
+    ) -> Result<NodeResponse, String> {
+        let cluster = self.replica().ok_or("this node has not joined a cluster yet")?.identity().cluster;
+        self.call_peer(address, &NodeRequest::Member(cluster, request), timeout).await
+    }
+
+    /// Returns true if this node's digest of a shard differed from the leader's at the last comparison.
+    #[must_use]
+    pub fn has_diverged(&self, shard: ShardId) -> bool {
+        self.member.get().is_some_and(|member| member.machine.checkpoints(shard).diverged)
     }
 
     async fn compact_logs(self: Arc<Self>) {

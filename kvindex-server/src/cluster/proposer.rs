@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use kvindex_core::replication::{
-    CodecError, EntryEncoder, ProposeError, Replica, Role, ShardCommand, ShardId, encode,
+    CodecError, EntryEncoder, ProposeError, Replica, Role, ShardCommand, ShardId, Version, encode,
 };
 use kvindex_core::{Command, StreamId};
 use kvindex_ingest::{CommandSink, Rejected, Resume};
@@ -24,7 +24,7 @@ use kvindex_ingest::{CommandSink, Rejected, Resume};
 use super::assignment::Wakeups;
 use crate::node::{Node, is_cut_off};
 
-/// Time limit for the commands of one turn. When it expires, their streams fall back to standby.
+/// Time limit for commands, including the wait for their turn. When it expires, their streams fall back to standby.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two attempts of a leader that has no recent contact with a quorum.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
@@ -39,13 +39,8 @@ const SMALL_COMMAND_BYTES: usize = 1024;
 
 /// Iterator over the commands of one shard as log entries, in order. Each entry is encoded when it is requested.
 struct Entries {
+    version: Version,
     commands: std::iter::Peekable<std::vec::IntoIter<Command>>,
-}
-
-impl Entries {
-    fn new(commands: Vec<Command>) -> Self {
-        Self { commands: commands.into_iter().peekable() }
-    }
 }
 
 impl Iterator for Entries {
@@ -65,7 +60,7 @@ impl Iterator for Entries {
                 return Some(Err(error));
             }
         }
-        Some(entry.finish())
+        Some(entry.finish(self.version))
     }
 }
 
@@ -81,11 +76,13 @@ fn command_size(command: &Command) -> (usize, usize) {
 /// Proposes commands entry by entry and stops at the first failure: later commands must not be applied without the
 /// earlier ones. Without commands, proposes one empty entry.
 async fn propose_in_order<F: Future<Output = Result<(), String>>>(
+    version: Version,
     commands: Vec<Command>,
     mut propose: impl FnMut(Bytes) -> F,
 ) -> Result<(), String> {
-    let empty = commands.is_empty().then(|| encode(&[]));
-    for entry in Entries::new(commands).chain(empty) {
+    let empty = commands.is_empty().then(|| encode(version, &[]));
+    let entries = Entries { version, commands: commands.into_iter().peekable() };
+    for entry in entries.chain(empty) {
         propose(entry.map_err(|error| error.to_string())?).await?;
     }
     Ok(())
@@ -118,6 +115,7 @@ async fn propose(replica: &Replica, shard: ShardId, entry: Bytes, deadline: Inst
 #[derive(Debug)]
 struct Proposal {
     commands: Vec<Command>,
+    deadline: Instant,
     /// Dropped without a value if the commands are not committed.
     committed: oneshot::Sender<()>,
 }
@@ -129,21 +127,31 @@ struct ShardQueue {
     turn: tokio::sync::Mutex<()>,
 }
 
+/// Proposals that are committed together.
+struct Turn {
+    commands: Vec<Command>,
+    /// The earliest of their deadlines.
+    deadline: Instant,
+    senders: Vec<oneshot::Sender<()>>,
+}
+
 impl ShardQueue {
     /// Takes the first proposals, until they fill an entry. Skips those whose stream has gone.
-    fn take_turn(&self) -> (Vec<Command>, Vec<oneshot::Sender<()>>) {
-        let (mut commands, mut senders, mut bytes) = (Vec::new(), Vec::new(), 0);
-        let mut waiting = self.waiting.lock();
+    fn take_turn(&self) -> Turn {
+        let mut turn =
+            Turn { commands: Vec::new(), deadline: Instant::now() + PROPOSE_TIMEOUT, senders: Vec::new() };
+        let (mut waiting, mut bytes) = (self.waiting.lock(), 0);
         while bytes < MAX_ENTRY_BYTES
             && let Some(proposal) = waiting.pop_front()
         {
             if !proposal.committed.is_closed() {
                 bytes += proposal.commands.iter().map(|command| command_size(command).1).sum::<usize>();
-                commands.extend(proposal.commands);
-                senders.push(proposal.committed);
+                turn.commands.extend(proposal.commands);
+                turn.deadline = turn.deadline.min(proposal.deadline);
+                turn.senders.push(proposal.committed);
             }
         }
-        (commands, senders)
+        turn
     }
 }
 
@@ -170,7 +178,11 @@ impl Proposer {
     async fn commit(&self, stream: &StreamId, commands: Vec<Command>) -> Result<(), Rejected> {
         let shard = self.replica.shard_of(&stream.worker);
         let (queue, (committed, mut result)) = (&self.queues[usize::from(shard.0)], oneshot::channel());
-        queue.waiting.lock().push_back(Proposal { commands, committed });
+        queue.waiting.lock().push_back(Proposal {
+            commands,
+            deadline: Instant::now() + PROPOSE_TIMEOUT,
+            committed,
+        });
         let _turn = queue.turn.lock().await;
         loop {
             match result.try_recv() {
@@ -185,9 +197,12 @@ impl Proposer {
     }
 
     async fn propose_waiting(&self, shard: ShardId, queue: &ShardQueue) {
-        let (commands, senders) = queue.take_turn();
-        let deadline = Instant::now() + PROPOSE_TIMEOUT;
-        match propose_in_order(commands, |entry| propose(&self.replica, shard, entry, deadline)).await {
+        let Turn { commands, deadline, senders } = queue.take_turn();
+        match propose_in_order(self.replica.version(), commands, |entry| {
+            propose(&self.replica, shard, entry, deadline)
+        })
+        .await
+        {
             Ok(()) => senders.into_iter().for_each(|sender| _ = sender.send(())),
             Err(error) => {
                 // Each further turn would wait for its timeout too.
@@ -208,7 +223,7 @@ impl CommandSink for Proposer {
     }
 
     fn position(&self, stream: &StreamId) -> Option<Resume> {
-        self.node.resume_point(stream)
+        self.node.index().position(stream)
     }
 
     fn is_fresh(&self, stream: &StreamId) -> bool {
@@ -275,11 +290,11 @@ mod tests {
                 proposed.push(entry);
                 std::future::ready(if fails { Err("no leader".into()) } else { Ok(()) })
             };
-            let result = futures_util::FutureExt::now_or_never(propose_in_order(commands.clone(), propose)).unwrap();
+            let result = futures_util::FutureExt::now_or_never(propose_in_order(Version(1), commands.clone(), propose)).unwrap();
             prop_assert_eq!(result.is_err(), fails_at.is_some_and(|at| at < proposed.len()));
             let mut taken = Vec::new();
             for entry in &proposed {
-                let of_entry = decode(entry).unwrap();
+                let of_entry = decode(entry).unwrap().commands;
                 let of_index = of_entry.into_iter().map(|command| match command {
                     ShardCommand::Index(command) => command,
                     ShardCommand::Host(_) => panic!("unexpected host command"),

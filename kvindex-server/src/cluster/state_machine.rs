@@ -5,16 +5,17 @@ use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
-use kvindex_core::WorkerId;
 use kvindex_core::replication::{
-    LogPosition, Piece, ShardCommand, ShardId, StateMachine, WorkerRange, shard_of,
+    Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, Version, Versions, WorkerRange, shard_of,
 };
+use kvindex_core::{KvIndex, WorkerId};
 
 use super::checkpoints::{Checkpoint, Checkpoints};
 use super::directory::{Directory, DirectoryAnswer};
 use super::messages::HostCommand;
-use crate::node::{Node, RegisteredWorker};
+use crate::node::{Node, RegisteredWorker, in_place};
 
 /// The shard that replicates the directory of nodes.
 pub(crate) const DIRECTORY_SHARD: ShardId = ShardId(0);
@@ -33,21 +34,27 @@ pub struct NodeStateMachine {
     /// See [`ClusterSettings::keeps_snapshots`](super::ClusterSettings::keeps_snapshots).
     keeps_snapshots: bool,
     directory: RwLock<Directory>,
+    /// The newest version in the directory, an entry or a snapshot. Another shard may show it before shard 0 does.
+    version: AtomicU8,
     checkpoints: Mutex<BTreeMap<ShardId, Checkpoints>>,
     /// Incremented after the workers' streams may have changed.
     changed: tokio::sync::watch::Sender<u64>,
 }
 
 /// Everything of a piece except the index. A piece is this header as one line of JSON, and the index's export.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct SnapshotHeader {
-    version: u32,
+    version: Version,
     workers: Vec<RegisteredWorker>,
     #[serde(default)]
     directory: Option<Directory>,
 }
 
-const VERSION: u32 = 1;
+/// The part of a [`SnapshotHeader`] that is the same in all versions.
+#[derive(Deserialize)]
+struct HeaderVersion {
+    version: Version,
+}
 
 impl NodeStateMachine {
     pub(crate) fn new(node: Arc<Node>, shards: u16, keeps_snapshots: bool) -> Self {
@@ -58,6 +65,7 @@ impl NodeStateMachine {
             shards,
             keeps_snapshots,
             directory: RwLock::default(),
+            version: AtomicU8::new(Versions::OWN.oldest.0),
             checkpoints: Mutex::default(),
             changed,
         }
@@ -82,7 +90,7 @@ impl NodeStateMachine {
         self.checkpoints.lock().entry(shard).or_default().record_change();
     }
 
-    fn apply_host(&self, shard: ShardId, command: HostCommand, at: LogPosition) -> Bytes {
+    fn apply_host(&self, shard: ShardId, command: HostCommand, at: LogPosition) -> Result<Bytes, String> {
         let affects_streams = matches!(&command, HostCommand::Worker(change) if change.affects_streams());
         let answer = match command {
             HostCommand::Worker(change) => {
@@ -93,17 +101,34 @@ impl NodeStateMachine {
                 let digest = self.node.shard_digest(shard.0);
                 let now = Checkpoint { index: at.index, digest };
                 self.checkpoints.lock().entry(shard).or_default().apply(shard, leader, now);
-                return Bytes::new();
+                return Ok(Bytes::new());
             }
             HostCommand::Directory(change) => {
-                let answer = self.directory.write().apply(change);
+                let mut directory = self.directory();
+                let answer = directory.apply(change);
+                self.set_directory(directory)?;
                 answer_bytes(answer)
             }
         };
         if affects_streams {
             self.changed.send_modify(|version| *version += 1);
         }
-        answer
+        Ok(answer)
+    }
+
+    /// Notes a version that the cluster has reached. Fails if this node does not speak it.
+    fn follow_version(&self, version: Version) -> Result<(), String> {
+        Versions::OWN.check(version).map_err(|error| error.to_string())?;
+        if version > self.version() && self.version.fetch_max(version.0, Relaxed) < version.0 {
+            tracing::info!(%version, "cluster version raised");
+        }
+        Ok(())
+    }
+
+    fn set_directory(&self, directory: Directory) -> Result<(), String> {
+        directory.version().map(|version| self.follow_version(version)).transpose()?;
+        *self.directory.write() = directory;
+        Ok(())
     }
 
     /// Returns the ids of a shard's workers in a range, in order.
@@ -119,12 +144,29 @@ impl NodeStateMachine {
     }
 }
 
-pub(crate) fn answer_bytes(answer: DirectoryAnswer) -> Bytes {
+/// Exports the first of `workers`, up to `max_entries` but at least one, and returns them too. Meanwhile changes of their
+/// shard wait, queries do not.
+fn export_first(index: &KvIndex, mut workers: Vec<WorkerId>, max_entries: usize) -> (Vec<WorkerId>, Vec<u8>) {
+    let mut entries = 0;
+    let fitting = workers.iter().take_while(|worker| {
+        entries += 1 + index.worker_streams(worker).map_or(0, |known| known.entries());
+        entries <= max_entries
+    });
+    workers.truncate(fitting.count().max(1));
+    let export = if workers.is_empty() { Vec::new() } else { index.export(&workers) };
+    (workers, export)
+}
+
+fn answer_bytes(answer: DirectoryAnswer) -> Bytes {
     rmp_serde::to_vec(&answer).unwrap_or_default().into()
 }
 
 impl StateMachine for NodeStateMachine {
-    fn apply(&self, shard: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String> {
+    fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, String> {
+        #[cfg(feature = "next-version")]
+        let entry = super::upgrade::apply_next_rules(entry);
+        let Entry { version, commands } = entry;
+        self.follow_version(version)?;
         if commands.iter().any(|command| matches!(command, ShardCommand::Index(_))) {
             self.record_change(shard);
         }
@@ -135,12 +177,16 @@ impl StateMachine for NodeStateMachine {
                 ShardCommand::Index(command) => index.push(command),
                 ShardCommand::Host(bytes) => {
                     self.node.apply(&std::mem::take(&mut index));
-                    answer = self.apply_host(shard, HostCommand::from_bytes(&bytes)?, at);
+                    answer = self.apply_host(shard, HostCommand::from_bytes(&bytes)?, at)?;
                 }
             }
         }
         self.node.apply(&index);
         Ok(answer)
+    }
+
+    fn version(&self) -> Version {
+        Version(self.version.load(Relaxed))
     }
 
     fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece {
@@ -149,29 +195,24 @@ impl StateMachine for NodeStateMachine {
         }
         let remaining = self.workers_in(shard, &WorkerRange { after: after.cloned(), last: None });
         let count = remaining.len();
-        let (ids, index) = self.node.export_parts(remaining, max_entries).next().unwrap_or_default();
+        let (ids, index) = in_place(|| export_first(&self.node.index(), remaining, max_entries));
         let last = ids.last().filter(|_| ids.len() < count).cloned();
         let workers = ids.iter().filter_map(|id| self.node.registered_worker(id)).collect();
         let directory = (shard == DIRECTORY_SHARD && last.is_none()).then(|| self.directory());
-        let header =
-            serde_json::to_vec(&SnapshotHeader { version: VERSION, workers, directory }).unwrap_or_default();
+        let header = serde_json::to_vec(&SnapshotHeader { version: self.version(), workers, directory })
+            .unwrap_or_default();
         Piece { last, bytes: [&header[..], b"\n", &index].concat().into() }
     }
 
     fn import(&self, shard: ShardId, workers: &WorkerRange, piece: &Bytes) -> Result<(), String> {
         let end = piece.iter().position(|byte| *byte == b'\n').ok_or("the list of workers is missing")?;
-        let (first, index) = (&piece[..end], Some(piece.slice(end + 1..)).filter(|index| !index.is_empty()));
-        let header: SnapshotHeader =
-            serde_json::from_slice(first).map_err(|error| format!("invalid list of workers: {error}"))?;
-        if header.version > VERSION {
-            let found = header.version;
-            return Err(format!(
-                "it has version {found}, this program reads up to {VERSION}: upgrade this node"
-            ));
-        }
-        self.node.import_parts(&self.workers_in(shard, workers), header.workers, index.as_slice())?;
+        let (first, index) = (&piece[..end], &piece[end + 1..]);
+        let invalid = |error| format!("invalid list of workers: {error}");
+        self.follow_version(serde_json::from_slice::<HeaderVersion>(first).map_err(invalid)?.version)?;
+        let header: SnapshotHeader = serde_json::from_slice(first).map_err(invalid)?;
+        self.node.import(&self.workers_in(shard, workers), header.workers, index)?;
         if let Some(directory) = header.directory {
-            *self.directory.write() = directory;
+            self.set_directory(directory)?;
         }
         Ok(())
     }
@@ -180,7 +221,7 @@ impl StateMachine for NodeStateMachine {
         &self,
         shard: ShardId,
         at: LogPosition,
-        commands: Vec<ShardCommand>,
+        Entry { version, commands }: Entry,
         last: &WorkerId,
     ) -> Result<(), String> {
         let mut covered = Vec::new();
@@ -193,7 +234,7 @@ impl StateMachine for NodeStateMachine {
             };
             covered.extend(is_covered.then_some(command));
         }
-        self.apply(shard, at, covered).map(drop)
+        self.apply(shard, at, Entry { version, commands: covered }).map(drop)
     }
 
     fn imported(&self, shard: ShardId, _: LogPosition) {

@@ -20,6 +20,10 @@ const SHARD: ShardId = ShardId(0);
 /// The prompt that both workers hold at first.
 const PROMPT: [u32; 3] = [1, 2, 3];
 
+fn entry(commands: Vec<ShardCommand>) -> Entry {
+    Entry { version: Versions::OWN.oldest, commands }
+}
+
 /// Returns a batch that stores one block per token.
 fn batch(worker: &str, seq: u64, tokens: &[u32]) -> PushedBatch {
     let block_hashes = tokens.iter().map(|token| EngineBlockHash((*token).into())).collect();
@@ -62,12 +66,13 @@ fn metrics(node: &Node) -> String {
 /// index. Returns `None` if there are fewer accesses.
 fn replica_after_panic(access: u64) -> Option<NodeStateMachine> {
     let replica = replica();
-    let command = |batch| ShardCommand::Index(Command::Events(replica.node.hash_batch(batch).unwrap()));
+    let command =
+        |batch| ShardCommand::Index(Command::Events(PushedBatch::hash(batch, &replica.node).unwrap()));
     let (failing, next) = (command(batch("a", 1, &[1, 2, 3, 4, 5])), command(batch("a", 2, &[7, 8])));
     inject_panics(access, 0);
-    replica.apply(SHARD, LogPosition { term: 1, index: 3 }, vec![failing]).unwrap();
+    replica.apply(SHARD, LogPosition { term: 1, index: 3 }, entry(vec![failing])).unwrap();
     inject_panics(0, 0);
-    replica.apply(SHARD, LogPosition { term: 1, index: 4 }, vec![next]).unwrap();
+    replica.apply(SHARD, LogPosition { term: 1, index: 4 }, entry(vec![next])).unwrap();
     metrics(&replica.node).contains("kvindex_index_panics_total 1").then_some(replica)
 }
 
@@ -106,7 +111,7 @@ fn second_panic_while_blocks_are_copied_costs_all_blocks_but_no_worker() {
     let all_lost = |period: u64| {
         let node = replica().node;
         inject_panics(1, period);
-        node.apply(&[Command::Events(node.hash_batch(batch("a", 1, &[4])).unwrap())]);
+        node.apply(&[Command::Events(batch("a", 1, &[4]).hash(&node).unwrap())]);
         inject_panics(0, 0);
         node.index().check_invariants().unwrap();
         (node.entry_count() == 0).then_some(node)
@@ -127,13 +132,20 @@ fn only_a_diverged_replica_reports_a_difference_and_checkpoints_then_stop() {
     diverged.node.publish(batch("a", 1, &[9])).unwrap();
     leader.record_change(SHARD);
     for index in [3, 4] {
-        let entry = ShardCommand::Host(leader.checkpoints(SHARD).next_command().unwrap().to_bytes());
+        let command = ShardCommand::Host(leader.checkpoints(SHARD).next_command().unwrap().to_bytes());
         // The restored replica has missed the first checkpoint.
         for replica in [&leader, &equal, &diverged].into_iter().chain((index == 4).then_some(&restored)) {
-            replica.apply(SHARD, LogPosition { term: 1, index }, vec![entry.clone()]).unwrap();
+            replica.apply(SHARD, LogPosition { term: 1, index }, entry(vec![command.clone()])).unwrap();
         }
     }
     let reports = [&leader, &equal, &diverged, &restored].map(|replica| replica.checkpoints(SHARD).diverged);
     assert_eq!(reports, [false, false, true, false]);
     assert_eq!(leader.checkpoints(SHARD).next_command(), None);
+}
+
+#[test]
+fn snapshot_of_a_newer_version_is_refused_with_the_remedy() {
+    let piece = Bytes::from_static(b"{\"version\": 9, \"workers\": \"another format\"}\n");
+    let error = replica().import(SHARD, &WorkerRange::default(), &piece).unwrap_err();
+    assert!(error.starts_with("this node is too old: its cluster has version 9"), "{error}");
 }

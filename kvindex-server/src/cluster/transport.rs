@@ -1,44 +1,42 @@
-//! Calls to other nodes: one connection to each address in use, kept by its [`PeerLink`].
+//! Calls to other nodes: one [link](super::link) to each address in use, and the state of the path to it.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvindex_core::replication::{Transport, TransportError};
+use kvindex_net::{CallOutcome, NetMetrics, PathHealth, PeerTls};
 use kvindex_proto::peer::v1::PeerRequest;
+use kvindex_proto::peer::v1::peer_client::PeerClient;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::link::{LinkSettings, PeerLink, is_timeout, with_causes};
-use super::link_limits::MAX_BODY;
-use kvindex_net::{CallOutcome, NetMetrics, PeerTls};
+use super::link::{self, LinkSettings, MAX_BODY};
 
-/// Calls other nodes over gRPC. Clones share their connections.
-#[derive(Debug, Clone, Default)]
-pub struct GrpcTransport {
-    links: Arc<Links>,
-}
-
+/// Calls other nodes over gRPC.
 #[derive(Debug)]
-struct Links {
+pub struct GrpcTransport {
     settings: LinkSettings,
     tls: Option<PeerTls>,
     metrics: NetMetrics,
-    open: Mutex<HashMap<String, Arc<PeerLink>>>,
+    /// The link to each address, with the start of its last call.
+    links: Mutex<HashMap<String, (Arc<PeerLink>, Instant)>>,
     /// Reference point of the times in the paths' states.
     origin: Instant,
 }
 
-impl Default for Links {
+#[derive(Debug)]
+struct PeerLink {
+    client: PeerClient<Channel>,
+    path: PathHealth,
+}
+
+impl Default for GrpcTransport {
     fn default() -> Self {
-        Self {
-            settings: LinkSettings::default(),
-            tls: None,
-            metrics: NetMetrics::default(),
-            open: Mutex::default(),
-            origin: Instant::now(),
-        }
+        Self::new(LinkSettings::default())
     }
 }
 
@@ -46,19 +44,42 @@ impl GrpcTransport {
     /// Creates a transport without connections. The first call to an address connects to it.
     #[must_use]
     pub fn new(settings: LinkSettings) -> Self {
-        Self { links: Arc::new(Links { settings, ..Links::default() }) }
+        Self::with(settings, None, NetMetrics::default())
     }
 
     /// Creates a transport with metrics, and with TLS if `tls` is given.
     #[must_use]
     pub fn with(settings: LinkSettings, tls: Option<PeerTls>, metrics: NetMetrics) -> Self {
-        Self { links: Arc::new(Links { settings, tls, metrics, ..Links::default() }) }
+        Self { settings, tls, metrics, links: Mutex::default(), origin: Instant::now() }
     }
 
     /// Returns the number of addresses that have a link, connected or not.
     #[must_use]
     pub fn links(&self) -> usize {
-        self.links.open.lock().len()
+        self.links.lock().len()
+    }
+
+    /// Drops the links that have had no calls for [`LinkSettings::idle`], with their metrics. Never returns.
+    pub async fn drop_idle_links(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(self.settings.idle / 4).await;
+            // If only this map holds a link, no call is running, and none can start while the map is locked.
+            let is_idle = |_: &String, (link, used): &mut (Arc<PeerLink>, Instant)| {
+                Arc::strong_count(link) == 1 && used.elapsed() >= self.settings.idle
+            };
+            self.links.lock().extract_if(is_idle).for_each(|(address, _)| self.metrics.remove_path(&address));
+        }
+    }
+
+    fn link_to(&self, address: &str) -> Arc<PeerLink> {
+        let mut links = self.links.lock();
+        let (link, used) = links.entry(address.to_owned()).or_insert_with(|| {
+            self.metrics.add_path(address);
+            let client = link::open(address, self.settings, self.tls.clone());
+            (Arc::new(PeerLink { client, path: PathHealth::default() }), self.origin)
+        });
+        *used = Instant::now();
+        Arc::clone(link)
     }
 
     async fn exchange_with(
@@ -71,22 +92,25 @@ impl GrpcTransport {
         if body.len() > MAX_BODY {
             return Err(unreachable(format!("the message has {} bytes, more than {MAX_BODY}", body.len())));
         }
-        let link = self.links.get(address);
-        let started = Instant::now();
-        let answer = tokio::time::timeout(timeout, exchange(&link, body)).await;
-        let (signal, answer) = match answer {
-            Ok(Ok(answer)) => (CallOutcome::Answered(started.elapsed()), Ok(answer)),
-            Ok(Err(CallFailure { reason, path: None })) => {
-                (CallOutcome::Answered(started.elapsed()), Err(unreachable(reason)))
-            }
-            Ok(Err(CallFailure { reason, path: Some(signal) })) => (signal, Err(unreachable(reason))),
-            Err(_) => (
-                CallOutcome::TimedOut,
-                Err(TransportError::Timeout { address: address.to_owned(), after: timeout }),
-            ),
+        let (link, started) = (self.link_to(address), Instant::now());
+        let answer = tokio::time::timeout(timeout, link.client.clone().call(PeerRequest { body })).await;
+        // Errors of the connection are the source of the status; errors from the other node have no source.
+        let outcome = match answer.as_ref().map(|answer| answer.as_ref().err().and_then(Error::source)) {
+            Ok(None) => CallOutcome::Answered(started.elapsed()),
+            Ok(Some(error)) if !link::is_timeout(error) => CallOutcome::Refused,
+            _ => CallOutcome::TimedOut,
         };
-        self.links.record_signal(address, &link, signal);
-        answer
+        if let Some((from, to)) = link.path.record(outcome, self.now_ms()) {
+            self.metrics.record_path_transition(address, (from, to));
+            tracing::info!(peer = address, from = from.name(), to = to.name(), "peer path changed");
+        }
+        let answer =
+            answer.map_err(|_| TransportError::Timeout { address: address.to_owned(), after: timeout })?;
+        answer.map(|reply| reply.into_inner().body).map_err(|status| unreachable(describe_status(&status)))
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
 
@@ -102,91 +126,15 @@ impl Transport for GrpcTransport {
 
     fn admits(&self, address: &str) -> bool {
         // An address that was not called recently has no state, and is admitted.
-        let link = self.links.open.lock().get(address).cloned();
-        link.is_none_or(|link| link.path.admits(self.links.now_ms()))
-    }
-}
-
-/// A call that failed.
-struct CallFailure {
-    reason: String,
-    /// Effect on the state of the path; `None` if the other node responded with an error.
-    path: Option<CallOutcome>,
-}
-
-async fn exchange(link: &PeerLink, body: Bytes) -> Result<Bytes, CallFailure> {
-    let signal = |silent| Some(if silent { CallOutcome::TimedOut } else { CallOutcome::Refused });
-    let mut client = link.client().await.map_err(|failure| CallFailure {
-        reason: failure.reason.to_string(),
-        path: signal(failure.silent),
-    })?;
-    match client.call(PeerRequest { body }).await {
-        Ok(answer) => Ok(answer.into_inner().body),
-        Err(status) => {
-            // Errors of the connection are the source of the status; errors from the other node have no source.
-            let path = std::error::Error::source(&status).and_then(|error| signal(is_timeout(error)));
-            Err(CallFailure { reason: describe_status(&status), path })
-        }
+        self.links.lock().get(address).is_none_or(|(link, _)| link.path.admits(self.now_ms()))
     }
 }
 
 fn describe_status(status: &Status) -> String {
-    match status.code() {
-        Code::Unimplemented => {
-            format!("the peer does not support the call and may run an older version: {}", status.message())
-        }
-        // The error of the connection; the status around it adds nothing.
-        _ => std::error::Error::source(status).map_or_else(
-            || status.message().to_owned(),
-            |error| kvindex_net::explain_tls_error(error).unwrap_or_else(|| with_causes(error)),
-        ),
-    }
-}
-
-impl Links {
-    fn get(self: &Arc<Self>, address: &str) -> Arc<PeerLink> {
-        let mut open = self.open.lock();
-        match open.get(address) {
-            Some(link) if link.has_failed() => {
-                tracing::error!(peer = address, "peer link panicked; opening it again");
-            }
-            Some(link) => {
-                link.touch();
-                return Arc::clone(link);
-            }
-            None => {}
-        }
-        let (links, name) = (Arc::downgrade(self), address.to_owned());
-        let link = Arc::new(PeerLink::open(address, (self.settings, self.tls.clone()), move || {
-            if let Some(links) = links.upgrade() {
-                links.drop_if_idle(&name);
-            }
-        }));
-        open.insert(address.to_owned(), Arc::clone(&link));
-        self.metrics.add_path(address);
-        link
-    }
-
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
-    fn record_signal(&self, address: &str, link: &PeerLink, signal: CallOutcome) {
-        let Some(transition) = link.path.record(signal, self.now_ms()) else { return };
-        self.metrics.record_path_transition(address, transition);
-        let (from, to) = (transition.0.name(), transition.1.name());
-        tracing::info!(peer = address, from, to, "peer path changed");
-    }
-
-    fn drop_if_idle(&self, address: &str) {
-        let mut open = self.open.lock();
-        // If only this map holds the link, no call is running, and none can start while the map is locked.
-        let idle =
-            |link: &Arc<PeerLink>| Arc::strong_count(link) == 1 && link.idle_for() >= self.settings.idle;
-        if open.get(address).is_some_and(idle) {
-            open.remove(address);
-            self.metrics.remove_path(address);
-        }
+    match (status.code(), status.source()) {
+        (Code::Unimplemented, _) => "this is not the peer port of a kvindex node; check the address".into(),
+        (_, Some(error)) => link::describe(error),
+        (_, None) => status.message().to_owned(),
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use super::link_limits::MAX_BODY;
+use super::link::MAX_BODY;
 use super::{GrpcTransport, LinkSettings, PeerHandler, PeerListener, serve_peers};
 use crate::test_clock::ignore_stalls;
 

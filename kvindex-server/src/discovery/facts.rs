@@ -80,11 +80,11 @@ impl EngineFacts {
 /// Returns the answers of the engines of all discovered workers among `known`, and of the node's candidates.
 pub(crate) fn known_facts(node: &Node, known: &[RegisteredWorker]) -> KnownFacts {
     let told = |worker: &WorkerDefinition| {
-        let report = node.engine_report(&worker.spec.id)?;
+        let report = node.reports().get(&worker.spec.id)?;
         Some(EngineFacts::of_description(report.description.as_deref()?, &worker.engine_address()?))
     };
     let mut facts = KnownFacts::new();
-    for candidate in node.candidates().values() {
+    for candidate in node.reports().candidates().values() {
         facts.extend(told(candidate).map(|told| (candidate.spec.id.to_string(), told)));
     }
     for worker in known.iter().filter(|worker| worker.origin == WorkerOrigin::Discovered) {

@@ -74,7 +74,7 @@ impl Poller {
                     }
                 };
                 self.node.for_each_worker(&mut start);
-                self.node.candidates().values().for_each(start);
+                self.node.reports().candidates().values().for_each(start);
             }
             let changed = async {
                 self.node.workers_changed().await;
@@ -95,21 +95,21 @@ impl Poller {
     fn stop_outdated(&self, polled: &mut Polled) {
         polled.retain(|id, (before, handle)| {
             let now = self.node.registered_worker(id).map(|known| known.definition);
-            let now = now.or_else(|| self.node.candidates().get(id).cloned());
+            let now = now.or_else(|| self.node.reports().candidates().get(id).cloned());
             if now.as_ref() == Some(before) {
                 return true;
             }
             handle.abort();
             let engine = |worker: &WorkerDefinition| (worker.engine_address(), worker.spec.tenant.clone());
             if now.as_ref().map(engine) != Some(engine(before)) {
-                self.node.remove_engine_report(id);
+                self.node.reports().remove(id);
             }
             false
         });
     }
 
     async fn poll_forever(&self, worker: WorkerDefinition, address: EngineAddress) {
-        let report = self.node.engine_report(&worker.spec.id).as_deref().cloned().unwrap_or_default();
+        let report = self.node.reports().get(&worker.spec.id).as_deref().cloned().unwrap_or_default();
         if report.description.is_some() && !worker.from_engine.is_empty() {
             // The worker was just updated. An engine that keeps changing its answer must not flood the log.
             sleep(NAMES_INTERVAL).await;
@@ -217,7 +217,7 @@ impl WorkerPoll<'_> {
                     engines.client.fetch(address, call.clone(), EngineMetrics::MAX_BYTES).await
                     && let Some(counters) = EngineMetrics::parse(&String::from_utf8_lossy(&page)).prompts
                 {
-                    node.record_prompt_counters(&worker.spec.id, address, counters);
+                    node.hits().record_prompt_counters(&worker.spec.id, address, counters);
                 }
             }
         };
@@ -264,6 +264,6 @@ impl WorkerPoll<'_> {
     }
 
     fn publish(&self) {
-        self.poller.node.store_engine_report(&self.worker.spec, &self.report);
+        self.poller.node.reports().store(&self.worker.spec, &self.report);
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! `history.rs` tracks a share of the blocks, selected by hash, through the engines' events. `sampler.rs` selects a few
 //! queries per second, the *samples*. `model.rs` compares each sample with the history and with the router's reports.
+//! `prefixes.rs` counts the most frequent prefixes of the samples.
 //! `requests.rs` groups the requests by how much of them was queried. `engines.rs` follows the engines' own counters.
 //! `counts.rs` adds up the results, `curve.rs` extends them to other cache sizes, and `advice.rs` puts them into words.
 //!
@@ -16,6 +17,7 @@ mod engines;
 mod history;
 mod matches;
 mod model;
+mod prefixes;
 mod repeats;
 mod requests;
 mod sampler;
@@ -23,6 +25,7 @@ mod sampler;
 use foldhash::HashMap;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use advice::{HitFinding, findings, summary};
@@ -32,6 +35,7 @@ pub use history::BlockChanges;
 use kvindex_net::is_within_fair_share;
 pub use matches::FleetMatches;
 pub use model::{ModelHits, QueryContext, RouteReport, StoredPrefix};
+pub use prefixes::{HotPrefix, HotTenant};
 pub(crate) use requests::{QueryScope, UnmatchedRequest};
 
 /// How long removed blocks and counts are kept.
@@ -81,6 +85,20 @@ impl HitTracker {
         let tenants = self.0.read();
         let models = tenants.values().flat_map(HashMap::values);
         models.filter(|model| !model.is_expired(now_ms)).map(|model| Arc::clone(&model.hits)).collect()
+    }
+
+    /// Returns the most frequent prefixes of each tenant that `is_visible` accepts, for its models that have workers.
+    pub(crate) fn hot_prefixes(&self, is_visible: impl Fn(&str) -> bool, now_ms: u64) -> Vec<HotTenant> {
+        let mut used = BTreeMap::<String, Vec<Arc<ModelHits>>>::new();
+        for (tenant, models) in self.0.read().iter().filter(|(tenant, _)| is_visible(tenant)) {
+            for model in models.values().filter(|model| model.unused_since_ms.is_none()) {
+                used.entry(tenant.clone()).or_default().push(Arc::clone(&model.hits));
+            }
+        }
+        let list = |hits: &Arc<ModelHits>| hits.hot_prefixes(now_ms);
+        used.into_iter()
+            .map(|(tenant, models)| HotTenant::new(tenant, models.iter().map(list).collect()))
+            .collect()
     }
 
     /// Starts to count for a model that has a worker. Do not call it with the index locked.

@@ -4,6 +4,7 @@
 use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
 use kvindex_core::ids::StreamRef;
+use kvindex_core::query::HeldPrefix;
 use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
 use kvindex_engines::{EngineAddress, PromptCounters};
 use parking_lot::Mutex;
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use super::counts::{Bin, HitCounts, Timeline};
 use super::curve::CurveSums;
@@ -19,6 +21,7 @@ use super::history::{
     BlockChanges, BlockHistory, PromptHistory, StreamKey, is_decoder, name_hash, stream_key,
 };
 use super::matches::{FleetMatch, FleetMatches};
+use super::prefixes::{HotPrefix, SampledQuery, Sketch};
 use super::repeats::{RepeatCause, RepeatDetector, SEARCHED_TOKENS};
 use super::requests::{QueryScope, UnmatchedRequest};
 use super::sampler::{QuerySampler, SamplingWindow};
@@ -95,6 +98,7 @@ pub struct ModelHits {
     threshold: AtomicU64,
     /// Never locked by a thread that has locked the index.
     pub(super) state: Mutex<ModelState>,
+    prefixes: Mutex<Sketch>,
 }
 
 #[derive(Debug)]
@@ -207,6 +211,7 @@ impl ModelHits {
             sampler: QuerySampler::default(),
             threshold: state.history.threshold.into(),
             state: state.into(),
+            prefixes: Sketch::new(Duration::from_millis(now_ms)).into(),
         }
     }
 
@@ -277,6 +282,26 @@ impl ModelHits {
     #[must_use]
     pub fn sample(&self, query: &Query<'_>, context: QueryContext) -> Option<u64> {
         self.sampler.sample(context.request_tokens(query))
+    }
+
+    /// Counts a sampled query for the hot prefixes. `held` is the longest prefix of its prompt that a stream holds.
+    pub(crate) fn record_prefix(
+        &self,
+        weight: u64,
+        query: &Query<'_>,
+        held: Option<HeldPrefix<'_>>,
+        context: QueryContext,
+        now_ms: u64,
+    ) {
+        let queries = weight as f64 / context.request_tokens(query) as f64;
+        let sampled = held.map(|held| SampledQuery { lora: query.lora, held });
+        self.prefixes.lock().record(Duration::from_millis(now_ms), queries, sampled.as_ref());
+    }
+
+    /// Returns the hot prefixes, and the number of queries per second.
+    pub(super) fn hot_prefixes(&self, now_ms: u64) -> (Vec<HotPrefix>, f64) {
+        self.sampler.reset_if_idle(&self.state.lock().window, now_ms);
+        self.prefixes.lock().list(&self.model, Duration::from_millis(now_ms))
     }
 
     /// Records a sampled query with the matches of all its streams. Returns the sample's id if a report will

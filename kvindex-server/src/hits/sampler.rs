@@ -50,6 +50,14 @@ impl QuerySampler {
         (weight > 0).then_some(weight)
     }
 
+    /// Samples every query again if the load has fallen so much that a whole window had no sample.
+    pub(super) fn reset_if_idle(&self, window: &SamplingWindow, now_ms: u64) {
+        if now_ms.abs_diff(window.start_ms) >= 2 * WINDOW_MS {
+            self.step.store(0, Relaxed);
+            self.remaining.store(0, Relaxed);
+        }
+    }
+
     /// Adapts the step after a sample of a prompt with `tokens`, which took `work`.
     pub(super) fn adapt(
         &self,
@@ -79,6 +87,20 @@ impl QuerySampler {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sampling_continues_after_the_load_has_fallen() {
+        let (sampler, mut window) = (QuerySampler::default(), SamplingWindow::default());
+        for query in 0..100_000 {
+            if let Some(weight) = sampler.sample(1000) {
+                sampler.adapt(&mut window, weight, 1000, 8, query / 5);
+            }
+        }
+        sampler.reset_if_idle(&window, 20_000);
+        assert!(sampler.step.load(Relaxed) > 100_000);
+        sampler.reset_if_idle(&window, 20_000 + 2 * WINDOW_MS);
+        assert_eq!([sampler.sample(10), sampler.sample(20)], [Some(10), Some(20)]);
+    }
 
     #[test]
     fn few_samples_stand_for_all_tokens_at_any_rate() {

@@ -195,7 +195,7 @@ impl Node {
     }
 
     /// Applies a pushed batch if it is the next one of its stream.
-    pub(super) fn apply_published(&self, events: StreamEvents) -> ChangeAnswer {
+    fn apply_published(&self, events: StreamEvents) -> ChangeAnswer {
         let index = self.index.load();
         let mut writer = NodeWriter::new(self, &index, index.shard_of(&events.stream.worker));
         let registration = writer.shard.worker(&events.stream.worker).map(|(_, registration)| registration);
@@ -224,6 +224,100 @@ impl Node {
         writer.finish();
         ChangeAnswer::Published { applied: seq, duplicate: false }
     }
+
+    /// Applies a pushed batch as its log entry would.
+    #[cfg(test)]
+    pub(crate) fn publish(&self, batch: super::PushedBatch) -> Result<Published, PublishError> {
+        let events = batch.hash(self)?;
+        self.apply_published(events.clone()).published(&events)
+    }
+
+    /// Replaces the workers in `before` by `workers`, whose blocks are in `export`.
+    pub(crate) fn import(
+        &self,
+        before: &[WorkerId],
+        workers: Vec<RegisteredWorker>,
+        export: &[u8],
+    ) -> Result<(), String> {
+        let gone = before.iter().filter(|id| !workers.iter().any(|known| known.definition.spec.id == **id));
+        for worker in gone {
+            self.remove_worker(worker);
+        }
+        if !export.is_empty() {
+            self.index.load().import(export).map_err(|error| error.to_string())?;
+        }
+        for worker in &workers {
+            self.hits().add_worker(worker);
+            let spec = &worker.definition.spec;
+            if let Some(hits) = self.hits.get(&spec.tenant, &spec.model) {
+                hits.reset_worker(&spec.id);
+            }
+        }
+        let replaced: Vec<RegisteredWorker> = {
+            let mut registry = self.registry.write();
+            workers.into_iter().filter_map(|worker| registry.insert(worker)).collect()
+        };
+        self.registry_changed.notify_one();
+        replaced.iter().for_each(|known| self.drop_unused_stats(known));
+        Ok(())
+    }
+
+    /// Removes all workers and their blocks.
+    pub(crate) fn remove_all_workers(&self) {
+        for worker in self.registered_workers() {
+            self.remove_worker(&worker.definition.spec.id);
+        }
+    }
+
+    /// Returns the source of a worker's registration if the worker is registered with exactly this definition.
+    fn origin_if_defined_as(&self, definition: &WorkerDefinition) -> Option<WorkerOrigin> {
+        let registry = self.registry.read();
+        registry
+            .get(&definition.spec.id)
+            .filter(|known| known.definition == *definition)
+            .map(|known| known.origin)
+    }
+
+    /// Registers a worker in the index with `number`, or updates its definition if it is registered. Returns its
+    /// registration number.
+    fn register_in_index(&self, definition: &WorkerDefinition, number: Registration) -> Registration {
+        self.apply(&[Command::Register(Box::new(definition.spec.clone()), number)]);
+        self.index.load().registration(&definition.spec.id).unwrap_or(number)
+    }
+
+    /// Removes a worker and its blocks. Returns false if it was not registered.
+    fn remove_worker(&self, worker: &WorkerId) -> bool {
+        self.apply(&[Command::Unregister { worker: worker.clone() }]);
+        let known = self.registry.write().remove(worker);
+        self.registry_changed.notify_one();
+        known.iter().for_each(|known| self.drop_unused_stats(known));
+        known.is_some()
+    }
+
+    /// Stores the entry of a worker.
+    fn store_worker(&self, worker: RegisteredWorker) {
+        self.hits().add_worker(&worker);
+        let before = self.registry.write().insert(worker);
+        self.registry_changed.notify_one();
+        before.iter().for_each(|before| self.drop_unused_stats(before));
+    }
+
+    /// Drops the statistics of a removed worker's tenant and model if it was their last worker. Call it after the
+    /// worker's blocks are removed from the index.
+    fn drop_unused_stats(&self, former: &RegisteredWorker) {
+        self.hits().remove_worker(&former.definition.spec);
+        let (tenant, model) = (&former.definition.spec.tenant, &former.definition.spec.model);
+        let (has_tenant, has_model) = {
+            let sizes = &self.registry.read().block_sizes;
+            (sizes.has_tenant(tenant), !sizes.of(tenant, model).is_empty())
+        };
+        if !has_model {
+            self.hits.mark_unused(tenant, model, super::unix_ms());
+        }
+        if !has_tenant {
+            self.metrics.forget_tenant(tenant);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -232,7 +326,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::node::Metrics;
-    use crate::node::{PushedBatch, PushedContent};
+    use crate::node::{FindOptions, PushedBatch, PushedContent};
     use crate::workers::RawWorker;
     use kvindex_core::command::GapPolicy;
     use kvindex_core::{BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId};
@@ -264,8 +358,7 @@ mod tests {
         let (worker, dp_rank, generation) = (worker(), DpRank(0), Generation(0));
         let (stream, content) =
             (StreamId { worker, dp_rank }, PushedContent::Events(EventBatch::new(Vec::new())));
-        let events =
-            node.hash_batch(PushedBatch { stream, generation, seq: BatchSeq(seq), content }).unwrap();
+        let events = PushedBatch { stream, generation, seq: BatchSeq(seq), content }.hash(node).unwrap();
         WorkerChange::Publish { events: Box::new(events) }
     }
 
@@ -324,9 +417,13 @@ mod tests {
             let stream = StreamId { worker: worker(), dp_rank: DpRank(0) };
             node.publish(PushedBatch { stream, generation: Generation(0), seq: BatchSeq(0), content })
                 .unwrap();
-            node.find(&Query::tokens(model, &[1]), Default::default()).unwrap();
+            node.find(
+                &Query::tokens(model, &[1]),
+                FindOptions { counted: Some(Default::default()), group_rollup: false },
+            )
+            .unwrap();
             node.metrics.record_eviction("default", 1);
-            let tenants = node.hot_prefixes(|_| true);
+            let tenants = node.hits().hot_prefixes(|_| true);
             tenants
                 .iter()
                 .flat_map(|tenant| &tenant.prefixes)
@@ -342,7 +439,7 @@ mod tests {
         assert_eq!(models, [["m"], ["n"]], "the worker has left the first model");
         assert!(has_series());
         node.apply_change(WorkerChange::Unregister { worker: worker() }, 3);
-        assert!(node.hot_prefixes(|_| true).is_empty() && !has_series());
+        assert!(node.hits().hot_prefixes(|_| true).is_empty() && !has_series());
         assert_eq!(hot_models("m", 4), ["m"]);
     }
 }

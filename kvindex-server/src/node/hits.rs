@@ -1,5 +1,6 @@
 //! Connects the hit statistics to the node's index, workers and metrics.
 
+use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::{Query, WorkerId, WorkerSpec};
 use kvindex_engines::{EngineAddress, PromptCounters};
 use prometheus_client::metrics::counter::Counter;
@@ -10,42 +11,49 @@ use std::sync::Arc;
 use super::metrics::escape_label;
 use super::{Node, RegisteredWorker, Trust, TrustState, unix_ms};
 use crate::hits::{
-    Bin, FleetMatches, ModelHits, ModelTimeline, QueryContext, RouteReport, StoredPrefix, UnmatchedRequest,
+    Bin, FleetMatches, HotTenant, ModelHits, ModelTimeline, QueryContext, RouteReport, StoredPrefix,
+    UnmatchedRequest,
 };
 
-impl Node {
+/// The hit statistics of a node; see [`Node::hits`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NodeHits<'a> {
+    pub(super) node: &'a Node,
+}
+
+impl NodeHits<'_> {
     /// Starts to count for a worker's model.
-    pub(super) fn count_hits_of(&self, worker: &RegisteredWorker) {
+    pub(super) fn add_worker(self, worker: &RegisteredWorker) {
         let (spec, now_ms) = (&worker.definition.spec, unix_ms());
-        self.hits.add(&spec.tenant, &spec.model, now_ms);
+        self.node.hits.add(&spec.tenant, &spec.model, now_ms);
         // Only this node's own log replays pushed events. New ones may reach another node before the worker is here.
-        let since_ms = if worker.definition.streams.is_empty() { self.started_ms } else { now_ms };
-        if let Some(hits) = self.hits.get(&spec.tenant, &spec.model) {
+        let since_ms = if worker.definition.streams.is_empty() { self.node.started_ms } else { now_ms };
+        if let Some(hits) = self.node.hits.get(&spec.tenant, &spec.model) {
             hits.add_engine(&spec.id, since_ms);
         }
     }
 
     /// Stops counting for a worker that was removed or replaced, unless it still has the same model.
-    pub(super) fn stop_counting_hits_of(&self, former: &WorkerSpec) {
+    pub(super) fn remove_worker(self, former: &WorkerSpec) {
         let has_same_model = |known: &RegisteredWorker| {
             known.definition.spec.tenant == former.tenant && known.definition.spec.model == former.model
         };
-        let is_kept = self.registry.read().get(&former.id).is_some_and(has_same_model);
-        if let Some(hits) = self.hits.get(&former.tenant, &former.model).filter(|_| !is_kept) {
+        let is_kept = self.node.registry.read().get(&former.id).is_some_and(has_same_model);
+        if let Some(hits) = self.node.hits.get(&former.tenant, &former.model).filter(|_| !is_kept) {
             hits.remove_engine(&former.id);
         }
     }
 
     /// Returns a worker with the statistics of its model.
-    fn hits_of(&self, worker: &WorkerId) -> Option<(Arc<WorkerSpec>, Arc<ModelHits>)> {
-        let worker = self.index.load().worker(worker)?;
-        let hits = self.hits.get(&worker.tenant, &worker.model)?;
+    fn hits_of(self, worker: &WorkerId) -> Option<(Arc<WorkerSpec>, Arc<ModelHits>)> {
+        let worker = self.node.index.load().worker(worker)?;
+        let hits = self.node.hits.get(&worker.tenant, &worker.model)?;
         Some((worker, hits))
     }
 
     /// Records a reading of an engine's own counters.
     pub(crate) fn record_prompt_counters(
-        &self,
+        self,
         worker: &WorkerId,
         address: &EngineAddress,
         counters: PromptCounters,
@@ -56,22 +64,33 @@ impl Node {
     }
 
     /// Records a router's report about a request that it sent to `worker` without a match.
-    pub(crate) fn report_unmatched(&self, worker: &WorkerId, request: &UnmatchedRequest) {
+    pub(crate) fn report_unmatched(self, worker: &WorkerId, request: &UnmatchedRequest) {
         if let Some((_, hits)) = self.hits_of(worker) {
             hits.record_unmatched(request, unix_ms());
         }
     }
 
     /// Counts an answered query. Returns the id of its sample if it is sampled and a report will follow.
-    pub(super) fn count_query(&self, query: &Query<'_>, context: QueryContext) -> Option<u32> {
-        let hits = self.hits.get(query.tenant, query.model)?;
+    pub(super) fn count_query(
+        self,
+        query: &Query<'_>,
+        prepared: &mut PreparedQuery<'_>,
+        context: QueryContext,
+    ) -> Option<u32> {
+        let hits = self.node.hits.get(query.tenant, query.model)?;
         let weight = hits.sample(query, context)?;
-        let matches = FleetMatches::find(&self.index.load(), query).ok()?;
-        hits.record(weight, query, &matches, context, unix_ms())
+        let (index, now_ms) = (self.node.index.load(), unix_ms());
+        hits.record_prefix(weight, query, prepared.held_prefix(&index), context, now_ms);
+        hits.record(weight, query, &FleetMatches::find(&index, query).ok()?, context, now_ms)
+    }
+
+    /// Returns the prefixes that this node's queries contain most often, for each tenant that `is_visible` accepts.
+    pub(crate) fn hot_prefixes(self, is_visible: impl Fn(&str) -> bool) -> Vec<HotTenant> {
+        self.node.hits.hot_prefixes(is_visible, unix_ms())
     }
 
     /// Records a router's report about a query that this node has sampled.
-    pub(crate) fn report_route(&self, report: RouteReport) {
+    pub(crate) fn report_route(self, report: RouteReport) {
         if let Some((worker, hits)) = self.hits_of(&report.worker) {
             hits.report(report, &worker, unix_ms());
             self.run_checks(&hits);
@@ -79,12 +98,12 @@ impl Node {
     }
 
     /// Returns the tenant and the name of each counted model.
-    pub(crate) fn counted_models(&self) -> Vec<(String, String)> {
-        self.hits.all(unix_ms()).iter().map(|hits| (hits.tenant.clone(), hits.model.clone())).collect()
+    pub(crate) fn counted_models(self) -> Vec<(String, String)> {
+        self.node.hits.all(unix_ms()).iter().map(|hits| (hits.tenant.clone(), hits.model.clone())).collect()
     }
 
     /// Returns this node's counts for some tenants' models.
-    pub(crate) fn hit_timelines(&self, models: &[(String, String)], window_ms: u64) -> Vec<ModelTimeline> {
+    pub(crate) fn timelines(self, models: &[(String, String)], window_ms: u64) -> Vec<ModelTimeline> {
         let timeline = |hits: Arc<ModelHits>| {
             self.run_checks(&hits);
             ModelTimeline {
@@ -93,13 +112,13 @@ impl Node {
                 timeline: hits.timeline(window_ms, unix_ms()),
             }
         };
-        models.iter().filter_map(|(tenant, model)| self.hits.get(tenant, model)).map(timeline).collect()
+        models.iter().filter_map(|(tenant, model)| self.node.hits.get(tenant, model)).map(timeline).collect()
     }
 
     /// Returns the counters of all models.
-    pub(crate) fn hit_metrics(&self) -> Registry {
+    pub(crate) fn metrics(self) -> Registry {
         let [bins, checks, computed, recomputed] = <[Family<Vec<(&str, String)>, Counter>; 4]>::default();
-        for hits in self.hits.all(unix_ms()) {
+        for hits in self.node.hits.all(unix_ms()) {
             self.run_checks(&hits);
             let total = hits.total();
             let model = vec![("tenant", escape_label(&hits.tenant)), ("model", escape_label(&hits.model))];
@@ -129,11 +148,11 @@ impl Node {
         registry
     }
 
-    fn run_checks(&self, hits: &ModelHits) {
+    fn run_checks(self, hits: &ModelHits) {
         hits.run_checks(unix_ms(), |query, dp_rank| {
-            let found = self.index.load().find(query).ok()?;
+            let found = self.node.index.load().find(query).ok()?;
             let found = found.workers.into_iter().find(|found| found.dp_rank == dp_rank)?;
-            let state = Trust::evaluate(&found.stream, self.health_lookup()(found.stream_id())).state;
+            let state = Trust::evaluate(&found.stream, self.node.health_lookup()(found.stream_id())).state;
             (state != TrustState::Rebuilding)
                 .then_some(StoredPrefix { tokens: found.matched_tokens, is_live: state == TrustState::Live })
         });

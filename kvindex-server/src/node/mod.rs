@@ -1,16 +1,13 @@
 //! A node: the sharded index, the registered workers and the change feed. It applies the entries of the
-//! shards' logs and answers queries.
+//! shards' logs (`change.rs`, `apply.rs`) and answers queries (`query.rs`).
 
 mod apply;
 mod block_sizes;
-mod cap;
 mod change;
 mod engines;
-mod export;
 mod feed;
 mod groups;
 mod hits;
-mod hot;
 mod lengths;
 pub(crate) mod metrics;
 mod publish;
@@ -21,6 +18,7 @@ mod trust;
 
 use arc_swap::ArcSwap;
 use parking_lot::RwLock;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -28,31 +26,30 @@ use tokio::sync::Notify;
 
 use kvindex_core::replication::ShardLags;
 use kvindex_core::state::{IndexStats, StreamStamp, Usage};
-use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId};
-use kvindex_ingest::StreamStatuses;
+use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId, WorkerId};
+use kvindex_ingest::{StreamStatuses, Subscription};
 
 use crate::config::{Config, DEFAULT_SHARDS};
 use crate::hits::HitTracker;
+use crate::workers::WorkerDefinition;
 pub use change::{ChangeAnswer, WorkerChange};
 #[cfg(test)]
 pub(crate) use engines::CUT_OFF_AFTER;
 pub(crate) use engines::is_cut_off;
 pub use feed::{FeedEvent, FeedKind, Watcher};
 pub use groups::GroupBest;
-pub use hot::{HotPrefix, HotTenant};
 pub use metrics::Metrics;
 pub use publish::{PublishError, Published, PushedBatch, PushedContent};
 pub(crate) use query::effective_query;
 pub use query::{ExplainResult, FindOptions, FindResult, ListedStream, ListedWorker, TrustedMatch};
 pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
-pub use served::{EngineProblem, EngineReport};
+pub use served::{EngineProblem, EngineReport, EngineReports};
 pub use trust::{Trust, TrustState};
 
 use apply::NodeWriter;
 use feed::Feed;
-use hot::HotPrefixTracker;
+use hits::NodeHits;
 use registry::Registry;
-use served::EngineReports;
 
 /// A node. Shared by reference between the API, ingest and timers.
 #[derive(Debug)]
@@ -63,11 +60,10 @@ pub struct Node {
     registry: RwLock<Registry>,
     /// Notified after a change of the registry.
     registry_changed: Notify,
-    reports: RwLock<EngineReports>,
+    reports: EngineReports,
     feed: Feed,
     metrics: Metrics,
     streams: Arc<StreamStatuses>,
-    hot: HotPrefixTracker,
     hits: HitTracker,
     /// When this node was created, in milliseconds since the Unix epoch.
     started_ms: u64,
@@ -89,11 +85,10 @@ impl Node {
             index_limits: config.index,
             registry: RwLock::default(),
             registry_changed: Notify::new(),
-            reports: RwLock::default(),
+            reports: EngineReports::default(),
             feed: Feed::new(config.limits.watch_buffer),
             metrics,
             streams: Arc::default(),
-            hot: HotPrefixTracker::default(),
             hits: HitTracker::default(),
             started_ms: unix_ms(),
             max_workers: config.limits.workers,
@@ -194,6 +189,112 @@ impl Node {
     #[must_use]
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
+    }
+
+    /// Returns the memory cap of the index in bytes; 0 for none.
+    #[must_use]
+    pub fn index_cap(&self) -> usize {
+        self.index_cap
+    }
+
+    /// Returns the hit statistics and the hot prefixes.
+    pub(crate) fn hits(&self) -> NodeHits<'_> {
+        NodeHits { node: self }
+    }
+
+    /// Returns what the engines have told this node.
+    #[must_use]
+    pub fn reports(&self) -> &EngineReports {
+        &self.reports
+    }
+
+    /// Replaces the [candidates](EngineReports::candidates).
+    pub(crate) fn set_candidates(&self, candidates: BTreeMap<WorkerId, WorkerDefinition>) {
+        if *self.reports.candidates() != candidates {
+            self.reports.set_candidates(candidates);
+            self.registry_changed.notify_one();
+        }
+    }
+
+    /// Returns the model whose engines also serve `name`. Returns `None` if `name` is a worker's model itself, or a
+    /// second name of several models.
+    pub(crate) fn model_of_second_name(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
+        self.reports.model_that_serves(tenant, name).filter(|_| self.block_sizes(tenant, name).is_empty())
+    }
+
+    /// Returns the table to which ingest must report, for the trust stamps.
+    #[must_use]
+    pub fn stream_statuses(&self) -> &Arc<StreamStatuses> {
+        &self.streams
+    }
+
+    /// Lets the trust stamps follow the lags of the node's shards, once these have started.
+    pub(crate) fn set_lags(&self, lags: ShardLags) {
+        self.lags.store(Arc::new(lags));
+    }
+
+    /// Returns the subscriptions of all workers, each with its worker's [`RegisteredWorker::since`].
+    pub(crate) fn subscriptions(&self) -> Vec<(Subscription, u64)> {
+        let registry = self.registry.read();
+        registry
+            .all()
+            .flat_map(|known| engines::subscriptions(known).map(|source| (source, known.since)))
+            .collect()
+    }
+
+    /// Returns a registered worker.
+    #[must_use]
+    pub fn registered_worker(&self, worker: &WorkerId) -> Option<RegisteredWorker> {
+        self.registry.read().get(worker).cloned()
+    }
+
+    /// Returns every registered worker, sorted by id.
+    #[must_use]
+    pub fn registered_workers(&self) -> Vec<RegisteredWorker> {
+        self.registry.read().all().cloned().collect()
+    }
+
+    /// Returns true if the worker is registered.
+    pub(crate) fn is_registered(&self, worker: &WorkerId) -> bool {
+        self.registry.read().get(worker).is_some()
+    }
+
+    /// Returns the tenant of a registered worker.
+    pub(crate) fn tenant_of(&self, worker: &WorkerId) -> Option<String> {
+        self.registry.read().get(worker).map(|known| known.definition.spec.tenant.clone())
+    }
+
+    /// Returns the number of registered workers of a tenant.
+    pub(crate) fn tenant_worker_count(&self, tenant: &str) -> usize {
+        self.registry.read().all().filter(|known| known.definition.spec.tenant == tenant).count()
+    }
+
+    /// Calls `visit` for every registered worker, without copying. `visit` must not access the locked registry.
+    pub(crate) fn for_each_worker(&self, mut visit: impl FnMut(&WorkerDefinition)) {
+        self.registry.read().all().for_each(|known| visit(&known.definition));
+    }
+
+    /// Returns the distinct block sizes with which a tenant's workers of a model were registered; `None` for workers
+    /// without one. Empty if there is no worker.
+    pub(crate) fn block_sizes(&self, tenant: &str, model: &str) -> Vec<Option<u32>> {
+        self.registry.read().block_sizes.of(tenant, model)
+    }
+
+    /// Checks the limit of workers for a registration while `pending` other workers are being registered.
+    ///
+    /// # Errors
+    /// Returns an error if the limit is reached.
+    pub(crate) fn check_worker_limit(&self, worker: &WorkerId, pending: usize) -> Result<(), RegisterError> {
+        let registry = self.registry.read();
+        if registry.get(worker).is_none() && registry.all().len() + pending >= self.max_workers {
+            return Err(RegisterError::TooMany { limit: self.max_workers });
+        }
+        Ok(())
+    }
+
+    /// Resolves when a worker has been registered, changed or removed since the last call. Only for one caller.
+    pub(crate) async fn workers_changed(&self) {
+        self.registry_changed.notified().await;
     }
 }
 

@@ -81,16 +81,16 @@ pub enum PublishError {
     Undecodable(String),
 }
 
-impl Node {
-    /// Converts a pushed batch to the events that the index applies.
+impl PushedBatch {
+    /// Converts the batch to the events that the node's index applies.
     ///
     /// # Errors
     /// Returns an error if the worker is not registered, kvindex subscribes to the stream, or the payload cannot be
     /// decoded.
-    pub fn hash_batch(&self, publication: PushedBatch) -> Result<StreamEvents, PublishError> {
-        let PushedBatch { stream, generation, seq, content } = publication;
+    pub fn hash(self, node: &Node) -> Result<StreamEvents, PublishError> {
+        let Self { stream, generation, seq, content } = self;
         let (profile, registration) = {
-            let registry = self.registry.read();
+            let registry = node.registry.read();
             let Some(known) = registry.get(&stream.worker) else {
                 return Err(PublishError::UnknownWorker(stream.worker));
             };
@@ -111,12 +111,5 @@ impl Node {
         };
         let batches = vec![Batch { seq, changes }].into();
         Ok(StreamEvents { stream, generation, at_ms: unix_ms(), batches, payload_digest: None, registration })
-    }
-
-    /// Applies a pushed batch as its log entry would.
-    #[cfg(test)]
-    pub(crate) fn publish(&self, publication: PushedBatch) -> Result<Published, PublishError> {
-        let events = self.hash_batch(publication)?;
-        self.apply_published(events.clone()).published(&events)
     }
 }

@@ -16,8 +16,8 @@ use kvindex_core::{DpRank, KvIndex, Query, QueryError, StreamId, WorkerMatch};
 use kvindex_proto::v1;
 
 use super::Node;
+use super::engines::{health_of, is_cut_off};
 use super::groups::{GroupBest, best_of_groups};
-use super::hot::HotTenant;
 use super::lengths::group_lengths;
 use super::metrics::{StreamGauges, escape_label};
 use super::registry::RegisteredWorker;
@@ -42,7 +42,7 @@ pub struct FindOptions {
     /// Also return the best workers of each prefill-decode group. These are selected before `top_k` and `min_blocks`
     /// are applied, because a good decode worker may hold nothing.
     pub group_rollup: bool,
-    /// Set if the query counts for the hit statistics.
+    /// Set if the query counts for the hit statistics and the hot prefixes.
     pub counted: Option<QueryContext>,
 }
 
@@ -135,10 +135,7 @@ impl Node {
         let matches = prepared.find(&index);
         let is_miss = matches.workers.first().is_none_or(|best| best.matched_tokens == 0);
         let no_match = if is_miss { prepared.no_match(&index) } else { None };
-        if let Some(sample) = self.hot.sample(query.tenant) {
-            self.hot.record(sample, query, prepared.held_prefix(&index));
-        }
-        let sample = counted.and_then(|context| self.count_query(query, context));
+        let sample = counted.and_then(|context| self.hits().count_query(query, &mut prepared, context));
         let health = self.health_lookup();
         let trusted = |matched: WorkerMatch| {
             let trust = Trust::evaluate(&matched.stream, health(matched.stream_id()));
@@ -211,10 +208,28 @@ impl Node {
         Ok(prepare(&index, query)?.cost(&index))
     }
 
-    /// Returns the prefixes that this node's queries contain most often, for each tenant that `is_visible` accepts.
-    #[must_use]
-    pub fn hot_prefixes(&self, is_visible: impl Fn(&str) -> bool) -> Vec<HotTenant> {
-        self.hot.list(is_visible)
+    /// Returns a function that looks up the state of a stream in ingest. A stream without a source is pushed. A stream
+    /// with a source that ingest does not follow counts as not connected.
+    pub(super) fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> StreamHealth {
+        let late = Some(self.lags.load()).filter(|lags| lags.iter().any(is_cut_off));
+        let (statuses, registry) = (self.streams.lookup(), self.registry.read());
+        move |stream| {
+            let health = match statuses(stream) {
+                Some(status) => health_of(status),
+                None if self.subscribes_on_standby && registry.has_source(stream) => StreamHealth::default(),
+                None => StreamHealth::PUSHED,
+            };
+            let cut_off =
+                late.as_ref().and_then(|lags| lags.of_worker(stream.worker)).is_some_and(is_cut_off);
+            StreamHealth { cut_off, drained: registry.is_drained(stream.worker), ..health }
+        }
+    }
+
+    /// Returns false if a stream of the worker should be connected to this node, and is not.
+    pub(crate) fn is_connected(&self, worker: &WorkerDefinition) -> bool {
+        let health = self.health_lookup();
+        let mut ranks = worker.streams.iter().map(|source| source.dp_rank);
+        ranks.all(|dp_rank| health(StreamRef { worker: &worker.spec.id, dp_rank }).connected)
     }
 
     /// Returns every registered worker with its streams, sorted by worker id.
@@ -226,7 +241,7 @@ impl Node {
             .map(|known| {
                 let found = indexed.binary_search_by(|w| w.worker.id.cmp(&known.definition.spec.id)).ok();
                 let indexed = found.and_then(|at| indexed.get(at)).map_or(&[][..], |w| w.streams.as_slice());
-                let report = self.engine_report(&known.definition.spec.id);
+                let report = self.reports.get(&known.definition.spec.id);
                 // A new lookup for each worker, so that queries do not wait for the whole list.
                 let mut listed = listed_worker(known, report, indexed, &self.health_lookup());
                 for stream in

@@ -3,10 +3,10 @@
 
 use kvindex_core::{WorkerId, WorkerSpec};
 use kvindex_engines::{EngineDescription, ServedModels};
+use parking_lot::RwLock;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::Node;
 use crate::workers::WorkerDefinition;
 
 /// The last account of one worker's engine.
@@ -64,14 +64,14 @@ impl StoredReport {
 type SecondNames = HashMap<String, BTreeMap<Arc<str>, usize>>;
 
 #[derive(Debug, Default)]
-pub(super) struct EngineReports {
+struct ReportTable {
     workers: HashMap<WorkerId, StoredReport>,
     /// By tenant.
     second_names: HashMap<String, SecondNames>,
     candidates: Arc<BTreeMap<WorkerId, WorkerDefinition>>,
 }
 
-impl EngineReports {
+impl ReportTable {
     fn insert(&mut self, worker: WorkerId, stored: StoredReport) {
         self.remove(&worker);
         for name in stored.second_names() {
@@ -98,50 +98,46 @@ impl EngineReports {
     }
 }
 
-impl Node {
+/// The last report of each worker's engine.
+#[derive(Debug, Default)]
+pub struct EngineReports(RwLock<ReportTable>);
+
+impl EngineReports {
     /// Returns what a worker's engine has told this node; `None` before the first attempt to ask it has ended.
     #[must_use]
-    pub fn engine_report(&self, worker: &WorkerId) -> Option<Arc<EngineReport>> {
-        self.reports.read().workers.get(worker).map(|stored| Arc::clone(&stored.report))
+    pub fn get(&self, worker: &WorkerId) -> Option<Arc<EngineReport>> {
+        self.0.read().workers.get(worker).map(|stored| Arc::clone(&stored.report))
     }
 
     /// Returns the workers whose engines are asked even if they are not registered. Discovery may need an engine's
     /// answer to register it.
     pub(crate) fn candidates(&self) -> Arc<BTreeMap<WorkerId, WorkerDefinition>> {
-        Arc::clone(&self.reports.read().candidates)
+        Arc::clone(&self.0.read().candidates)
     }
 
-    /// Replaces the [candidates](Self::candidates).
-    pub(crate) fn set_candidates(&self, candidates: BTreeMap<WorkerId, WorkerDefinition>) {
-        if *self.candidates() != candidates {
-            self.reports.write().candidates = Arc::new(candidates);
-            self.registry_changed.notify_one();
-        }
+    pub(super) fn set_candidates(&self, candidates: BTreeMap<WorkerId, WorkerDefinition>) {
+        self.0.write().candidates = Arc::new(candidates);
     }
 
     /// Stores a report. Queries wait only if it has changed.
-    pub(crate) fn store_engine_report(&self, worker: &WorkerSpec, report: &EngineReport) {
+    pub(crate) fn store(&self, worker: &WorkerSpec, report: &EngineReport) {
         let is_same = |stored: &StoredReport| *stored.report == *report && *stored.model == worker.model;
-        if self.reports.read().workers.get(&worker.id).is_some_and(is_same) {
+        if self.0.read().workers.get(&worker.id).is_some_and(is_same) {
             return;
         }
         let (tenant, model) = (worker.tenant.clone(), worker.model.as_str().into());
         let stored = StoredReport { tenant, model, report: Arc::new(report.clone()) };
-        self.reports.write().insert(worker.id.clone(), stored);
+        self.0.write().insert(worker.id.clone(), stored);
     }
 
-    pub(crate) fn remove_engine_report(&self, worker: &WorkerId) {
-        self.reports.write().remove(worker);
+    pub(crate) fn remove(&self, worker: &WorkerId) {
+        self.0.write().remove(worker);
     }
 
-    /// Returns the model whose engines also serve `name`. Returns `None` if `name` is a worker's model itself, or a
-    /// second name of several models.
-    pub(crate) fn model_of_second_name(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
-        let model = {
-            let reports = self.reports.read();
-            let models = reports.second_names.get(tenant)?.get(name).filter(|models| models.len() == 1)?;
-            Arc::clone(models.keys().next()?)
-        };
-        self.block_sizes(tenant, name).is_empty().then_some(model)
+    /// Returns the model whose engines also serve `name`, if there is exactly one.
+    pub(super) fn model_that_serves(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
+        let table = self.0.read();
+        let models = table.second_names.get(tenant)?.get(name).filter(|models| models.len() == 1)?;
+        models.keys().next().cloned()
     }
 }

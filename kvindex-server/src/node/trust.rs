@@ -81,7 +81,7 @@ pub struct StreamHealth {
     pub warnings: Warnings,
     /// Result of comparing the engine's hashes with its hash profile.
     pub hash_check: HashCheck,
-    /// Events of the stream are not being applied: the ingest thread has failed, or has waited too long for the index.
+    /// Events of the stream are not being applied: its task has failed, or has not run for 3 s.
     pub halted: bool,
     /// This node belongs to a cluster, but has no recent contact with a leader of the stream's shard.
     pub cut_off: bool,
@@ -129,7 +129,7 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
     if health.halted {
         return (
             TrustState::Suspect,
-            "the engine's events are not being applied: its stream is being reopened after an internal error",
+            "the engine's events are not being applied: its task has failed, or has not run for 3 s",
         );
     }
     if stamp.applied.is_none() {

@@ -186,14 +186,25 @@ async fn index_bytes_are_limited() {
         block.block_hashes = (0..u64::from(blocks)).map(|i| seq * 100_000 + i + 1).collect();
         server.ingest.publish(batch("a", 1, seq, vec![block])).await.unwrap();
     }
-    let (_, metrics) = server.http("GET", "/metrics", "").await;
-    let value = |name: &str| -> u64 {
+    let value_in = |metrics: &str, name: &str| -> u64 {
         let line = metrics.lines().find(|line| line.starts_with(name)).unwrap_or_else(|| panic!("{metrics}"));
         line.rsplit(' ').next().unwrap().parse().unwrap()
     };
-    let (bytes, entries) = (value("kvindex_index_bytes "), value("kvindex_index_entries "));
-    assert!(bytes < 600_000 && entries > 10_000, "{bytes} bytes, {entries} entries");
-    let evicted = value("kvindex_index_effects_total{effect=\"evicted\"}");
+    // Evictions are log entries that follow the stores.
+    let names =
+        ["kvindex_index_bytes ", "kvindex_index_entries ", "kvindex_index_effects_total{effect=\"evicted\"}"];
+    let mut metrics = String::new();
+    for _ in 0..polls(20) {
+        metrics = server.http("GET", "/metrics", "").await.1;
+        let [bytes, entries, evicted] = names.map(|name| value_in(&metrics, name));
+        if bytes <= 500_000 && evicted + entries == 60_000 {
+            break;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+    let value = |name| value_in(&metrics, name);
+    let [bytes, entries, evicted] = names.map(value);
+    assert!(bytes <= 500_000 && entries > 10_000, "{bytes} bytes, {entries} entries");
     assert_eq!(evicted + entries, 60_000, "all other blocks were evicted");
     assert!(value("kvindex_index_tenant_bytes{tenant=\"default\"}") > bytes / 2);
 }

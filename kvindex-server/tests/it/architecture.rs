@@ -173,8 +173,7 @@ fn background_tasks_are_supervised() {
     let (source, mut files) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), BTreeSet::new());
     read_spawners(&source, &mut files);
     // These tasks serve one call or one connection, whose other end notices a failure.
-    let allowed =
-        ["api/body_limits.rs", "api/calls.rs", "api/stream.rs", "cluster/link.rs", "cluster/service.rs"];
+    let allowed = ["api/body_limits.rs", "api/calls.rs", "api/stream.rs", "cluster/service.rs"];
     assert_eq!(
         files,
         allowed.map(|file| source.join(file)).into(),

@@ -68,7 +68,7 @@ fn summary(running: &RunningApp) -> String {
 
 async fn until_reported(server: &Server, worker: &str, condition: impl Fn(&EngineReport) -> bool) {
     let worker = WorkerId::new(worker).unwrap();
-    let report = || server.running.node().engine_report(&worker);
+    let report = || server.running.node().reports().get(&worker);
     until("the engine has been asked", || report().is_some_and(|report| condition(&report))).await;
 }
 

@@ -17,8 +17,8 @@ class Node:
         self._flags, self._env = flags, env
         self.start(wait)
 
-    def start(self, wait=True):
-        command = [KVINDEX, "serve", "--config", self.config, "--listen", self.address, *self._flags]
+    def start(self, wait=True, program=KVINDEX):
+        command = [program, "serve", "--config", self.config, "--listen", self.address, *self._flags]
         self.process = processes.start(f"node-{self.port}", *command, env=self._env)
         if wait:
             self.wait_until_ready()

@@ -2,6 +2,7 @@
 //! replays. After a restart the cache is empty and batch numbers start at 0.
 
 use kvindex_core::{EventBatch, StreamId};
+use kvindex_ingest::decode::decode;
 use kvindex_ingest::link::{LinkEvent, Payload};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -146,9 +147,9 @@ impl Engine {
         if events.is_empty() {
             return;
         }
-        let batch = Arc::new(EventBatch::new(events).with_engine_time_ms(0).with_dp_rank(None));
         // As with a real engine, the time stamp makes every batch unique.
-        let payload = payload::encode((state.run * 1_000_000 + state.next) as f64, &batch.events);
+        let payload = payload::encode((state.run * 1_000_000 + state.next) as f64, &events);
+        let batch = Arc::new(decode(&payload).expect("the payload is valid").batch);
         let publication =
             Publication { run: state.run, seq: state.next, digest: xxh3_64(&payload), payload, batch };
         state.next += 1;

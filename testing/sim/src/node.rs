@@ -134,6 +134,7 @@ fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Run
     let plan = &world.plan;
     let mut config = Config::defaults();
     config.limits.index_bytes = plan.caps.of_node(node.number).unwrap_or(0);
+    config.cluster.standby = plan.standby;
     // The journal for `explain` would take most of such a small index.
     config.index.journal_removals = 0;
     let server = Arc::new(Server::new(&config, Metrics::new()));

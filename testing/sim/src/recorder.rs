@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::{
-    LogPosition, Piece, ShardCommand, ShardId, StateMachine, WorkerRange, encode,
+    Entry, LogPosition, Piece, ShardId, StateMachine, Version, WorkerRange, encode,
 };
 use kvindex_server::cluster::{self, NodeStateMachine};
 use kvindex_server::node::Node;
@@ -121,16 +121,16 @@ impl cluster::ApplyObserver for RecorderAdapter {
 }
 
 impl StateMachine for RecordedMachine {
-    fn apply(&self, shard: ShardId, at: LogPosition, commands: Vec<ShardCommand>) -> Result<Bytes, String> {
-        let entry = encode(&commands).map_err(|error| error.to_string())?;
-        let recorded = commands.clone();
-        let answer = self.machine.apply(shard, at, commands)?;
+    fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, String> {
+        let bytes = encode(entry.version, &entry.commands).map_err(|error| error.to_string())?;
+        let recorded = entry.commands.clone();
+        let answer = self.machine.apply(shard, at, entry)?;
         let (before, progress) = {
             let mut state = self.recorder.state.lock();
             let progress = state.progress.entry(shard).or_default();
             let before = progress.at.replace(at);
             let words = [at.term.to_le_bytes(), at.index.to_le_bytes()].concat();
-            progress.chain = xxh3_64_with_seed(&entry, xxh3_64_with_seed(&words, progress.chain));
+            progress.chain = xxh3_64_with_seed(&bytes, xxh3_64_with_seed(&words, progress.chain));
             (before, *progress)
         };
         self.recorder.with_replica(&self.machine, shard, progress, |replica| {
@@ -138,6 +138,10 @@ impl StateMachine for RecordedMachine {
             self.recorder.checker.applied(&Applied { replica, at, before, commands: &recorded, positions });
         });
         Ok(answer)
+    }
+
+    fn version(&self) -> Version {
+        self.machine.version()
     }
 
     fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece {
@@ -156,14 +160,8 @@ impl StateMachine for RecordedMachine {
         self.machine.import(shard, workers, &piece)
     }
 
-    fn replay(
-        &self,
-        shard: ShardId,
-        at: LogPosition,
-        commands: Vec<ShardCommand>,
-        last: &WorkerId,
-    ) -> Result<(), String> {
-        self.machine.replay(shard, at, commands, last)
+    fn replay(&self, shard: ShardId, at: LogPosition, entry: Entry, last: &WorkerId) -> Result<(), String> {
+        self.machine.replay(shard, at, entry, last)
     }
 
     fn imported(&self, shard: ShardId, at: LogPosition) {

@@ -73,7 +73,7 @@ impl Node {
         }
     }
 
-    /// Does what the thread does in a poll round before it feeds the sequencer.
+    /// Does what the stream's task does in a round before it feeds the sequencer.
     pub(super) fn read(&mut self, count: usize, early: bool, now_ms: u64) {
         // A node that has received nothing has no messages of an earlier connection.
         let fresh = self.firsts.is_empty();

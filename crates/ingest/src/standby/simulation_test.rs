@@ -120,7 +120,7 @@ impl World {
         reached.for_each(|(node, _)| node.wire.push_back(Wire::Batch(batch)));
     }
 
-    /// Runs a poll round of the leader: its sequencer reads the backlog and `inputs`, and the sink receives the
+    /// Runs a round of the leader: its sequencer reads the backlog and `inputs`, and the sink receives the
     /// resulting commands.
     fn turn(&mut self, inputs: Vec<Input<Content>>) {
         self.now_ms += 1;

@@ -14,7 +14,13 @@ use crate::profile_check::HashCheck;
 use crate::warnings::Warning;
 
 impl Stream {
-    pub(super) fn apply(&mut self, generation: Generation, (seq, digest): (BatchSeq, u64), payload: &[u8]) {
+    /// Decodes and hashes a batch, and adds it to the next proposal.
+    pub(super) fn add_batch(
+        &mut self,
+        generation: Generation,
+        (seq, digest): (BatchSeq, u64),
+        payload: &[u8],
+    ) {
         let error = match catch_panic(|| self.decode_changes(payload)) {
             Ok(Ok((changes, engine_ms))) => {
                 let batch = Batch { seq, changes };

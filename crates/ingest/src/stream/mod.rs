@@ -1,4 +1,4 @@
-//! One stream as one task: receive, sequence, propose, wait. Its work does not depend on other streams.
+//! One stream as one task: wait, receive, sequence, propose. Its work does not depend on other streams.
 
 mod effects;
 mod probe;
@@ -8,11 +8,11 @@ mod recovery;
 mod sequence;
 #[cfg(test)]
 mod stream_test;
+mod wait;
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
+use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::Duration;
 
 use kvindex_core::BatchSeq;
 use tokio::sync::{mpsc, oneshot};
@@ -63,7 +63,7 @@ pub(crate) struct Stream {
     status: Arc<SharedStatus>,
     link: Box<dyn EngineLink>,
     ranks: RankFilter,
-    /// The backlog, and the sequencer while the stream is led.
+    /// The backlog of received batches, and the sequencer while the stream is led.
     follower: Follower<Payload>,
     /// Sequencer actions that are not executed yet, because the batcher was full.
     pending_actions: VecDeque<Action<Payload>>,
@@ -76,8 +76,10 @@ pub(crate) struct Stream {
     replays_waited_ms: Option<u64>,
     /// Number of the batch that a replay has just delivered.
     replayed_seq: Option<BatchSeq>,
-    /// The stream was led before a panic, and continues once its earlier commands are applied.
-    must_resume: bool,
+    /// Whether the last order was to lead, and no proposal was rejected since. Survives a panic.
+    must_lead: bool,
+    /// A socket failed since the last wait. It may stay ready, so the next wait is a pause.
+    has_socket_error: bool,
     /// The phase that was logged last.
     phase: Phase,
     /// Start of the current round.
@@ -106,7 +108,8 @@ impl Stream {
             replay: None,
             replays_waited_ms: None,
             replayed_seq: None,
-            must_resume: false,
+            must_lead: false,
+            has_socket_error: false,
             phase: Phase::Pending,
             now_ms: shared.clock.now_ms(),
             next_tick_ms: 0,
@@ -121,21 +124,15 @@ impl Stream {
     /// Follows the engine until the stream is stopped. Returns the confirmation of the stop, if it was ordered.
     async fn follow(&mut self, orders: &mut mpsc::UnboundedReceiver<Order>) -> Option<oneshot::Sender<()>> {
         self.resume_after_panic().await;
+        let mut is_drained = false;
         loop {
-            let is_drained = self.receive();
+            if let ControlFlow::Break(confirmation) = self.wait(orders, is_drained).await {
+                return confirmation;
+            }
+            is_drained = self.receive();
             self.sequence(is_drained);
             self.propose().await;
             self.publish_status();
-            let order = tokio::select! {
-                biased;
-                order = orders.recv() => order?,
-                () = self.wait(is_drained) => continue,
-            };
-            match order {
-                Order::Lead(resume) => self.lead(resume),
-                Order::StandBy(_confirmation) => self.stand_by(),
-                Order::Stop(confirmation) => return Some(confirmation),
-            }
         }
     }
 
@@ -163,27 +160,9 @@ impl Stream {
         self.budget.record(self.follower.buffered_bytes(), 0);
     }
 
-    /// Returns when there may be work: a message, a timer or the budget. Lets other tasks run in between.
-    async fn wait(&mut self, is_drained: bool) {
-        if !is_drained || self.has_unsequenced() || self.follower.must_drain() {
-            return tokio::task::yield_now().await;
-        }
-        tokio::task::coop::consume_budget().await;
-        let due_ms = self.replay.as_ref().map_or(u64::MAX, Replay::deadline_ms).min(self.next_tick_ms);
-        let since_ms = self.shared.clock.now_ms();
-        tokio::select! {
-            biased;
-            () = poll_fn(|context| self.link.poll_ready(context, true)) => {}
-            () = self.budget.exceeded() => {}
-            () = tokio::time::sleep(Duration::from_millis(due_ms.saturating_sub(since_ms))) => {}
-        }
-        if let Some(waited_ms) = &mut self.replays_waited_ms {
-            *waited_ms += self.shared.clock.now_ms() - since_ms;
-        }
-    }
-
     /// Proposes the stream's events from now on, beginning with the buffered ones.
     pub(crate) fn lead(&mut self, resume: Option<Resume>) {
+        self.must_lead = true;
         self.end_replay();
         self.replays_waited_ms = None;
         self.pending_actions.clear();
@@ -193,6 +172,7 @@ impl Stream {
 
     /// Only buffers the stream's events from now on.
     fn stand_by(&mut self) {
+        self.must_lead = false;
         self.end_replay();
         if std::mem::take(&mut self.pending_actions).is_empty() {
             self.follower.stand_by();
@@ -204,6 +184,7 @@ impl Stream {
 
     /// Moves the stream to standby because its commands were rejected.
     fn fall_back(&mut self) {
+        self.must_lead = false;
         self.shared.counters.fallen_back.add(1);
         self.end_replay();
         self.pending_actions.clear();
@@ -224,7 +205,8 @@ impl Stream {
         }
     }
 
-    fn socket_error(&self, socket: &'static str, error: &std::io::Error) {
+    fn socket_error(&mut self, socket: &'static str, error: &std::io::Error) {
+        self.has_socket_error = true;
         self.shared.counters.socket_errors.add(1);
         tracing::warn!(stream = %self.source.stream, socket, %error, "socket error");
     }

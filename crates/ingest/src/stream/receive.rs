@@ -1,11 +1,10 @@
 //! First step of a round: moves connection events and published batches from the link into the backlog.
 
 use std::convert::Infallible;
-use std::future::poll_fn;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Stream;
+use super::{Stream, TICK_MS};
 use crate::limits::MESSAGES_PER_ROUND;
 use crate::link::{LinkEvent, LiveMessage, Payload};
 use crate::sequencer::Arrival;
@@ -18,18 +17,18 @@ impl Stream {
         !self.has_unsequenced() && self.read_subscription()
     }
 
-    /// Fills the backlog while `in_flight` bytes of commands are proposed. Otherwise the engine would drop batches.
+    /// Fills the backlog while the stream waits, with `in_flight` bytes of commands. Otherwise the engine would drop
+    /// batches.
     pub(super) async fn keep_receiving(&mut self, in_flight: usize) -> Infallible {
         loop {
             if !self.follower.must_drain() {
-                tokio::select! {
-                    biased;
-                    () = poll_fn(|context| self.link.poll_ready(context, false)) => {}
-                    () = self.budget.exceeded() => {}
-                }
+                self.wait_for_link(false, TICK_MS.1).await;
             }
             self.read_connection();
             self.read_subscription();
+            if self.has_unsequenced() {
+                self.status.mark_behind(self.now_ms);
+            }
             self.budget.enforce(&mut self.follower, in_flight);
             tokio::task::yield_now().await;
         }
@@ -38,6 +37,7 @@ impl Stream {
     /// Begins a round: processes the connection's events, and reconnects if that is due.
     fn read_connection(&mut self) {
         self.now_ms = self.shared.clock.now_ms();
+        self.status.mark_running(self.now_ms);
         self.read_events(0);
         match self.link.keep_connected(self.now_ms, self.follower.must_drain()) {
             Ok(failure) => failure.into_iter().for_each(|reason| self.connection_failed(&reason)),

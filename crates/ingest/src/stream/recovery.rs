@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Order, Stream};
 use crate::error::{catch_panic, panic_message};
+use crate::sink::Rejected;
 
 /// Shortest and longest delay before a stream that failed recently is reopened.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
@@ -36,9 +37,8 @@ pub(crate) async fn run(mut stream: Stream, mut orders: UnboundedReceiver<Order>
 impl Stream {
     /// Closes the link, and opens another one after `delay`. Returns `None` if the stream is stopped meanwhile.
     async fn reopen(self, delay: Duration, orders: &mut UnboundedReceiver<Order>) -> Option<Self> {
-        let Self { source, shared, sink, status, link, follower, budget, must_resume, .. } = self;
-        let mut must_resume = must_resume || follower.is_led();
-        status.set_halted(true);
+        let Self { source, shared, sink, status, link, follower, budget, mut must_lead, .. } = self;
+        status.mark_halted();
         status.set_publishers(0);
         // Closing a socket may panic too.
         let _ = catch_panic(|| drop((link, follower, budget)));
@@ -47,14 +47,14 @@ impl Stream {
             tokio::select! {
                 biased;
                 order = orders.recv() => match order? {
-                    Order::Lead(_) => must_resume = true,
-                    Order::StandBy(_) => must_resume = false,
+                    Order::Lead(_) => must_lead = true,
+                    Order::StandBy(_) => must_lead = false,
                     Order::Stop(_) => return None,
                 },
                 () = sleep_until(due) => match shared.environment.open(&source) {
                     Ok(link) => {
                         shared.counters.reopened.add(1);
-                        return Some(Self { must_resume, ..Self::new(source, shared, sink, status, link) });
+                        return Some(Self { must_lead, ..Self::new(source, shared, sink, status, link) });
                     }
                     Err(error) => {
                         tracing::warn!(stream = %source.stream, %error, "cannot reopen the stream; retrying");
@@ -68,11 +68,12 @@ impl Stream {
     /// Leads a reopened stream again if it was led. The panic may have left a proposal in flight, so the index's
     /// position is final only after another one.
     pub(super) async fn resume_after_panic(&mut self) {
-        if self.must_resume && self.sink.propose(&self.source.stream, Vec::new()).await.is_ok() {
-            self.lead(self.sink.position(&self.source.stream));
+        if self.must_lead && !self.follower.is_led() {
+            match self.sink.propose(&self.source.stream, Vec::new()).await {
+                Ok(()) => self.lead(self.sink.position(&self.source.stream)),
+                Err(Rejected) => self.fall_back(),
+            }
         }
-        self.must_resume = false;
         self.publish_status();
-        self.status.set_halted(false);
     }
 }

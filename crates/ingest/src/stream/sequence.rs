@@ -175,7 +175,7 @@ impl Stream {
         {
             match action {
                 Action::Apply { generation, seq, digest, batch } => {
-                    self.apply(generation, (seq, digest), &batch)
+                    self.add_batch(generation, (seq, digest), &batch);
                 }
                 Action::NewGeneration(generation) => self.new_generation(generation),
                 Action::Gap { generation, first, last } => self.gap(generation, (first, last)),

@@ -4,6 +4,7 @@
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kvindex_core::{Command, KvIndex, StreamId, WorkerId, WorkerSpec};
@@ -28,6 +29,10 @@ struct Script {
     answers_replays: bool,
     is_connected: bool,
     reader: Option<Waker>,
+    /// The subscription is always ready, and reading it fails.
+    is_broken: bool,
+    /// The next call of `end_replay` panics. Every order makes one.
+    panics: bool,
 }
 
 #[derive(Clone, Default)]
@@ -57,7 +62,8 @@ impl EngineLink for Engine {
     fn poll_ready(&mut self, context: &mut Context<'_>, with_replay: bool) -> Poll<()> {
         let mut script = self.0.lock();
         script.reader = Some(context.waker().clone());
-        let is_ready = !script.live.is_empty() || with_replay && !script.replayed.is_empty();
+        let is_ready =
+            script.is_broken || !script.live.is_empty() || with_replay && !script.replayed.is_empty();
         if is_ready { Poll::Ready(()) } else { Poll::Pending }
     }
 
@@ -71,6 +77,9 @@ impl EngineLink for Engine {
     }
 
     fn next_message(&mut self) -> io::Result<LiveMessage> {
+        if self.0.lock().is_broken {
+            return Err(io::Error::other("a test's error"));
+        }
         let next = self.0.lock().live.pop_front();
         Ok(next.map_or(LiveMessage::WouldBlock, |seq| LiveMessage::Batch(seq, EMPTY_BATCH.into())))
     }
@@ -91,6 +100,7 @@ impl EngineLink for Engine {
     }
 
     fn end_replay(&mut self) {
+        assert!(!std::mem::take(&mut self.0.lock().panics), "a test's panic in the link");
         self.0.lock().replayed.clear();
     }
 }
@@ -234,4 +244,66 @@ async fn halted_stream_obeys_orders() {
     assert!(!rig.status().halted && !rig.status().led && rig.sink.position(&rig.stream).is_none());
     assert!(rig.ingest.unsubscribe(&rig.stream).await);
     assert_eq!(rig.counters().held_bytes.get(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn order_that_panics_still_takes_effect() {
+    let rig = Rig::start(3, Duration::ZERO);
+    sleep(SECOND).await;
+    rig.engine.0.lock().panics = true;
+    assert!(rig.ingest.stand_by(&rig.stream).await);
+    rig.publish();
+    sleep(10 * SECOND).await;
+    let position = rig.sink.position(&rig.stream);
+    assert_eq!((rig.counters().reopened.get(), position.unwrap().applied), (1, Some(BatchSeq(2))));
+    rig.engine.0.lock().panics = true;
+    assert!(rig.ingest.lead(&rig.stream, position));
+    sleep(10 * SECOND).await;
+    assert_eq!(rig.counters().reopened.get(), 2);
+    rig.assert_complete();
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_socket_is_read_with_pauses() {
+    let rig = Rig::start(0, 5 * SECOND);
+    sleep(SECOND).await;
+    rig.publish();
+    sleep(SECOND).await;
+    rig.engine.0.lock().is_broken = true;
+    // During the proposal, and after it.
+    sleep(10 * SECOND).await;
+    assert!((100..=300).contains(&rig.counters().socket_errors.get()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_is_halted_only_while_its_task_does_not_run() {
+    let rig = Rig::start(1, 30 * SECOND);
+    // During a slow proposal, and while it is idle.
+    for _ in 0..60 {
+        sleep(SECOND).await;
+        assert!(!rig.status().halted);
+    }
+    // Moves the clock without running the task, as if its thread hung.
+    assert!(futures_util::FutureExt::now_or_never(tokio::time::advance(3 * SECOND)).is_none());
+    assert!(rig.status().halted);
+    sleep(SECOND).await;
+    rig.assert_complete();
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_proposes_nothing_while_others_have_half_of_the_budget_in_flight() {
+    let rig = Rig::start(0, Duration::ZERO);
+    let mut other = rig.ingest.shared.budget.share();
+    other.record(0, IngestConfig::default().budget / 2 + 1);
+    sleep(SECOND).await;
+    rig.publish();
+    sleep(10 * SECOND).await;
+    assert_eq!(rig.sink.position(&rig.stream).and_then(|position| position.applied), None);
+    assert_eq!((rig.status().behind_ms, rig.status().halted), (Some(10_000), false));
+    assert!(rig.ingest.stand_by(&rig.stream).await && rig.ingest.lead(&rig.stream, None));
+    sleep(SECOND).await;
+    assert_eq!(rig.sink.position(&rig.stream), None, "a stream that is newly led waits too");
+    other.record(0, 0);
+    sleep(SECOND).await;
+    rig.assert_complete();
 }

@@ -204,7 +204,7 @@ impl PeerTls {
     }
 
     /// Starts TLS on an incoming connection and verifies the certificate of the other node.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<server::TlsStream<TcpStream>> {
+    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<server::TlsStream<TcpStream>> {
         let acceptor = TlsAcceptor::from(Arc::clone(&self.configs.current().server));
         let stream = acceptor.accept(stream).await?;
         if let Some(name) = &self.name {

@@ -228,8 +228,8 @@ impl Snapshots {
         let is_new = |at: Option<WirePosition>| own.is_none() || at.map(LogId::from) > own;
         for (at, entry) in frame.entries.iter().filter(|(at, _)| is_new(Some(*at))) {
             let last = workers.after.as_ref().ok_or("an entry precedes the first piece")?;
-            let commands = entry::decode(entry).map_err(|error| error.to_string())?;
-            self.machine.replay(self.shard, position((*at).into()), commands, last)?;
+            let entry = entry::decode(entry).map_err(|error| error.to_string())?;
+            self.machine.replay(self.shard, position((*at).into()), entry, last)?;
         }
         if is_new(frame.applied) { self.machine.import(self.shard, workers, &frame.piece) } else { Ok(()) }
     }

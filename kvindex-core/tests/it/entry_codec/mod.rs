@@ -4,13 +4,21 @@
 mod arbitrary;
 
 use kvindex_core::command::Change;
-use kvindex_core::replication::{CodecError, EntryEncoder, ShardCommand, decode, encode};
+use kvindex_core::replication::{self, CodecError, EntryEncoder, ShardCommand, Version};
 use kvindex_core::{Command, KvIndex};
 use proptest::prelude::*;
 
 use crate::formats::golden;
 use crate::history::{Dice, Plan, WORKERS, history, registration};
 use crate::rig::state;
+
+fn encode(commands: &[ShardCommand]) -> Result<bytes::Bytes, CodecError> {
+    replication::encode(Version(1), commands)
+}
+
+fn decode(entry: &[u8]) -> Result<Vec<ShardCommand>, CodecError> {
+    replication::decode(entry).map(|entry| entry.commands)
+}
 
 fn round_trip(commands: &[ShardCommand]) -> Result<(), TestCaseError> {
     let entry = encode(commands).unwrap();
@@ -105,7 +113,7 @@ fn unsupported_versions_are_refused() {
     let newer = decode(&[7, 0]).unwrap_err();
     assert_eq!(
         newer.to_string(),
-        "entry of version 7, this program reads version 1: upgrade this node first"
+        "this node is too old: its cluster has version 7, it speaks up to 1; upgrade this node"
     );
     for entry in [&[0, 0][..], &[]] {
         assert_eq!(decode(entry).unwrap_err().to_string(), "invalid log entry: no format version");
@@ -150,7 +158,7 @@ fn encoder_reports_the_entry_size() {
     }
     let size = encoder.size();
     assert!(!encoder.is_empty());
-    let entry = encoder.finish().unwrap();
+    let entry = encoder.finish(Version(1)).unwrap();
     assert!(entry.len() <= size + 12, "{size} reported, {} bytes", entry.len());
     assert_eq!(entry, encode(&commands).unwrap());
 }

@@ -10,10 +10,10 @@ use prost::Message;
 use super::descriptions::DescriptionCache;
 use super::fields::FieldWriter;
 use crate::config::PoolConfig;
+use crate::hits::{HotPrefix, HotTenant};
 use crate::node::Trust;
 use crate::node::{
-    EngineProblem, EngineReport, ExplainResult, FeedEvent, FindResult, GroupBest, HotPrefix, HotTenant,
-    ListedWorker, TrustedMatch,
+    EngineProblem, EngineReport, ExplainResult, FeedEvent, FindResult, GroupBest, ListedWorker, TrustedMatch,
 };
 use crate::pool::{PoolAnswer, PoolState};
 use crate::workers::WorkerDefinition;

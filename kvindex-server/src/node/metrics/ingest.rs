@@ -120,7 +120,7 @@ pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = H
         "Streams by whether their engine's hashes match its hash profile; unchecked without a profile",
         by_state(checks),
     );
-    let help = "Time to apply the batches of one poll round, in a cluster including their commit";
+    let help = "Time to commit and apply one proposal of a stream's batches";
     registry.register("apply_seconds", help, HistogramSnapshot(counters.sink_durations.counts()));
     let errors = by_reason(counters.decode_errors());
     registry.register("decode_errors", "Undecodable payloads by reason", errors);

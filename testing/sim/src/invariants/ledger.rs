@@ -4,7 +4,7 @@
 use kvindex_core::command::{Batch, Change, StreamEvents};
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
-use kvindex_core::replication::{LogPosition, ShardCommand, ShardId, encode, shard_of};
+use kvindex_core::replication::{LogPosition, ShardCommand, ShardId, Versions, encode, shard_of};
 use kvindex_core::{BatchSeq, Command, EngineBlockHash, StreamId, Tier, WorkerId};
 use kvindex_server::WorkerDefinition;
 use kvindex_server::cluster::HostCommand;
@@ -311,7 +311,7 @@ fn kind_of(change: &Change) -> ChangeKind {
 
 /// Returns the digest of an entry.
 pub(super) fn digest(commands: &[ShardCommand]) -> u64 {
-    encode(commands).map_or(0, |bytes| xxh3_64(&bytes))
+    encode(Versions::OWN.oldest, commands).map_or(0, |bytes| xxh3_64(&bytes))
 }
 
 /// Returns the digest of a batch, independent of its generation.
@@ -324,5 +324,6 @@ fn content(stream: &StreamId, batch: Batch) -> u64 {
         payload_digest: None,
         registration: Registration(0),
     };
-    encode(&[ShardCommand::Index(Command::Events(events))]).map_or(0, |bytes| xxh3_64(&bytes))
+    encode(Versions::OWN.oldest, &[ShardCommand::Index(Command::Events(events))])
+        .map_or(0, |bytes| xxh3_64(&bytes))
 }

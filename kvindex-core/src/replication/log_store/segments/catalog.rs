@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::frame::{CommitFrame, ITEM_BYTES, Item, RecordKey};
+use super::frame::{CommitFrame, FrameKey, ITEM_BYTES, Item};
 
 /// Place of a record.
 #[derive(Debug, Clone, Copy)]
@@ -23,7 +23,7 @@ struct SegmentUsage {
 /// The records and segments of a log. A segment is identified by the number of its first commit.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
-    records: BTreeMap<RecordKey, RecordLocation>,
+    records: BTreeMap<FrameKey, RecordLocation>,
     segments: BTreeMap<u64, SegmentUsage>,
 }
 
@@ -39,14 +39,14 @@ impl Catalog {
                     self.segments.entry(segment).or_default().live += ITEM_BYTES as u64 + length;
                 }
                 Item::Remove { first, last } => {
-                    let keys: Vec<RecordKey> = self.range(first, last).map(|(key, _)| key).collect();
+                    let keys: Vec<FrameKey> = self.range(first, last).map(|(key, _)| key).collect();
                     keys.into_iter().for_each(|key| self.remove(key));
                 }
             }
         }
     }
 
-    fn remove(&mut self, key: RecordKey) {
+    fn remove(&mut self, key: FrameKey) {
         if let Some(old) = self.records.remove(&key) {
             self.segments.entry(old.segment).or_default().live -= ITEM_BYTES as u64 + old.length;
         }
@@ -55,15 +55,15 @@ impl Catalog {
     /// Returns the records from `first` to `last` (inclusive), in order.
     pub(super) fn range(
         &self,
-        first: RecordKey,
-        last: RecordKey,
-    ) -> impl DoubleEndedIterator<Item = (RecordKey, RecordLocation)> {
+        first: FrameKey,
+        last: FrameKey,
+    ) -> impl DoubleEndedIterator<Item = (FrameKey, RecordLocation)> {
         let records = (first <= last).then(|| self.records.range(first..=last));
         records.into_iter().flatten().map(|(key, location)| (*key, *location))
     }
 
     /// Returns the live records of a segment. O(all records), unless there are none.
-    pub(super) fn records_in(&self, segment: u64) -> Vec<(RecordKey, RecordLocation)> {
+    pub(super) fn records_in(&self, segment: u64) -> Vec<(FrameKey, RecordLocation)> {
         if self.segments.get(&segment).is_none_or(|usage| usage.live == 0) {
             return Vec::new();
         }

@@ -24,14 +24,14 @@ const REMOVE: u8 = b'r';
 
 /// Identifies an entry or a state field. The entries of a shard sort in log order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct RecordKey {
+pub(super) struct FrameKey {
     shard: ShardId,
     kind: u8,
     /// Index of an entry; 0 for a field.
     pub(super) index: u64,
 }
 
-impl RecordKey {
+impl FrameKey {
     pub(super) fn entry(shard: ShardId, index: u64) -> Self {
         Self { shard, kind: ENTRY, index }
     }
@@ -45,9 +45,9 @@ impl RecordKey {
 #[derive(Debug)]
 pub(super) enum Item {
     /// Stores the record of `length` bytes at `offset` in the frame's segment.
-    Put { key: RecordKey, offset: u64, length: u64 },
+    Put { key: FrameKey, offset: u64, length: u64 },
     /// Removes the entries from `first` to `last` (inclusive).
-    Remove { first: RecordKey, last: RecordKey },
+    Remove { first: FrameKey, last: FrameKey },
 }
 
 /// The content of an intact frame.
@@ -79,29 +79,29 @@ impl FrameWriter {
     pub(super) fn change(&mut self, change: &LogChange) {
         match *change {
             LogChange::Append { shard, index, ref record } => {
-                self.put(RecordKey::entry(shard, index), record)
+                self.put(FrameKey::entry(shard, index), record);
             }
             LogChange::SetField { shard, field, ref record } => {
-                self.put(RecordKey::field(shard, field), record)
+                self.put(FrameKey::field(shard, field), record);
             }
             LogChange::Remove { shard, first, last } => {
-                self.item_header(RecordKey { shard, kind: REMOVE, index: first }, last);
+                self.item_header(FrameKey { shard, kind: REMOVE, index: first }, last);
                 self.items.push(Item::Remove {
-                    first: RecordKey::entry(shard, first),
-                    last: RecordKey::entry(shard, last),
+                    first: FrameKey::entry(shard, first),
+                    last: FrameKey::entry(shard, last),
                 });
             }
         }
     }
 
-    pub(super) fn put(&mut self, key: RecordKey, record: &[u8]) {
+    pub(super) fn put(&mut self, key: FrameKey, record: &[u8]) {
         let length = record.len() as u64;
         self.item_header(key, length);
         self.items.push(Item::Put { key, offset: self.offset + self.bytes.len() as u64, length });
         self.bytes.put_slice(record);
     }
 
-    fn item_header(&mut self, key: RecordKey, number: u64) {
+    fn item_header(&mut self, key: FrameKey, number: u64) {
         self.bytes.put_u8(key.kind);
         self.bytes.put_u16_le(key.shard.0);
         self.bytes.put_u64_le(key.index);
@@ -156,11 +156,11 @@ fn next_item(body: &mut &[u8], end: usize) -> Option<Item> {
     let (index, number) = (header.get_u64_le(), header.get_u64_le());
     if kind == REMOVE {
         return Some(Item::Remove {
-            first: RecordKey::entry(shard, index),
-            last: RecordKey::entry(shard, number),
+            first: FrameKey::entry(shard, index),
+            last: FrameKey::entry(shard, number),
         });
     }
     let offset = (end - body.len()) as u64;
     body.split_off(..usize::try_from(number).ok()?)?;
-    Some(Item::Put { key: RecordKey { shard, kind, index }, offset, length: number })
+    Some(Item::Put { key: FrameKey { shard, kind, index }, offset, length: number })
 }

@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use self::catalog::Catalog;
 use self::files::SegmentFiles;
-use self::frame::{FrameWriter, RecordKey};
+use self::frame::{FrameKey, FrameWriter};
 use self::recovery::{Recovered, recover};
 use super::backend::{BackendKind, LogBackend, LogChange, StateField, StoredShard};
 use super::blocking::blocking;
@@ -167,7 +167,7 @@ impl SegmentLog {
         Ok(Some(segment))
     }
 
-    fn read(&self, first: RecordKey, last: RecordKey, max_bytes: usize) -> io::Result<Vec<(u64, Bytes)>> {
+    fn read(&self, first: FrameKey, last: FrameKey, max_bytes: usize) -> io::Result<Vec<(u64, Bytes)>> {
         let catalog = self.catalog.read();
         let (mut indexes, mut locations, mut bytes) = (Vec::new(), Vec::new(), 0);
         for (key, location) in catalog.range(first, last) {
@@ -184,12 +184,12 @@ impl SegmentLog {
     fn shard(&self, shard: ShardId) -> io::Result<StoredShard> {
         let mut stored = StoredShard::default();
         for field in StateField::ALL {
-            let key = RecordKey::field(shard, field);
+            let key = FrameKey::field(shard, field);
             *stored.field_mut(field) = self.read(key, key, 0)?.pop().map(|(_, record)| record);
         }
         let catalog = self.catalog.read();
         let mut indexes = catalog
-            .range(RecordKey::entry(shard, 0), RecordKey::entry(shard, u64::MAX))
+            .range(FrameKey::entry(shard, 0), FrameKey::entry(shard, u64::MAX))
             .map(|(key, _)| key.index);
         stored.first = indexes.next();
         stored.last = indexes.next_back().or(stored.first);
@@ -210,7 +210,7 @@ impl LogBackend for SegmentBackend {
         max_bytes: usize,
     ) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
         self.run("reading the log", move |log| {
-            log.read(RecordKey::entry(shard, first), RecordKey::entry(shard, last), max_bytes)
+            log.read(FrameKey::entry(shard, first), FrameKey::entry(shard, last), max_bytes)
         })
     }
 

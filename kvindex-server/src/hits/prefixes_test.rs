@@ -14,7 +14,7 @@ use kvindex_core::{
     WorkerId, WorkerSpec,
 };
 
-use super::{COUNTERS, HotPrefix, SAMPLES_PER_S, SampledQuery, Sketch};
+use super::{COUNTERS, HotPrefix, HotTenant, SampledQuery, Sketch};
 
 const BLOCK: usize = 4;
 
@@ -70,15 +70,19 @@ impl Rig {
     }
 
     fn query(&mut self, seconds: u64, tokens: &[u32]) {
+        self.sample(seconds, 1.0, tokens);
+    }
+
+    fn sample(&mut self, seconds: u64, weight: f64, tokens: &[u32]) {
         let query = Query::tokens("llama", tokens);
         let mut prepared = PreparedQuery::new(&self.index, &query).unwrap();
         let held = prepared.held_prefix(&self.index);
-        let asked = held.map(|held| SampledQuery { model: "llama", lora: None, held });
-        self.sketch.record(at(seconds), 1, asked.as_ref());
+        let asked = held.map(|held| SampledQuery { lora: None, held });
+        self.sketch.record(at(seconds), weight, asked.as_ref());
     }
 
     fn list(&mut self, seconds: u64) -> Vec<HotPrefix> {
-        self.sketch.list(at(seconds)).0
+        self.sketch.list("llama", at(seconds)).0
     }
 }
 
@@ -159,23 +163,27 @@ fn counters_are_bounded_and_hot_prefixes_keep_theirs() {
 }
 
 #[test]
-fn frequent_queries_are_sampled() {
-    let mut sketch = Sketch::new(at(0));
-    let mut looks = 0;
-    for number in 0..100_000_u64 {
-        if number.is_multiple_of(sketch.step()) {
-            sketch.record(at(1), sketch.step(), None);
-            looks += 1;
-        }
+fn shares_are_those_of_all_queries_of_the_tenant() {
+    let mut rig = Rig::new(1);
+    rig.store(0, &prompt(0, 0));
+    rig.query(0, &prompt(0, 0));
+    let mut other = Sketch::new(at(0));
+    other.record(at(0), 3.0, None);
+    let tenant =
+        HotTenant::new("t".into(), vec![rig.sketch.list("llama", at(0)), other.list("other", at(0))]);
+    assert!((tenant.prefixes[0].share - 0.25).abs() < 1e-9 && (tenant.per_s - 4.0).abs() < 0.1, "{tenant:?}");
+}
+
+#[test]
+fn one_heavy_sample_does_not_make_a_prefix_hot() {
+    let mut rig = Rig::new(1);
+    let (long, short) = (prompt(0, 0), [5; BLOCK]);
+    rig.store(0, &long);
+    rig.store(0, &short);
+    for _ in 0..100 {
+        rig.sample(0, 6.0, &long);
     }
-    assert!(looks < 12 * SAMPLES_PER_S, "{looks}");
-    let per_s = sketch.list(at(1)).1;
-    assert!((90_000.0..110_000.0).contains(&per_s), "{per_s}");
-    // The next second starts with the rate of this one.
-    sketch.record(at(2), sketch.step(), None);
-    assert!((300..=500).contains(&sketch.step()), "{}", sketch.step());
-    // After a time without queries, every query is sampled again.
-    sketch.list(at(60));
-    sketch.list(at(62));
-    assert_eq!(sketch.step(), 1);
+    rig.sample(0, 6000.0, &short);
+    let listed = rig.list(0);
+    assert!(listed[0].blocks == 8 && listed[1].per_s < 1.1, "{listed:?}");
 }

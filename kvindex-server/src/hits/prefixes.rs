@@ -1,4 +1,4 @@
-//! Finds the most frequent prompt prefixes of a tenant with a fixed number of counters (Space-Saving algorithm). Counts
+//! Finds the most frequent prompt prefixes of a model with a fixed number of counters (Space-Saving algorithm). Counts
 //! have a half-life of one minute. Stores lengths and sequence hashes, never tokens. Has no clock: callers pass the
 //! time.
 
@@ -8,21 +8,17 @@ use std::time::Duration;
 use kvindex_core::SequenceHash;
 use kvindex_core::query::HeldPrefix;
 
-/// Number of counters per tenant. Every prefix with more than 1/256 of the queries has one.
+/// Number of counters per model. Every prefix with more than 1/256 of the queries has one.
 const COUNTERS: usize = 256;
 
 /// Maximum number of new prefixes per query. Chains branch in few places, and the end of a prompt is mostly unique.
 const MAX_NEW_PER_QUERY: usize = 4;
 
-/// Maximum number of block hashes that a tenant's counters keep, so that their prefixes can be explained: 256 KiB.
+/// Maximum number of block hashes that a model's counters keep, so that their prefixes can be explained: 256 KiB.
 const MAX_KEPT_HASHES: usize = 1 << 15;
 
 /// Time after which the weight of a query has halved.
 const HALF_LIFE: Duration = Duration::from_secs(60);
-
-/// Maximum number of queries sampled per second, approximately. At higher rates one in `step` is sampled with the
-/// weight `step`, so that the cost does not grow with the load.
-const SAMPLES_PER_S: u64 = 256;
 
 /// Number of half-lives after which weights are scaled down, long before `f64` overflows.
 const RESCALE_AFTER: f64 = 64.0;
@@ -36,21 +32,20 @@ const CONTINUATION_SHARE: f64 = 0.9;
 /// A sampled query.
 #[derive(Debug)]
 pub(super) struct SampledQuery<'a> {
-    pub(super) model: &'a str,
     pub(super) lora: Option<&'a str>,
     pub(super) held: HeldPrefix<'a>,
 }
 
 #[derive(Debug)]
 struct PrefixCounter {
-    model: Arc<str>,
     lora: Option<Arc<str>>,
     block_size: u32,
     blocks: usize,
     hash: SequenceHash,
     /// Weighted number of queries that begin with the prefix. Later queries weigh more.
     count: f64,
-    /// Maximum part of `count` that may belong to the prefix that previously used this counter.
+    /// Maximum part of `count` that may belong to other prefixes: the one that previously used this counter, and those
+    /// that the first sample stood for.
     error: f64,
     held_by: usize,
     /// Hash of the next shorter prefix that has a counter.
@@ -81,6 +76,27 @@ pub struct HotPrefix {
     pub held_by: usize,
 }
 
+/// Hot prefixes of a tenant.
+#[derive(Debug, Clone, PartialEq)]
+pub struct HotTenant {
+    /// Name of the tenant.
+    pub tenant: String,
+    /// Queries per second, averaged over about the last minute.
+    pub per_s: f64,
+    /// Prefixes, model by model, each model's most frequent first.
+    pub prefixes: Vec<HotPrefix>,
+}
+
+impl HotTenant {
+    /// Combines the results of [`Sketch::list`] for a tenant's models.
+    pub(super) fn new(tenant: String, models: Vec<(Vec<HotPrefix>, f64)>) -> Self {
+        let per_s: f64 = models.iter().map(|(_, per_s)| per_s).sum();
+        let of_tenant = |prefix: HotPrefix| HotPrefix { share: (prefix.per_s / per_s).min(1.0), ..prefix };
+        let prefixes = models.into_iter().flat_map(|(prefixes, _)| prefixes).map(of_tenant).collect();
+        Self { tenant, per_s, prefixes }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Sketch {
     counters: Vec<PrefixCounter>,
@@ -88,36 +104,18 @@ pub(super) struct Sketch {
     started: Duration,
     /// Time at which a query has the weight 1. The weight doubles with each half-life after it.
     origin: Duration,
-    window_start: Duration,
-    samples: u64,
-    queries: u64,
-    step: u64,
 }
 
 impl Sketch {
     pub(super) fn new(now: Duration) -> Self {
-        Self {
-            counters: Vec::new(),
-            total: 0.0,
-            started: now,
-            origin: now,
-            window_start: now,
-            samples: 0,
-            queries: 0,
-            step: 1,
-        }
-    }
-
-    /// Returns `n` if one in `n` queries is to be sampled.
-    pub(super) fn step(&self) -> u64 {
-        self.step
+        Self { counters: Vec::new(), total: 0.0, started: now, origin: now }
     }
 
     /// Counts a sampled query that stands for `weight` queries. `query` is `None` if no worker holds a prefix of its
     /// prompt.
-    pub(super) fn record(&mut self, now: Duration, weight: u64, query: Option<&SampledQuery<'_>>) {
-        self.adapt_step(now, weight);
-        let weight = weight as f64 * self.half_lives(now).exp2();
+    pub(super) fn record(&mut self, now: Duration, weight: f64, query: Option<&SampledQuery<'_>>) {
+        let one = self.half_lives(now).exp2();
+        let weight = weight * one;
         self.total += weight;
         let Some(query) = query else { return };
         let mut known = self.count_known(query, weight);
@@ -128,7 +126,8 @@ impl Sketch {
         new.truncate(MAX_NEW_PER_QUERY - 1);
         for blocks in new.into_iter().chain(last) {
             if let Some(hash) = query.held.hashes.get(blocks.wrapping_sub(1)) {
-                self.insert(query, blocks, *hash, weight);
+                // A short prompt's sample can stand for thousands of queries, but shows only one with this prefix.
+                self.insert(query, blocks, *hash, weight, (weight - one).max(0.0));
                 known.push((blocks, *hash));
             }
         }
@@ -155,8 +154,7 @@ impl Sketch {
     }
 
     /// Returns the hot prefixes, most frequent first, and the number of queries per second.
-    pub(super) fn list(&mut self, now: Duration) -> (Vec<HotPrefix>, f64) {
-        self.adapt_step(now, 0);
+    pub(super) fn list(&mut self, model: &str, now: Duration) -> (Vec<HotPrefix>, f64) {
         let unit = self.half_lives(now).exp2();
         let age = now.saturating_sub(self.started).max(Duration::from_secs(1));
         let half_lives = age.as_secs_f64() / HALF_LIFE.as_secs_f64();
@@ -165,7 +163,7 @@ impl Sketch {
         let per_s = |weight: f64| weight / unit / steady;
         let listed = self.counters.iter().filter(|counter| counter.lower_bound() / unit >= MIN_LISTED_COUNT);
         let listed = listed.filter(|counter| !self.is_continued(counter)).map(|counter| HotPrefix {
-            model: Arc::clone(&counter.model),
+            model: model.into(),
             lora: counter.lora.clone(),
             block_size: counter.block_size,
             blocks: counter.blocks,
@@ -180,11 +178,6 @@ impl Sketch {
             b.share.total_cmp(&a.share).then(b.blocks.cmp(&a.blocks)).then(a.hash.cmp(&b.hash))
         });
         (listed, per_s(self.total))
-    }
-
-    /// Removes the counters of a model.
-    pub(super) fn forget_model(&mut self, model: &str) {
-        self.counters.retain(|counter| *counter.model != *model);
     }
 
     /// Returns the number of half-lives since `origin`. Scales the weights down if there are too many.
@@ -203,22 +196,6 @@ impl Sketch {
         0.0
     }
 
-    /// Adapts `step` to the rate of queries, within a second and from one second to the next.
-    fn adapt_step(&mut self, now: Duration, weight: u64) {
-        let elapsed = now.saturating_sub(self.window_start);
-        if elapsed >= Duration::from_secs(1) {
-            let seconds = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).div_ceil(1000).max(1);
-            self.step = (self.queries / seconds / SAMPLES_PER_S).max(1);
-            (self.window_start, self.queries, self.samples) = (now, 0, 0);
-        }
-        self.queries = self.queries.saturating_add(weight);
-        self.samples += u64::from(weight > 0);
-        if self.samples >= SAMPLES_PER_S {
-            self.step = self.step.saturating_mul(2);
-            self.samples = 0;
-        }
-    }
-
     /// Counts the query for every prefix that it begins with and that has a counter. Returns these prefixes.
     fn count_known(&mut self, query: &SampledQuery<'_>, weight: f64) -> Vec<(usize, SequenceHash)> {
         let mut known = Vec::new();
@@ -233,15 +210,21 @@ impl Sketch {
         known
     }
 
-    fn insert(&mut self, query: &SampledQuery<'_>, blocks: usize, hash: SequenceHash, weight: f64) {
+    fn insert(
+        &mut self,
+        query: &SampledQuery<'_>,
+        blocks: usize,
+        hash: SequenceHash,
+        weight: f64,
+        error: f64,
+    ) {
         let mut counter = PrefixCounter {
-            model: query.model.into(),
             lora: query.lora.map(Into::into),
             block_size: query.held.block_size,
             blocks,
             hash,
             count: weight,
-            error: 0.0,
+            error,
             held_by: query.held.holder_count(blocks),
             parent: None,
             hashes: None,
@@ -252,7 +235,7 @@ impl Sketch {
         }
         let least = self.counters.iter_mut().min_by(|a, b| a.count.total_cmp(&b.count));
         if let Some(least) = least {
-            counter.error = least.count;
+            counter.error += least.count;
             counter.count += least.count;
             *least = counter;
         }
@@ -277,7 +260,7 @@ impl Sketch {
             longer.parent == Some(shorter.hash)
                 && longer.blocks > shorter.blocks
                 && longer.block_size == shorter.block_size
-                && (&longer.model, &longer.lora) == (&shorter.model, &shorter.lora)
+                && longer.lora == shorter.lora
                 && longer.lower_bound() >= CONTINUATION_SHARE * shorter.lower_bound()
         })
     }
@@ -285,9 +268,7 @@ impl Sketch {
 
 impl PrefixCounter {
     fn same_namespace(&self, query: &SampledQuery<'_>) -> bool {
-        self.block_size == query.held.block_size
-            && *self.model == *query.model
-            && self.lora.as_deref() == query.lora
+        self.block_size == query.held.block_size && self.lora.as_deref() == query.lora
     }
 
     /// Returns the part of the count that certainly belongs to this prefix.
@@ -297,5 +278,5 @@ impl PrefixCounter {
 }
 
 #[cfg(test)]
-#[path = "sketch_test.rs"]
-mod sketch_test;
+#[path = "prefixes_test.rs"]
+mod tests;

@@ -1,0 +1,44 @@
+"""Measures a node's CPU time per event batch with few and with many connected streams, at the same total rate.
+
+cargo build --release -p kvindex-cli
+KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/streams.py
+"""
+
+import time
+from statistics import median
+
+from rig import processes
+from rig.background import repeating
+from rig.node import Node
+from rig.processes import cpu_seconds, until
+from rig.publisher import BLOCKS_PER_BATCH, Publisher
+
+STREAMS, ROUNDS = (20, 2000), 3
+BATCHES_PER_S, SECONDS = 4000, 10
+
+
+def play(engines, node, batches):
+    """Returns the node's CPU seconds for these batches, which arrive evenly."""
+    before, began = cpu_seconds(node.process), time.monotonic()
+    for number in range(batches):
+        time.sleep(max(0, began + number / BATCHES_PER_S - time.monotonic()))
+        engines.publish()
+    spent = cpu_seconds(node.process) - before
+    until("all are applied", lambda: node.metric("index_entries") == engines.batches * BLOCKS_PER_BATCH)
+    return spent
+
+
+def microseconds_per_batch(streams):
+    with processes.scope("bench-streams"), Publisher(streams) as engines, repeating(engines.answer_replays, 0.1):
+        node = Node()
+        engines.register(node, "m")
+        play(engines, node, 2 * BATCHES_PER_S)
+        batches = BATCHES_PER_S * SECONDS
+        return play(engines, node, batches) / batches * 1e6
+
+
+processes.isolate_network()
+rounds = [[microseconds_per_batch(streams) for streams in STREAMS] for _ in range(ROUNDS)]
+for streams, times in zip(STREAMS, zip(*rounds, strict=True), strict=True):
+    print(f"{streams:5} streams: {median(times):.0f} us per batch ({min(times):.0f} to {max(times):.0f})")
+print(f"ratio: {median(many / few for few, many in rounds):.2f}")

@@ -1,0 +1,77 @@
+//! Between two rounds: executes orders, and waits until there is work and the budget allows another proposal.
+
+use std::future::poll_fn;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::sleep;
+
+use super::sequence::Replay;
+use super::{Order, Stream, TICK_MS};
+
+impl Stream {
+    /// Executes orders until the next round can begin. Breaks when the stream is stopped, with the confirmation if that
+    /// was ordered.
+    pub(super) async fn wait(
+        &mut self,
+        orders: &mut mpsc::UnboundedReceiver<Order>,
+        mut is_drained: bool,
+    ) -> ControlFlow<Option<oneshot::Sender<()>>> {
+        loop {
+            let order = tokio::select! {
+                biased;
+                order = orders.recv() => order,
+                () = self.wait_for_round(is_drained) => return ControlFlow::Continue(()),
+            };
+            match order {
+                Some(Order::Lead(resume)) => self.lead(resume),
+                Some(Order::StandBy(_confirmation)) => self.stand_by(),
+                Some(Order::Stop(confirmation)) => return ControlFlow::Break(Some(confirmation)),
+                None => return ControlFlow::Break(None),
+            }
+            is_drained = false;
+        }
+    }
+
+    /// Lets other tasks run, also if there is work.
+    async fn wait_for_round(&mut self, is_drained: bool) {
+        if !is_drained || self.has_unsequenced() || self.follower.must_drain() {
+            tokio::task::yield_now().await;
+        } else {
+            self.wait_for_work().await;
+        }
+        if self.follower.is_led() && self.shared.budget.has_too_much_in_flight() {
+            let budget = Arc::clone(&self.shared.budget);
+            tokio::select! {
+                biased;
+                () = budget.until_less_in_flight() => {}
+                never = self.keep_receiving(0) => match never {},
+            }
+        }
+    }
+
+    async fn wait_for_work(&mut self) {
+        tokio::task::coop::consume_budget().await;
+        let due_ms = self.replay.as_ref().map_or(u64::MAX, Replay::deadline_ms).min(self.next_tick_ms);
+        let since_ms = self.shared.clock.now_ms();
+        self.wait_for_link(true, due_ms.saturating_sub(since_ms)).await;
+        if let Some(waited_ms) = &mut self.replays_waited_ms {
+            *waited_ms += self.shared.clock.now_ms() - since_ms;
+        }
+    }
+
+    /// Returns when the link may have a message, when the budget must be enforced, or after `timeout_ms`.
+    pub(super) async fn wait_for_link(&mut self, with_replay: bool, timeout_ms: u64) {
+        if std::mem::take(&mut self.has_socket_error) {
+            return sleep(Duration::from_millis(TICK_MS.0)).await;
+        }
+        tokio::select! {
+            biased;
+            () = poll_fn(|context| self.link.poll_ready(context, with_replay)) => {}
+            () = self.budget.exceeded() => {}
+            () = sleep(Duration::from_millis(timeout_ms)) => {}
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The settings of a connection, by what is at its other end: socket options, flow control, and the timeouts after
+//! which it counts as dead.
+
+use socket2::{SockRef, TcpKeepalive};
+use std::io;
+use std::time::Duration;
+
+/// Idle time before the first TCP keep-alive probe, and interval between probes.
+const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(10));
+
+/// Maximum number of unsent bytes that the kernel buffers for a peer link. Heartbeats are sent after them: next to
+/// eight 1 MiB parts on a 1 Gbit/s link, the median heartbeat took 45 ms without this limit and 8 ms with it.
+const MAX_UNSENT_BYTES: u32 = 128 << 10;
+
+/// The other end of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remote {
+    /// A client, which may be far away and is not trusted.
+    Client,
+    /// Another node of the cluster.
+    Peer,
+}
+
+/// Settings of HTTP/2.
+#[derive(Debug, Clone, Copy)]
+pub struct Http2Settings {
+    /// Flow-control window of a call, in bytes.
+    pub stream_window: u32,
+    /// Flow-control window of the connection, in bytes.
+    pub connection_window: u32,
+    /// Maximum size of a received frame, in bytes.
+    pub max_frame: u32,
+    /// Maximum number of concurrent calls, and of calls that may be cancelled before they are processed. A deadline or
+    /// a stall may end all of them at once, and this must not close the connection.
+    pub max_streams: u32,
+    /// Idle time before a ping.
+    pub ping_interval: Duration,
+    /// Time limit for the reply to a ping.
+    pub ping_timeout: Duration,
+}
+
+impl Remote {
+    /// Returns the settings of HTTP/2.
+    #[must_use]
+    pub const fn http2(self) -> Http2Settings {
+        match self {
+            Self::Client => Http2Settings {
+                stream_window: 1 << 20,
+                connection_window: 1 << 20,
+                // A prompt of 100,000 tokens takes 7 such frames instead of 25 of the default size, and each has a
+                // fixed cost. Larger frames gain nothing (docs/benchmarks/questions.md). An unauthenticated client can
+                // make the server buffer six: the current one, and five of an unfinished header.
+                max_frame: 64 << 10,
+                max_streams: 200,
+                ping_interval: Duration::from_secs(20),
+                ping_timeout: Duration::from_secs(10),
+            },
+            Self::Peer => Http2Settings {
+                // The receiver buffers whole messages anyway, so a smaller window only costs round trips.
+                stream_window: 8 << 20,
+                // Several large calls fit in, so heartbeats never wait for the window of another call.
+                connection_window: 128 << 20,
+                // Calls are interleaved frame by frame, so a heartbeat waits for some frames of each large call.
+                max_frame: 16 << 10,
+                max_streams: 1024,
+                ping_interval: Duration::from_secs(1),
+                ping_timeout: Duration::from_secs(3),
+            },
+        }
+    }
+
+    /// Returns the time without acknowledgement of sent data after which the kernel closes the connection. This also
+    /// closes an HTTP/1 connection whose client has stopped reading; for HTTP/2 see `response_body.rs`.
+    fn ack_timeout(self) -> Duration {
+        Duration::from_secs(if self == Self::Peer { 3 } else { 30 })
+    }
+
+    /// Sets the options of a socket.
+    pub(crate) fn tune(self, socket: &SockRef<'_>) -> io::Result<()> {
+        // Send small responses without delay.
+        socket.set_tcp_nodelay(true)?;
+        let (idle, interval) = KEEP_ALIVE;
+        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(idle).with_interval(interval))?;
+        #[cfg(target_os = "linux")]
+        {
+            socket.set_tcp_user_timeout(Some(self.ack_timeout()))?;
+            if self == Self::Peer {
+                socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the text for a connection that uses TLS although the listener does not, or the reverse.
+    pub(crate) fn tls_mismatch(self, listener_has_tls: bool) -> &'static str {
+        match (self, listener_has_tls) {
+            (Self::Client, true) => "this port requires TLS: use https://",
+            (Self::Client, false) => "this port does not use TLS: use http://",
+            (Self::Peer, true) => "this peer port requires TLS: set tls.peer_cert",
+            (Self::Peer, false) => "this peer port does not use TLS",
+        }
+    }
+}

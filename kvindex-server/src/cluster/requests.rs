@@ -1,0 +1,40 @@
+//! Passes each request of another node to its handler.
+
+use kvindex_core::replication::Replica;
+
+use super::messages::{MemberRequest, NodeRequest, NodeResponse};
+use super::{Cluster, catch_up, eviction};
+
+pub(super) async fn handle(cluster: &Cluster, request: NodeRequest) -> NodeResponse {
+    match request {
+        NodeRequest::Hello(other) => cluster.handle_hello(&other),
+        NodeRequest::Found(plan) => cluster.accept_plan(&plan).await,
+        NodeRequest::Join { address, nonce, versions } => cluster.admit(address, nonce, versions).await,
+        NodeRequest::Member(id, request) => match cluster.replica() {
+            Some(replica) if replica.identity().cluster == id => of_member(cluster, replica, request).await,
+            _ => NodeResponse::Refused("this node belongs to another cluster, or to none".into()),
+        },
+    }
+}
+
+async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest) -> NodeResponse {
+    match request {
+        MemberRequest::Change { shard, command } => cluster.handle_change(replica, shard, command).await,
+        MemberRequest::HandOver { shard, to } => match replica.transfer_leadership(shard, to).await {
+            Ok(()) => NodeResponse::Done,
+            Err(error) => NodeResponse::Refused(error.to_string()),
+        },
+        MemberRequest::Warm { shard } if catch_up::is_warm(cluster, shard) => NodeResponse::Done,
+        MemberRequest::Warm { shard } => NodeResponse::Refused(format!(
+            "this node has not been subscribed to the engines of {shard} for long enough"
+        )),
+        MemberRequest::Evict { node, keep } => eviction::handle(cluster, replica, node, keep).await,
+        MemberRequest::Report(report) => {
+            cluster.node.hits().report_route(report);
+            NodeResponse::Done
+        }
+        MemberRequest::Hits { models, window_ms } => {
+            NodeResponse::Hits(cluster.node.hits().timelines(&models, window_ms))
+        }
+    }
+}

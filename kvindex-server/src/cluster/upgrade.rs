@@ -1,0 +1,65 @@
+//! Raises the cluster's version to the newest one that all members speak.
+//!
+//! The leader of shard 0 asks every member, and only the answers of running processes count. A member that is down may
+//! come back with an older program, so it holds the version back until it responds or is removed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kvindex_core::replication::{Role, Versions};
+
+use super::state_machine::DIRECTORY_SHARD;
+use super::{Cluster, DirectoryChange};
+
+/// Interval between two rounds.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Raises the version for as long as the node runs. Sends nothing while the cluster has this node's newest version.
+pub(super) async fn run(cluster: Arc<Cluster>) {
+    cluster.until_joined().await;
+    let Some(replica) = cluster.replica() else { return };
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let leads = replica.shard_status(DIRECTORY_SHARD).is_some_and(|status| status.role == Role::Leader);
+        if leads
+            && replica.version() < Versions::OWN.newest
+            && let Some(change) = possible_upgrade(&cluster).await
+            && let Err(error) = cluster.change_directory(change).await
+        {
+            tracing::debug!(%error, "raising the cluster version failed; retrying");
+        }
+    }
+}
+
+/// Returns the change to the newest version of all members, if they all respond and that version is not the current one.
+async fn possible_upgrade(cluster: &Cluster) -> Option<DirectoryChange> {
+    let directory = cluster.directory();
+    let greetings =
+        join_all(directory.nodes().map(|(node, known)| cluster.greeting_of(node, &known.address.peer))).await;
+    let newest = greetings.into_iter().map(|greeting| Some(greeting?.versions.newest));
+    // `None` is less than any version.
+    let version = newest.min().flatten()?;
+    let nodes = directory.nodes().map(|(node, _)| node).collect();
+    (Some(version) > directory.version()).then_some(DirectoryChange::Upgrade { version, nodes })
+}
+
+/// The rule of the version 2 that the test of upgrades uses: a worker that is drained loses its blocks.
+#[cfg(feature = "next-version")]
+pub(super) fn apply_next_rules(
+    mut entry: kvindex_core::replication::Entry,
+) -> kvindex_core::replication::Entry {
+    use super::HostCommand;
+    use crate::node::WorkerChange;
+    use kvindex_core::replication::{ShardCommand, Version};
+
+    if entry.version >= Version(2)
+        && let [ShardCommand::Host(command)] = &entry.commands[..]
+        && let Ok(HostCommand::Worker(WorkerChange::Drain { worker, drained: true })) =
+            HostCommand::from_bytes(command)
+    {
+        let clear = HostCommand::Worker(WorkerChange::Clear { worker, at_ms: 0 });
+        entry.commands.insert(0, ShardCommand::Host(clear.to_bytes()));
+    }
+    entry
+}

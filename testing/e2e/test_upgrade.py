@@ -1,0 +1,143 @@
+"""Rolls a cluster from this program to one with a newer version: other log entries, and another rule for draining."""
+
+import shutil
+import threading
+
+import pytest
+
+from rig import KVINDEX, ROOT, TARGET, processes, web
+from rig.background import repeating
+from rig.node import Node
+from rig.processes import ports, until
+from rig.publisher import BLOCKS_PER_BATCH, Publisher, prompt
+
+ENGINES = 24
+TOO_OLD = "this node is too old: its cluster has version 2, it speaks up to 1; upgrade this node"
+
+
+@pytest.fixture(scope="module")
+def next_program():
+    """The program with the feature `next-version`."""
+    # With an example among the targets, the dependencies have the features of the tests' build, and are reused.
+    build = "cargo build --offline --workspace --locked --profile test --bin kvindex --example follow".split()
+    try:
+        processes.run(*build, "--features", "kvindex-server/next-version", cwd=ROOT, timeout=3600)
+        return shutil.copy(ROOT / "target/debug/kvindex", TARGET / "kvindex-next")
+    finally:
+        processes.run(*build, cwd=ROOT, timeout=3600)
+
+
+class Clients:
+    """Queries every node that is in service. A failed or wrong answer raises an exception."""
+
+    def __init__(self, nodes):
+        self.serving, self.lock, self.answers = set(nodes), threading.Lock(), 0
+
+    def query(self):
+        with self.lock:
+            for node in self.serving:
+                assert node.match("m", prompt(0, 0))[0]["matched_blocks"] == BLOCKS_PER_BATCH
+                self.answers += 1
+
+    def replace(self, node, program):
+        with self.lock:
+            self.serving.remove(node)
+        stop(node)
+        node.start(program=program)
+        with self.lock:
+            self.serving.add(node)
+
+
+def stop(node):
+    node.process.terminate()
+    assert node.process.wait(60) == 0
+
+
+def metrics(nodes, name):
+    return [node.metric(name) for node in nodes]
+
+
+def have_equal_digests(nodes):
+    shards = [node.call("/v1/cluster?digests=true")["shards"] for node in nodes]
+    digests = {tuple(shard["digest"] for shard in of_node) for of_node in shards}
+    return len(digests) == 1
+
+
+def until_all_apply_more(nodes):
+    before = max(metrics(nodes, "index_entries"))
+    wanted = before + 4 * ENGINES * BLOCKS_PER_BATCH
+    until("every node applies new events", lambda: min(metrics(nodes, "index_entries")) >= wanted)
+
+
+def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, record):
+    first, second, third = cluster
+    clients = Clients(cluster)
+    with Publisher(ENGINES) as engines, repeating(engines.answer_replays, 0.01):
+        workers = engines.register(first, "m")
+        with repeating(engines.publish, 0.01):
+            until("the first batch is applied", lambda: all(node.match("m", prompt(0, 0)) for node in cluster))
+            until_all_apply_more(cluster)
+            with repeating(clients.query, 0.01):
+                clients.replace(first, next_program)
+                clients.replace(second, next_program)
+                assert metrics(cluster, "newest_version") == [2, 2, 1]
+                # By the rule of version 2, this would drop the workers' blocks.
+                for worker in workers:
+                    first.call("/v1/drain", {"worker_id": worker})
+                    first.call("/v1/drain", {"worker_id": worker, "undrain": True})
+                until_all_apply_more(cluster)
+
+                # All running nodes are new now, but the one that is down must hold the version back.
+                with clients.lock:
+                    clients.serving.remove(third)
+                stop(third)
+                until_all_apply_more([first, second])
+                third.start()
+                with clients.lock:
+                    clients.serving.add(third)
+
+                clients.replace(first, KVINDEX)
+                clients.replace(third, next_program)
+                until_all_apply_more(cluster)
+                assert metrics(cluster, "cluster_version") == [1, 1, 1]
+
+                clients.replace(first, next_program)
+                until("the cluster has version 2", lambda: metrics(cluster, "cluster_version") == [2, 2, 2])
+                until_all_apply_more(cluster)
+        entries = engines.batches * BLOCKS_PER_BATCH
+        until("every batch is applied", lambda: metrics(cluster, "index_entries") == [entries] * 3)
+        assert have_equal_digests(cluster)
+        record(f"{clients.answers} queries, none failed; {engines.batches} batches, none lost; equal digests")
+
+        first.call("/v1/drain", {"worker_id": workers[0]})
+        until("the new rule applies", lambda: max(metrics(cluster, "index_entries")) < entries)
+        assert have_equal_digests(cluster)
+
+
+def test_node_that_is_too_old_says_so_and_does_not_join(next_program, cluster):
+    first, second, third = cluster
+    for node in cluster:
+        stop(node)
+        node.start(program=next_program)
+    until("the cluster has version 2", lambda: metrics(cluster, "cluster_version") == [2, 2, 2])
+    members = first.call("/v1/cluster")["nodes"]
+
+    peers = ["--cluster-listen", f"127.0.0.1:{next(ports)}", "--cluster-peers", members[0]["peer_address"]]
+    new = Node(*peers, wait=False)
+    until("the new node gives the reason", lambda: TOO_OLD in new.call("/v1/cluster")["waits_for"])
+    assert web.send(new.address, "/readyz").status == 503
+
+    # A member learns it from the others, and without them from its own log.
+    for down in ([third], [first, second]):
+        for node in down:
+            stop(node)
+        third.process.log.write_text("")
+        third.start(wait=False)
+        assert third.process.wait(60) == 1
+        assert TOO_OLD in third.process.log.read_text()
+
+    for node in cluster:
+        node.start(wait=False, program=next_program)
+    for node in cluster:
+        node.wait_until_ready()
+    assert third.call("/v1/cluster")["nodes"] == members
