@@ -61,7 +61,7 @@ def test_each_panel_has_its_own_id_and_a_description():
 
 def test_conditional_metrics_are_used_and_registered():
     assert CONDITIONAL <= USED
-    text = sources("kvindex-server")
+    text = sources("kvindex-server") + sources("crates/net")
     for metric in CONDITIONAL:
         # The first words may be the prefix of a registry.
         words = re.sub(r"^kvindex_|_total$|_bucket$", "", metric).split("_")

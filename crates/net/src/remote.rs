@@ -17,7 +17,7 @@ const MAX_UNSENT_BYTES: u32 = 128 << 10;
 pub enum Remote {
     /// A client, which may be far away and is not trusted.
     Client,
-    /// Another node of the cluster.
+    /// Another node of the cluster. It always uses HTTP/2.
     Peer,
 }
 

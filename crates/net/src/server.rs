@@ -233,6 +233,7 @@ impl<H: RequestHandler> ClientConnection<H> {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let (from, info) = (self.from, self.info);
+        let http2 = http2 || self.remote == Remote::Peer;
         let has_request = Arc::new(AtomicBool::new(http2));
         let (authorized, stalls) = (Authorized::default(), Arc::new(StallDetector::default()));
         let (handler, service_has_request, service_authorized, service_stalls) =

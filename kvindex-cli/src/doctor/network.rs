@@ -45,7 +45,7 @@ async fn listen_address(key: &'static str, address: SocketAddr, findings: &mut F
             let dialled = if address.ip().is_unspecified() { loopback(address) } else { address };
             match answers_as_kvindex(dialled).await {
                 true => Finding::ok(key, format!("a kvindex node already listens on {address}")),
-                // The peer port has no page for this check, so the program there cannot be identified.
+                // The peer port does not support HTTP/1, so the program there cannot be identified.
                 false if key == "cluster.listen" => Finding::warning(
                     key,
                     format!("{address} is in use"),
