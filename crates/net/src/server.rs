@@ -91,7 +91,7 @@ pub struct Server {
 /// Time limits for clients.
 #[derive(Debug, Clone, Copy)]
 pub struct Timeouts {
-    /// Until the first request, see [`HANDSHAKE_TIMEOUT`].
+    /// Until the protocol is known, including the TLS handshake; on HTTP/1, until the first request.
     pub handshake: Duration,
     /// On HTTP/1, between requests; on HTTP/2, until the first authenticated call.
     pub idle: Duration,
