@@ -154,6 +154,11 @@ impl SharedStatus {
         let _ = self.behind_since_ms.compare_exchange(unset.0, unset.1, Ordering::Relaxed, Ordering::Relaxed);
     }
 
+    /// Marks the stream as pending, because another engine may be connected; [`SharedStatus::publish`] resets this.
+    pub(super) fn mark_pending(&self) {
+        self.phase.store(0, Ordering::Release);
+    }
+
     pub(super) fn set_publishers(&self, publishers: usize) {
         self.publishers.store(u32::try_from(publishers).unwrap_or(u32::MAX), Ordering::Relaxed);
     }

@@ -136,6 +136,12 @@ impl<B: Clone> Backlog<B> {
         self.read < self.items.len()
     }
 
+    /// Returns true if the engine may have restarted after the items that were read. O(1) if all items are batches.
+    pub(super) fn has_unread_connection(&self) -> bool {
+        let mut unread = self.items.range(self.read..);
+        self.items.len() > self.batches && unread.any(|(item, _)| item.mark().is_some_and(LinkChange::is_new))
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.items.is_empty()
     }

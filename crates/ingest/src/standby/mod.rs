@@ -338,7 +338,7 @@ impl<B: Clone> Follower<B> {
         if let Some(sequencer) = &self.sequencer {
             return StreamProgress {
                 led: true,
-                phase: sequencer.phase(),
+                phase: if self.backlog.has_unread_connection() { Phase::Pending } else { sequencer.phase() },
                 behind_since_ms: sequencer.behind_since_ms().or_else(|| self.backlog.unread_ms()),
                 generation: sequencer.generation(),
                 next: sequencer.next_seq(),

@@ -45,6 +45,7 @@ impl Stream {
         }
         if origin == BatchOrigin::SwitchedToOwn {
             self.status.warnings.clear();
+            self.status.mark_pending();
             self.follower.replaced();
         }
         true

@@ -14,7 +14,8 @@ impl Stream {
     /// Reads the link, unless buffered batches wait for the sequencer. Returns true if nothing is left to read.
     pub(super) fn receive(&mut self) -> bool {
         self.read_connection();
-        !self.has_unsequenced() && self.read_subscription()
+        // A replay is read only after the subscription, and a busy stream always has buffered batches.
+        (self.replay.is_some() || !self.has_unsequenced()) && self.read_subscription()
     }
 
     /// Fills the backlog while the stream waits, with `in_flight` bytes of commands. Otherwise the engine would drop
@@ -59,6 +60,7 @@ impl Stream {
             LinkEvent::Left(publishers) => (*publishers, false),
             LinkEvent::Failed(reason) => return self.connection_failed(reason),
         };
+        self.status.mark_pending();
         self.status.set_publishers(publishers);
         let (stream, endpoint) = (&self.source.stream, &self.source.endpoint);
         tracing::info!(%stream, endpoint, publishers, "engine connections changed");

@@ -144,7 +144,10 @@ impl Stream {
             self.replays_waited_ms = None;
         }
         if self.follower.is_led() {
-            self.step(Input::Tick, self.now_ms);
+            // A tick would move the sequencer's clock past the arrival times of buffered batches.
+            if !self.follower.has_next() {
+                self.step(Input::Tick, self.now_ms);
+            }
             return;
         }
         if self.follower.needs_trim() {

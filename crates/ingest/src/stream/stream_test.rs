@@ -27,7 +27,9 @@ struct Script {
     live: VecDeque<u64>,
     replayed: VecDeque<ReplayMessage>,
     answers_replays: bool,
-    is_connected: bool,
+    events: Vec<LinkEvent>,
+    /// The end of a replay is not sent yet.
+    withholds_end: bool,
     reader: Option<Waker>,
     /// The subscription is always ready, and reading it fails.
     is_broken: bool,
@@ -41,7 +43,7 @@ struct Engine(Arc<Mutex<Script>>);
 impl Environment for Engine {
     fn open(&self, _: &Subscription) -> Result<Box<dyn EngineLink>, IngestError> {
         let mut script = self.0.lock();
-        (script.is_connected, script.live) = (false, VecDeque::new());
+        (script.events, script.live) = (vec![LinkEvent::Joined(1)], VecDeque::new());
         Ok(Box::new(self.clone()))
     }
 
@@ -62,14 +64,15 @@ impl EngineLink for Engine {
     fn poll_ready(&mut self, context: &mut Context<'_>, with_replay: bool) -> Poll<()> {
         let mut script = self.0.lock();
         script.reader = Some(context.waker().clone());
-        let is_ready =
-            script.is_broken || !script.live.is_empty() || with_replay && !script.replayed.is_empty();
+        let is_ready = script.is_broken
+            || !script.events.is_empty()
+            || !script.live.is_empty()
+            || with_replay && !script.replayed.is_empty();
         if is_ready { Poll::Ready(()) } else { Poll::Pending }
     }
 
     fn take_events(&mut self, _: u64) -> io::Result<Vec<LinkEvent>> {
-        let was_connected = std::mem::replace(&mut self.0.lock().is_connected, true);
-        Ok(if was_connected { Vec::new() } else { vec![LinkEvent::Joined(1)] })
+        Ok(std::mem::take(&mut self.0.lock().events))
     }
 
     fn keep_connected(&mut self, _: u64, _: bool) -> io::Result<Option<String>> {
@@ -91,7 +94,8 @@ impl EngineLink for Engine {
     fn request_replay(&mut self, from: BatchSeq) -> io::Result<()> {
         let mut script = self.0.lock();
         let batches = (from.0..script.published).map(|seq| ReplayMessage::Batch(seq, EMPTY_BATCH.into()));
-        script.replayed = batches.chain([ReplayMessage::End]).filter(|_| script.answers_replays).collect();
+        let end = (!script.withholds_end).then_some(ReplayMessage::End);
+        script.replayed = batches.chain(end).filter(|_| script.answers_replays).collect();
         Ok(())
     }
 
@@ -143,11 +147,18 @@ struct Rig {
 impl Rig {
     /// Follows an engine that has `buffered` batches for a replay.
     fn start(buffered: u64, delay: Duration) -> Self {
+        Self::with_replay(Some("replay"), buffered, delay)
+    }
+
+    fn with_replay(endpoint: Option<&str>, buffered: u64, delay: Duration) -> Self {
         let (engine, sink) = (Engine::default(), Arc::new(Sink { delay: delay.into(), ..Sink::default() }));
         *engine.0.lock() = Script { published: buffered, answers_replays: true, ..Script::default() };
         let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
         sink.index.apply(&Command::register(worker.clone()));
-        let source = Subscription::new(&worker, "publisher").with_replay("replay");
+        let source = Subscription {
+            replay_endpoint: endpoint.map(Into::into),
+            ..Subscription::new(&worker, "publisher")
+        };
         let ingest = Ingest::in_environment(IngestConfig::default(), engine.clone(), Arc::default());
         let stream = source.stream.clone();
         ingest.follow(source, Arc::clone(&sink)).unwrap();
@@ -158,6 +169,12 @@ impl Rig {
         let script = &mut *self.engine.0.lock();
         script.live.push_back(script.published);
         script.published += 1;
+        script.reader.take().into_iter().for_each(Waker::wake);
+    }
+
+    fn reconnect(&self) {
+        let script = &mut *self.engine.0.lock();
+        script.events.extend([LinkEvent::Left(0), LinkEvent::Joined(1)]);
         script.reader.take().into_iter().for_each(Waker::wake);
     }
 
@@ -293,6 +310,7 @@ async fn stream_is_halted_only_while_its_task_does_not_run() {
 #[tokio::test(start_paused = true)]
 async fn stream_proposes_nothing_while_others_have_half_of_the_budget_in_flight() {
     let rig = Rig::start(0, Duration::ZERO);
+    sleep(SECOND).await;
     let mut other = rig.ingest.shared.budget.share();
     other.record(0, IngestConfig::default().budget / 2 + 1);
     sleep(SECOND).await;
@@ -306,4 +324,54 @@ async fn stream_proposes_nothing_while_others_have_half_of_the_budget_in_flight(
     other.record(0, 0);
     sleep(SECOND).await;
     rig.assert_complete();
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_that_reconnects_while_the_stream_waits_is_unverified_at_once() {
+    let rig = Rig::start(1, 3 * SECOND);
+    sleep(4 * SECOND).await;
+    rig.publish();
+    sleep(SECOND).await;
+    assert_eq!(rig.status().phase, Phase::Live);
+    // The stream waits for its proposal, and then for the budget.
+    let mut other = rig.ingest.shared.budget.share();
+    other.record(0, IngestConfig::default().budget / 2 + 1);
+    rig.reconnect();
+    for _ in 0..100 {
+        sleep(SECOND / 10).await;
+        assert_eq!(rig.status().phase, Phase::Pending);
+    }
+    other.record(0, 0);
+    sleep(SECOND).await;
+    rig.assert_complete();
+}
+
+#[tokio::test(start_paused = true)]
+async fn silence_before_a_reconnect_counts_behind_a_backlog_of_any_length() {
+    for backlog in [0, 1, 3].map(|rounds| rounds * crate::limits::MESSAGES_PER_ROUND + 10) {
+        let rig = Rig::with_replay(None, 0, 30 * SECOND);
+        sleep(SECOND).await;
+        rig.publish();
+        sleep(SECOND).await;
+        (0..backlog).for_each(|_| rig.publish());
+        // Long enough for a restarted engine to reach the next number.
+        sleep(10 * SECOND).await;
+        rig.reconnect();
+        sleep(SECOND).await;
+        rig.publish();
+        sleep(300 * SECOND).await;
+        assert_eq!(rig.sink.position(&rig.stream).unwrap().generation.0, 1, "{backlog} batches");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_ends_although_a_batch_arrives_during_every_proposal() {
+    let rig = Rig::start(3, SECOND / 10);
+    rig.engine.0.lock().withholds_end = true;
+    for number in 0..100 {
+        sleep(SECOND / 30).await;
+        rig.publish();
+        rig.engine.0.lock().replayed.extend((number == 10).then_some(ReplayMessage::End));
+    }
+    assert_eq!((rig.status().phase, rig.counters().replays_failed.get()), (Phase::Live, 0));
 }

@@ -310,6 +310,20 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn slow_lookup_is_not_replaced_by_a_later_one() {
+        let zeromq = ZeroMq::start(tokio::runtime::Handle::current(), 0, Arc::default()).unwrap();
+        let source = Subscription::new(&WorkerSpec::new(WorkerId::new("w").unwrap(), "m"), "tcp://engine:1");
+        let (context, endpoint) =
+            (zeromq.contexts.lock().acquire().unwrap(), Endpoint::parse(&source.endpoint).unwrap());
+        let socket = AsyncSocket::new(open_subscriber(&context, &source, &endpoint).unwrap()).unwrap();
+        let mut link = ZeroMqLink::open(context, socket, &source, &endpoint).unwrap();
+        let (result, lookup) = tokio::sync::oneshot::channel();
+        link.lookup = Some(maybe_done(lookup.map(Result::ok).boxed()));
+        link.keep_connected(60_000, false).unwrap();
+        assert!(!result.is_closed());
+    }
+
     /// Regression test for a bug found by the soak test: after many engines had come and gone, a node received no
     /// events any more.
     #[tokio::test]
