@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::builders::builder_methods;
 use crate::hash::{HashScheme, ItemForm};
 use crate::ids::Group;
 
@@ -33,6 +34,7 @@ impl EngineKind {
 /// Behaviour of an engine release. Support for another engine starts here, with an [`EngineKind`] and a case in
 /// each method, and needs a decoder for its events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct EngineProfile {
     /// Engine software.
     pub kind: EngineKind,
@@ -46,6 +48,12 @@ pub struct EngineProfile {
 }
 
 impl EngineProfile {
+    builder_methods! {
+        with_kind(kind: EngineKind),
+        with_version(version: Option<(u32, u32, u32)>),
+        with_cleared(cleared: ClearPolicy),
+    }
+
     /// Returns true if requests can change block hashes in a way that events never show: SGLang's `extra_key`, or with
     /// an adapter the path that it was loaded from (part of vLLM's hashes since 0.31).
     pub(crate) fn hides_identity(&self, adapter: bool) -> bool {
@@ -171,6 +179,7 @@ impl GroupKind {
 
 /// A KV-cache group of a hybrid model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct GroupSpec {
     /// Index of the group.
     pub group: Group,
@@ -180,6 +189,18 @@ pub struct GroupSpec {
     pub block_size: u32,
     /// Size of the sliding window in tokens; `None` for other kinds.
     pub sliding_window: Option<u32>,
+}
+
+impl GroupSpec {
+    /// Creates a group with blocks of `block_size` tokens, and without a sliding window.
+    #[must_use]
+    pub fn new(group: Group, kind: GroupKind, block_size: u32) -> Self {
+        Self { group, kind, block_size, sliding_window: None }
+    }
+
+    builder_methods! {
+        with_sliding_window(sliding_window: Option<u32>),
+    }
 }
 
 /// Returns the greatest common divisor. If one argument is 0, returns the other.

@@ -46,12 +46,13 @@
 //! # Concurrency
 //!
 //! An index has one shard or [several](KvIndex::with_shards), each with a read-write lock and one writer at a time. A
-//! query takes the read lock of one shard after the other. A writer holds the write lock for about a thousand blocks.
+//! query takes the read lock of one shard after the other; a query by tokens also does so before it hashes, to learn
+//! the block sizes. A writer holds the write lock for about a thousand blocks.
 //!
 //! # Source
 //!
 //! - `tree/`: `PrefixTree`, the blocks and their owners. It knows a stream's tiers only as four **levels**, whose
-//!   blocks add up in `tree/lengths.rs`.
+//!   blocks add up in `tree/lengths.rs`. Those of hybrid models and chunked tiers add up in `query/hybrid.rs`.
 //! - `index/`: one shard, with workers, engine hashes, eviction and snapshots.
 //! - `query/`: the read path. `sharded/`: [`KvIndex`] and its locks.
 //!

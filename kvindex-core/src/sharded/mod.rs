@@ -346,7 +346,7 @@ impl KvIndex {
     /// holds of the exported workers, and returns them; other workers do not change. Queries continue meanwhile.
     ///
     /// No change events are reported: subscribers that follow these workers must start again. O(entries imported or
-    /// replaced + runs of their shards).
+    /// replaced), and one pass over the block hashes of their shards.
     ///
     /// # Errors
     /// Returns an error if the bytes are not a snapshot, have another format version, or are damaged; the index is

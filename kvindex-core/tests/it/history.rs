@@ -188,12 +188,10 @@ impl Generator {
         spec.offload_chunk = dice.pick(&[None, Some(0), Some(1), Some(2), Some(u32::MAX)]);
         let kinds = [GroupKind::Full, GroupKind::SlidingWindow, GroupKind::Mamba, GroupKind::Other];
         for group in 0..dice.below(4) as u16 {
-            spec.groups.push(GroupSpec {
-                group: Group(group),
-                kind: dice.pick(&kinds),
-                block_size: dice.pick(&[1, 2, 4, 0]),
-                sliding_window: dice.pick(&[None, Some(5)]),
-            });
+            spec.groups.push(
+                GroupSpec::new(Group(group), dice.pick(&kinds), dice.pick(&[1, 2, 4, 0]))
+                    .with_sliding_window(dice.pick(&[None, Some(5)])),
+            );
         }
         spec
     }

@@ -96,11 +96,9 @@ pub(crate) fn next(index: &KvIndex, below: &mut dyn FnMut(usize) -> usize) -> Co
         }
         2 => Command::Unregister { worker: id.worker },
         3..=6 => {
-            let groups = (0..below(4) as u16).map(|group| GroupSpec {
-                group: Group(group),
-                kind: GroupKind::SlidingWindow,
-                block_size: [1, 2, 4, 0][usize::from(group)],
-                sliding_window: Some(5),
+            let groups = (0..below(4) as u16).map(|group| {
+                GroupSpec::new(Group(group), GroupKind::SlidingWindow, [1, 2, 4, 0][usize::from(group)])
+                    .with_sliding_window(Some(5))
             });
             let (copies, model) =
                 (pick(below, &[CopyPolicy::Count, CopyPolicy::Set]), pick(below, &["m", "m", "n"]));

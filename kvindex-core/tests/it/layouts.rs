@@ -48,11 +48,9 @@ struct Layout {
 
 impl Layout {
     fn spec(&self) -> WorkerSpec {
-        let group = |(number, layout): (u16, &GroupLayout)| GroupSpec {
-            group: Group(number),
-            kind: layout.kind,
-            block_size: BLOCK * layout.hashes_per_block as u32,
-            sliding_window: Some(layout.window).filter(|_| layout.kind != GroupKind::Full),
+        let group = |(number, layout): (u16, &GroupLayout)| {
+            GroupSpec::new(Group(number), layout.kind, BLOCK * layout.hashes_per_block as u32)
+                .with_sliding_window(Some(layout.window).filter(|_| layout.kind != GroupKind::Full))
         };
         let chunk = match self.host {
             Host::Named(blocks) | Host::Ended(blocks) => Some(blocks as u32),

@@ -26,7 +26,7 @@ fn adapter_blocks_are_not_placed_in_the_base_namespace() {
     let mut spec = WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL);
     (spec.engine, spec.hidden_identity) = (EngineKind::Sglang, HiddenIdentity::Unused);
     rig.index.apply(&Command::register(spec));
-    let profile = EngineProfile { kind: EngineKind::Sglang, version: Some((0, 5, 22)), ..Default::default() };
+    let profile = EngineProfile::default().with_kind(EngineKind::Sglang).with_version(Some((0, 5, 22)));
     rig.send_as("a", vec![KvEvent::BlockStored(blocks(b"x", 0))], &profile);
     let adapted = blocks(b"xy", 0).with_lora_name(Some("ad".into()));
     rig.send_as("a", vec![KvEvent::BlockStored(adapted)], &profile);

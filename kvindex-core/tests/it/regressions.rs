@@ -149,7 +149,7 @@ fn wrong_registered_block_size_does_not_hide_blocks() {
     let event = blocks(b"xy", 0).with_block_size(2 * BLOCK).with_block_hashes(vec![engine_hash("a", b"xy")]);
     rig.send("a", vec![KvEvent::BlockStored(event)]);
     assert_eq!(by_tokens(&rig.index, b"xy").matched_tokens, 4);
-    let bad = GroupSpec { group: Group(0), kind: GroupKind::Mamba, block_size: BLOCK, sliding_window: None };
+    let bad = GroupSpec::new(Group(0), GroupKind::Mamba, BLOCK);
     rig.index.apply(&spec(|spec| spec.groups = vec![bad]));
     let found = by_tokens(&rig.index, b"xy");
     assert_eq!((found.matched_tokens, doubts(&found)), (4, vec![]));
@@ -324,7 +324,7 @@ fn content_hash_doubt_remains_after_a_registered_upgrade() {
         }
     };
     let mut rig = worker(sglang("0.5.4"));
-    let profile = EngineProfile { kind: EngineKind::Sglang, version: Some((0, 5, 4)), ..Default::default() };
+    let profile = EngineProfile::default().with_kind(EngineKind::Sglang).with_version(Some((0, 5, 4)));
     rig.send_as("a", vec![store(b"xy", 0)], &profile);
     rig.index.apply(&spec(sglang("0.5.23")));
     let found = by_tokens(&rig.index, b"xy");
@@ -333,7 +333,7 @@ fn content_hash_doubt_remains_after_a_registered_upgrade() {
 
 #[test]
 fn content_hash_without_tokens_restores_the_block() {
-    let profile = EngineProfile { kind: EngineKind::Sglang, version: Some((0, 5, 4)), ..Default::default() };
+    let profile = EngineProfile::default().with_kind(EngineKind::Sglang).with_version(Some((0, 5, 4)));
     let mut rig = worker(|spec| spec.engine = EngineKind::Sglang);
     let without_tokens = blocks(b"x", 0).with_token_ids(Vec::new());
     for event in [store(b"xy", 0), evict(b"x"), KvEvent::BlockStored(without_tokens)] {

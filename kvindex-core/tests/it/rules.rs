@@ -131,7 +131,7 @@ fn clearing_all_tiers_after_a_gap_restores_complete_coverage() {
         assert_eq!(rig.ask("xy")[0].stream.applied, Some(kvindex_core::BatchSeq(4)));
         rig.send("a", vec![KvEvent::AllBlocksCleared]);
         assert_eq!(rig.ask("xy")[0].stream.coverage, Coverage::Incomplete, "other tiers may lack blocks");
-        let profile = EngineProfile { cleared: ClearPolicy::AllTiers, ..EngineProfile::default() };
+        let profile = EngineProfile::default().with_cleared(ClearPolicy::AllTiers);
         rig.send_as("a", vec![KvEvent::AllBlocksCleared], &profile);
         assert_eq!(rig.ask("xy")[0].stream.coverage, Coverage::Complete);
         rig.send("a", vec![KvEvent::AllBlocksCleared]);

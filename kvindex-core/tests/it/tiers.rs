@@ -97,7 +97,7 @@ fn clear_event_adds_doubt_about_offload_tiers() {
         let mut rig = worker(|spec| spec.cleared = policy);
         rig.send("a", vec![store(b"xy", 0), on_host(store(b"xy", 0))]);
         assert!(ask(&rig.index, b"xy")[0].doubts.is_empty());
-        let profile = EngineProfile { cleared: policy, ..EngineProfile::default() };
+        let profile = EngineProfile::default().with_cleared(policy);
         rig.send_as("a", vec![KvEvent::AllBlocksCleared], &profile);
         let found = &ask(&rig.index, b"xy")[0];
         assert_eq!(
@@ -175,8 +175,7 @@ fn hidden_identity_adds_doubt_unless_declared_unused() {
             });
             let parsed =
                 WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL).with_engine_version(Some(version.into()));
-            let profile =
-                EngineProfile { kind: engine, version: parsed.version(), ..EngineProfile::default() };
+            let profile = EngineProfile::default().with_kind(engine).with_version(parsed.version());
             let mut event = stored("a", b"xy", 0);
             event.carries_extra_keys = version >= "0.17" && engine == EngineKind::Vllm;
             event.lora_name = lora.map(Into::into);

@@ -59,12 +59,10 @@ fn check_one(i: usize, raw: &RawGroup) -> Result<GroupSpec, FieldError> {
             field("sliding_window"),
             "is missing: set the length of the window in tokens",
         )),
-        (GroupKind::SlidingWindow | GroupKind::DrafterWindow, _) | (_, 0) => Ok(GroupSpec {
-            group: Group(group),
-            kind,
-            block_size: raw.block_size,
-            sliding_window: Some(raw.sliding_window).filter(|window| *window > 0),
-        }),
+        (GroupKind::SlidingWindow | GroupKind::DrafterWindow, _) | (_, 0) => {
+            Ok(GroupSpec::new(Group(group), kind, raw.block_size)
+                .with_sliding_window(Some(raw.sliding_window).filter(|window| *window > 0)))
+        }
         _ => Err(FieldError::new(field("sliding_window"), format!("does not apply to {}", raw.kind))),
     }
 }

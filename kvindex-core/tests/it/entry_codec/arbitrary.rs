@@ -204,12 +204,9 @@ fn described(name: &str) -> WorkerSpec {
         .with_pd_group(text("g"))
         .with_labels([("zone".to_owned(), "z".to_owned())].into())
         .with_copies(CopyPolicy::Set)
-        .with_groups(vec![GroupSpec {
-            group: Group(1),
-            kind: GroupKind::SlidingWindow,
-            block_size: 16,
-            sliding_window: Some(128),
-        }])
+        .with_groups(vec![
+            GroupSpec::new(Group(1), GroupKind::SlidingWindow, 16).with_sliding_window(Some(128)),
+        ])
         .with_cleared(ClearPolicy::AllTiers)
         .with_hidden_identity(HiddenIdentity::Unused)
         .with_offload_chunk(Some(4))

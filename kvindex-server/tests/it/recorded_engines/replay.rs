@@ -99,11 +99,7 @@ fn spec_of(header: &Header, engine: usize, setting: Setting) -> WorkerSpec {
 }
 
 fn group_of(at: u16, group: &GroupHeader) -> GroupSpec {
-    GroupSpec {
-        group: Group(at),
-        // Only the layers of a DFlash drafter have a kind that events do not contain.
-        kind: group.event_kind().map_or(GroupKind::DrafterWindow, GroupKind::from_wire),
-        block_size: group.block_size,
-        sliding_window: group.sliding_window,
-    }
+    // Only the layers of a DFlash drafter have a kind that events do not contain.
+    let kind = group.event_kind().map_or(GroupKind::DrafterWindow, GroupKind::from_wire);
+    GroupSpec::new(Group(at), kind, group.block_size).with_sliding_window(group.sliding_window)
 }
