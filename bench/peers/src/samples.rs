@@ -39,7 +39,7 @@ impl Samples {
         let mut values: Vec<f64> = samples.iter().map(|sample| sample.0).collect();
         values.sort_by(f64::total_cmp);
         let (least, greatest) = (*values.first()?, *values.last()?);
-        let median = *values.get(values.len() / 2)?;
+        let median = values[(values.len() - 1) / 2].midpoint(values[values.len() / 2]);
         Some(SampleSummary { median, least, greatest, disturbed })
     }
 
@@ -54,6 +54,15 @@ impl Samples {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn median_of_two_samples_lies_between_them() {
+        let mut samples = Samples::default();
+        for value in [1.0, 3.0] {
+            samples.add("figure", Implementation::Kvindex, value, 0.0);
+        }
+        assert_eq!(samples.kept("figure", Implementation::Kvindex).map(|kept| kept.median), Some(2.0));
+    }
 
     #[test]
     fn disturbed_samples_are_excluded_from_the_median() {
