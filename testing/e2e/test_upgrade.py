@@ -36,7 +36,7 @@ class Clients:
     def query(self):
         with self.lock:
             for node in self.serving:
-                assert node.match("m", prompt(0, 0))[0]["matched_blocks"] == BLOCKS_PER_BATCH
+                assert has_first_batch(node)
                 self.answers += 1
 
     def replace(self, node, program):
@@ -46,6 +46,10 @@ class Clients:
         node.start(program=program)
         with self.lock:
             self.serving.add(node)
+
+
+def has_first_batch(node):
+    return any(row["matched_blocks"] == BLOCKS_PER_BATCH for row in node.match("m", prompt(0, 0))[:1])
 
 
 def stop(node):
@@ -75,7 +79,7 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
     with Publisher(ENGINES) as engines, repeating(engines.answer_replays, 0.01):
         workers = engines.register(first, "m")
         with repeating(engines.publish, 0.01):
-            until("the first batch is applied", lambda: all(node.match("m", prompt(0, 0)) for node in cluster))
+            until("the first batch is applied", lambda: all(map(has_first_batch, cluster)))
             until_all_apply_more(cluster)
             with repeating(clients.query, 0.01):
                 clients.replace(first, next_program)
@@ -83,8 +87,8 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
                 assert metrics(cluster, "newest_version") == [2, 2, 1]
                 # By the rule of version 2, this would drop the workers' blocks.
                 for worker in workers:
-                    first.call("/v1/drain", {"worker_id": worker})
-                    first.call("/v1/drain", {"worker_id": worker, "undrain": True})
+                    first.change("/v1/drain", {"worker_id": worker})
+                    first.change("/v1/drain", {"worker_id": worker, "undrain": True})
                 until_all_apply_more(cluster)
 
                 # All running nodes are new now, but the one that is down must hold the version back.
@@ -109,7 +113,7 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
         assert have_equal_digests(cluster)
         record(f"{clients.answers} queries, none failed; {engines.batches} batches, none lost; equal digests")
 
-        first.call("/v1/drain", {"worker_id": workers[0]})
+        first.change("/v1/drain", {"worker_id": workers[0]})
         until("the new rule applies", lambda: max(metrics(cluster, "index_entries")) < entries)
         assert have_equal_digests(cluster)
 

@@ -30,6 +30,16 @@ class Node:
         # The long deadline keeps a busy node from rejecting the call.
         return json.loads(web.call(self.address, path, body, headers={"grpc-timeout": "60S"}))
 
+    def change(self, path, body):
+        """Makes a change that is safe to repeat. An election can leave its outcome unknown; the status is 503 then."""
+
+        def is_decided():
+            with web.send(self.address, path, body, {"grpc-timeout": "60S"}) as response:
+                assert response.status in (200, 503), response.read()
+                return response.status == 200
+
+        until(f"{path} is decided", is_decided)
+
     def command(self, *words, **options):
         """Runs a client command, such as `doctor`, against this node."""
         return processes.run(KVINDEX, *words, "--server", self.address, **options)

@@ -41,7 +41,7 @@ class Publisher:
         ids = [f"engine-{number}" for number in range(len(self._events))]
         for worker_id, events, replay in zip(ids, self._events, self._replays, strict=True):
             stream = {"endpoint": events.last_endpoint.decode(), "replay_endpoint": replay.last_endpoint.decode()}
-            node.call("/v1/workers", {"worker_id": worker_id, "model": model, "streams": [stream]})
+            node.change("/v1/workers", {"worker_id": worker_id, "model": model, "streams": [stream]})
         return ids
 
     def publish(self):
