@@ -33,7 +33,7 @@ pub(crate) async fn run(tokens: usize, rounds: usize) -> anyhow::Result<()> {
     (config.dialects.mooncake, config.dialects.dynamo) = (Some(MooncakeJson::Rfc), true);
     let server = App::start(config, TcpListener::bind("127.0.0.1:0").await?).await?;
     let ids = some_tokens(tokens);
-    fill(&server, &ids)?;
+    fill(&server, &ids).await?;
     let address = server.local_addr();
     let done = tokio::task::spawn_blocking(move || measure(address, forms(&ids)?, rounds)).await?;
     let forms = done?;

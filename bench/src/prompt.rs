@@ -6,6 +6,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::query::Tokens;
+use kvindex_core::replication::ShardCommand;
 use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::{KvIndex, Query, QueryError, SequenceHash};
 use kvindex_proto::v1;
@@ -48,7 +49,7 @@ pub(crate) fn run(tokens: usize, rounds: usize) -> anyhow::Result<()> {
         anyhow::Ok(App::start(Config::defaults(), listener).await?)
     })?;
     let ids = some_tokens(tokens);
-    fill(&server, &ids)?;
+    node.block_on(fill(&server, &ids))?;
     let times = asker.block_on(measure_both(&server, &ids, rounds * CALLS))?;
     print(tokens, times);
     node.block_on(server.shutdown())?;
@@ -185,7 +186,11 @@ fn filled_index(packed: &[u8]) -> kvindex_core::KvIndex {
     index
 }
 
-pub(crate) fn fill(server: &RunningApp, ids: &[u32]) -> anyhow::Result<()> {
-    server.node().apply(&commands(ids));
+pub(crate) async fn fill(server: &RunningApp, ids: &[u32]) -> anyhow::Result<()> {
+    let replica = server.cluster().replica().context("the node has no log")?;
+    for command in commands(ids) {
+        let shard = replica.shard_of(command.worker());
+        replica.propose(shard, &[ShardCommand::Index(command)], Duration::from_secs(60)).await?;
+    }
     Ok(())
 }

@@ -49,7 +49,7 @@ pub fn event_batch(payload: &[u8]) -> bool {
 #[must_use]
 pub fn log_entry(entry: &[u8]) -> bool {
     let Ok(decoded) = replication::decode(entry) else { return false };
-    assert!(count_hashes(&decoded.commands) <= 17 * entry.len() / 8, "more hashes than the bytes justify");
+    assert!(count_hashes(&decoded.commands) <= entry.len(), "more hashes than the bytes justify");
     let again =
         replication::encode(decoded.version, &decoded.commands).expect("decoded commands can be encoded");
     assert_eq!(replication::decode(&again).as_ref(), Ok(&decoded));

@@ -27,6 +27,8 @@ use kvindex_ingest::{CommandSink, Resume};
 const PERIOD: Duration = Duration::from_secs(1);
 /// How long a new leader tries to commit its first entry in one round. The streams of other shards wait meanwhile.
 const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_millis(300);
+/// That time doubles after each round that it was too short for, up to about the time limit of other entries.
+const MAX_DOUBLINGS: u32 = 4;
 /// Delay before the next round if a shard's first entry is not committed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -68,6 +70,8 @@ struct Assignments {
     subscribed: BTreeMap<StreamId, SubscribedStream>,
     /// Shards led by this node that have applied all earlier entries, with the term.
     ready: BTreeMap<ShardId, u64>,
+    /// Number of times that [`FIRST_ENTRY_TIMEOUT`] is doubled in the next round.
+    doublings: u32,
     /// Streams of led shards whose worker has a new definition with a hash profile. Their events are read again when
     /// they are next led, to check the profile.
     to_reread: BTreeSet<StreamId>,
@@ -272,20 +276,29 @@ impl StreamAssignment {
         for stream in assignments.take_outdated(&led, |stream| replica.shard_of(&stream.worker)) {
             self.streams.stand_by(&stream).await;
         }
+        let (began, time_limit) = (Instant::now(), FIRST_ENTRY_TIMEOUT * (1 << assignments.doublings));
         let new = led.iter().filter(|(shard, _)| !assignments.ready.contains_key(shard));
         let committed = new.map(async |(shard, term)| {
             if transfer_if_cold(cluster, *shard).await {
                 return None;
             }
             // A stream whose stand-by was cancelled may still propose.
-            let _turn = timeout(FIRST_ENTRY_TIMEOUT, proposer.turn(*shard)).await.ok()?;
-            let done =
-                replica.propose_as_leader(*shard, Bytes::clone(&empty_entry), FIRST_ENTRY_TIMEOUT).await;
+            let _turn = timeout(time_limit, proposer.turn(*shard)).await.ok()?;
+            let done = replica.propose_as_leader(*shard, Bytes::clone(&empty_entry), time_limit).await;
             done.is_ok_and(|(at, _)| at.term == *term).then_some((*shard, *term))
         });
         let committed = futures_util::future::join_all(committed).await;
         assignments.ready.extend(committed.into_iter().flatten());
-        led.keys().all(|shard| assignments.ready.contains_key(shard))
+        let all_ready = led.keys().all(|shard| assignments.ready.contains_key(shard));
+        if all_ready {
+            assignments.doublings = 0;
+        } else if began.elapsed() >= time_limit {
+            if assignments.doublings == MAX_DOUBLINGS {
+                tracing::warn!(?time_limit, "the log commits too slowly; streams stay on standby");
+            }
+            assignments.doublings = MAX_DOUBLINGS.min(assignments.doublings + 1);
+        }
+        all_ready
     }
 
     async fn unsubscribe_unwanted(

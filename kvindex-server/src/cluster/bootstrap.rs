@@ -278,7 +278,7 @@ impl Cluster {
         }
     }
 
-    async fn directory_is_fresh(&self, replica: &Replica) -> bool {
+    pub(super) async fn directory_is_fresh(&self, replica: &Replica) -> bool {
         replica.barrier([ShardId(0)], ReadLevel::Linearizable, DIRECTORY_TIMEOUT).await.is_ok()
     }
 

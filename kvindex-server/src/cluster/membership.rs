@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-use kvindex_core::replication::{NodeId, ProposeError, Replica, Role, ShardId, ShardStatus};
+use kvindex_core::replication::{NodeAddress, NodeId, ProposeError, Replica, Role, ShardId, ShardStatus};
 
 use super::catch_up::{is_warm_at, warm_successor};
 use super::{Cluster, Directory};
@@ -27,17 +27,16 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     let mut since: BTreeMap<ShardId, Instant> = BTreeMap::new();
     loop {
         sleep(PERIOD).await;
-        let directory = member.machine.directory();
         for status in member.replica.status() {
             if status.role != Role::Leader {
                 since.remove(&status.shard);
                 continue;
             }
             let led_since = *since.entry(status.shard).or_insert_with(Instant::now);
-            if directory.is_empty() {
+            if cluster.directory().is_empty() {
                 continue;
             }
-            if let Err(error) = step(&cluster, &member.replica, &directory, &status, led_since).await {
+            if let Err(error) = step(&cluster, &member.replica, &status, led_since).await {
                 tracing::debug!(%error, "membership change failed; retrying");
             }
         }
@@ -48,7 +47,6 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
 async fn step(
     cluster: &Cluster,
     replica: &Replica,
-    directory: &Directory,
     status: &ShardStatus,
     led_since: Instant,
 ) -> Result<(), ProposeError> {
@@ -58,38 +56,21 @@ async fn step(
         tracing::info!(%shard, "finishing a membership change of an earlier leader");
         return replica.finish_change(shard).await;
     }
-    for (node, known) in directory.nodes() {
-        if status.members.get(&node).is_none_or(|member| member.address != known.address) {
-            tracing::info!(%shard, %node, address = %known.address, "adding node as learner");
-            return replica.add(shard, node, known.address.clone()).await;
-        }
+    if cluster.directory().was_removed(me) {
+        // A removal is final, and a removed node cannot get a fresh directory.
+        return MemberChange::Remove(me).propose(replica, shard).await;
     }
-    let caught_up = |node: &NodeId| {
-        let matched = status.members.get(node).and_then(|member| member.matched);
-        *node == me || matched.is_some_and(|matched| matched + MAX_LAG_ENTRIES >= status.last.unwrap_or(0))
-    };
-    for (node, member) in &status.members {
-        let wanted = directory.get(*node).map(|known| known.voter);
-        match (member.voter, wanted) {
-            (false, Some(true)) if caught_up(node) => {
-                tracing::info!(%shard, %node, "promoting learner to voter");
-                return replica.promote(shard, *node).await;
-            }
-            (true, Some(false)) => {
-                tracing::info!(%shard, %node, "demoting voter to learner");
-                return replica.demote(shard, *node).await;
-            }
-            (_, None) => {
-                tracing::info!(%shard, %node, "removing node");
-                return replica.remove(shard, *node).await;
-            }
-            _ => {}
-        }
+    // This node may be far behind in shard 0. An old directory would undo the changes of an earlier leader.
+    if next_change(&cluster.directory(), status, me).is_some()
+        && cluster.directory_is_fresh(replica).await
+        && let Some(change) = next_change(&cluster.directory(), status, me)
+    {
+        return change.propose(replica, shard).await;
     }
     let preferred = preferred_leader(status);
     if let Some(preferred) = preferred
         && preferred != me
-        && caught_up(&preferred)
+        && is_caught_up(status, preferred)
         && led_since.elapsed() >= MIN_LEADER_TENURE
         && let Some(member) = status.members.get(&preferred)
         && is_warm_at(cluster, &member.address.peer, shard).await
@@ -98,6 +79,61 @@ async fn step(
         return replica.transfer_leadership(shard, preferred).await;
     }
     Ok(())
+}
+
+/// One step from a shard's members towards the directory.
+enum MemberChange {
+    /// Adds a learner, or changes a member's address.
+    Add(NodeId, NodeAddress),
+    Promote(NodeId),
+    Demote(NodeId),
+    Remove(NodeId),
+}
+
+impl MemberChange {
+    async fn propose(self, replica: &Replica, shard: ShardId) -> Result<(), ProposeError> {
+        match self {
+            Self::Add(node, address) => {
+                tracing::info!(%shard, %node, %address, "adding node as learner");
+                replica.add(shard, node, address).await
+            }
+            Self::Promote(node) => {
+                tracing::info!(%shard, %node, "promoting learner to voter");
+                replica.promote(shard, node).await
+            }
+            Self::Demote(node) => {
+                tracing::info!(%shard, %node, "demoting voter to learner");
+                replica.demote(shard, node).await
+            }
+            Self::Remove(node) => {
+                tracing::info!(%shard, %node, "removing node");
+                replica.remove(shard, node).await
+            }
+        }
+    }
+}
+
+fn next_change(directory: &Directory, status: &ShardStatus, leader: NodeId) -> Option<MemberChange> {
+    for (node, known) in directory.nodes() {
+        if status.members.get(&node).is_none_or(|member| member.address != known.address) {
+            return Some(MemberChange::Add(node, known.address.clone()));
+        }
+    }
+    status.members.iter().find_map(|(&node, member)| {
+        match (member.voter, directory.get(node).map(|known| known.voter)) {
+            (false, Some(true)) if node == leader || is_caught_up(status, node) => {
+                Some(MemberChange::Promote(node))
+            }
+            (true, Some(false)) => Some(MemberChange::Demote(node)),
+            (_, None) => Some(MemberChange::Remove(node)),
+            _ => None,
+        }
+    })
+}
+
+fn is_caught_up(status: &ShardStatus, node: NodeId) -> bool {
+    let matched = status.members.get(&node).and_then(|member| member.matched);
+    matched.is_some_and(|matched| matched + MAX_LAG_ENTRIES >= status.last.unwrap_or(0))
 }
 
 /// Returns the preferred leader: the voters in order of their ids, round-robin over the shards.

@@ -167,64 +167,6 @@ impl HostCommand {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use kvindex_core::WorkerId;
-
-    fn address() -> NodeAddress {
-        NodeAddress { peer: "a:9591".into(), public: "a:9590".into() }
-    }
-
-    fn requests() -> Vec<NodeRequest> {
-        let (cluster, versions) = (ClusterId(0x1234), Versions { oldest: Version(1), newest: Version(2) });
-        let greeting = Greeting {
-            member: Some((cluster, NodeId(2))),
-            address: address(),
-            run: 5,
-            shards: 8,
-            size: 3,
-            led: true,
-            versions,
-            cluster_version: Some(Version(1)),
-        };
-        let known = KnownNode { address: address(), nonce: 5, voter: true };
-        let nodes = BTreeMap::from([(NodeId(1), known)]);
-        let worker = WorkerId::new("vllm-0").unwrap();
-        let member = |request| NodeRequest::Member(cluster, request);
-        let change = |command| member(MemberRequest::Change { shard: ShardId(1), command });
-        vec![
-            NodeRequest::Hello(greeting),
-            NodeRequest::Found(BootstrapPlan { cluster, shards: 8, nodes: nodes.clone() }),
-            NodeRequest::Join { address: address(), nonce: 7, versions },
-            change(HostCommand::Worker(WorkerChange::Unregister { worker })),
-            change(HostCommand::Directory(DirectoryChange::Found { nodes, version: Version(1) })),
-            change(HostCommand::Directory(DirectoryChange::Upgrade {
-                version: Version(2),
-                nodes: vec![NodeId(1)],
-            })),
-            change(HostCommand::Directory(DirectoryChange::Remove(NodeId(2)))),
-            member(MemberRequest::HandOver { shard: ShardId(1), to: NodeId(2) }),
-            member(MemberRequest::Warm { shard: ShardId(1) }),
-            member(MemberRequest::Evict { node: NodeId(2), keep: 1 << 40 }),
-        ]
-    }
-
-    /// Log entries contain host commands in this form, so released versions must stay readable. Set
-    /// `KVINDEX_WRITE_GOLDEN=1` to write the file of a new version.
-    #[test]
-    fn node_messages_version_1() {
-        let mut all = Vec::new();
-        for request in requests() {
-            let bytes = write(&request);
-            assert!(is_node_message(&bytes));
-            assert_eq!(read::<NodeRequest>(&bytes).unwrap(), request);
-            all.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-            all.extend_from_slice(&bytes);
-        }
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/node-messages-v1.bin");
-        if std::env::var_os("KVINDEX_WRITE_GOLDEN").is_some() {
-            std::fs::write(path, &all).unwrap();
-        }
-        assert!(std::fs::read(path).unwrap() == all, "node messages changed");
-    }
 
     #[test]
     fn errors_for_foreign_and_newer_messages_name_a_remedy() {

@@ -42,6 +42,10 @@ pub use transport::GrpcTransport;
 pub(crate) use transport::NoPeers;
 
 #[cfg(test)]
+mod delays_test;
+#[cfg(test)]
+mod formats_test;
+#[cfg(test)]
 mod link_test;
 #[cfg(test)]
 mod transport_test;

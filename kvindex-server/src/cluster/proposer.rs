@@ -2,7 +2,7 @@
 //! previous one is applied here, so that no command is committed without the earlier ones.
 //!
 //! The streams of a shard take turns. The one whose turn it is also proposes the commands of those that wait, so a busy
-//! shard writes few large entries.
+//! shard writes few large entries. A committed entry arrives in `state_machine.rs`, on every node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

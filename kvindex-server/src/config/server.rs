@@ -26,7 +26,7 @@ section! {
     pub struct LogConfig {
         /// Format of log lines: text or json.
         pub format: LogFormat = "server.log_format", "text", OneOf(&LOG_FORMATS);
-        /// Log filter, such as info or kvindex_server=debug.
+        /// Log filter, such as info or kvindex=debug.
         pub filter: String = "server.log_filter",
             "info,openraft=error,kube_runtime=error,kube_client=off", Text, essential, live;
     }

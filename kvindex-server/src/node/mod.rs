@@ -98,8 +98,9 @@ impl Node {
         }
     }
 
-    /// Applies the commands of a log entry, those of each shard in order. Queries of a shard run after every thousand blocks or so.
-    pub fn apply(&self, commands: &[Command]) -> Outcome {
+    /// Applies the commands of a log entry, those of each shard in order. Queries of a shard run after every thousand
+    /// blocks or so.
+    pub(crate) fn apply(&self, commands: &[Command]) -> Outcome {
         let (index, mut total) = (self.index.load(), Outcome::default());
         let mut by_shard: Vec<_> =
             commands.iter().map(|command| (index.shard_of(command.worker()), command)).collect();
@@ -112,7 +113,7 @@ impl Node {
         total
     }
 
-    /// Returns the index, for reading. Changes must go through the node.
+    /// Returns the index, for reading. Changes must go through the cluster's log.
     #[must_use]
     pub fn index(&self) -> Arc<KvIndex> {
         self.index.load_full()

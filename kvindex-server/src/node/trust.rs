@@ -244,6 +244,13 @@ mod tests {
     }
 
     #[test]
+    fn stream_whose_task_does_not_run_is_suspect() {
+        let live = StreamStamp { applied: Some(BatchSeq(3)), ..StreamStamp::default() };
+        let halted = StreamHealth { halted: true, ..StreamHealth::PUSHED };
+        assert_eq!(Trust::evaluate(&live, halted).state, TrustState::Suspect);
+    }
+
+    #[test]
     fn endpoint_and_rank_mistakes_are_reported() {
         let live = StreamStamp { applied: Some(BatchSeq(0)), ..StreamStamp::default() };
         let crowded =

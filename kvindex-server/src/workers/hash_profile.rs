@@ -14,9 +14,8 @@ use super::FieldError;
 #[allow(missing_docs)] // documented once, in the protocol file
 pub struct RawHashProfile {
     pub algorithm: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    // Never skip a field when serializing: log entries identify fields by their position.
     pub hash_seed: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub none_hash: Option<String>,
 }
 

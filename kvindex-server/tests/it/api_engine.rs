@@ -133,7 +133,10 @@ async fn resubscribing_keeps_a_generation_without_batches() {
         let registration = kvindex_core::ids::Registration::default();
         kvindex_core::Command::NewGeneration { stream, generation, at_ms: 1, registration }
     };
-    server.running.node().apply(&[restarted]);
+    let replica = server.running.cluster().replica().unwrap();
+    let shard = replica.shard_of(restarted.worker());
+    let commands = [kvindex_core::replication::ShardCommand::Index(restarted)];
+    replica.propose(shard, &commands, crate::patience::PATIENCE).await.unwrap();
     let again = v1::RegisterRequest { gap_policy: "keep_as_suspect".into(), replace: true, ..definition };
     assert_eq!(server.ingest.register(again).await.unwrap().into_inner().outcome, "replaced");
     for _ in 0..polls(25) {

@@ -1,5 +1,5 @@
 //! All nodes stop and restart with their data. Answers stay the same, with either log store, with and without
-//! snapshots.
+//! snapshots. A node without data gets the index from the others.
 
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::BackendKind;
@@ -71,4 +71,17 @@ async fn restart_restores_state_from_snapshots_and_log() {
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_restores_state_from_the_sled_log() {
     check_restart(BackendKind::Sled, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_without_a_data_directory_rejoins_with_a_new_id_and_the_whole_index() {
+    let mut rig = Rig::of(3);
+    rig.start_all(|cluster| cluster.data_dir = None).await;
+    rig.wait_ready().await;
+    fill(&mut rig, 0).await;
+    let before = rig.wait_equal().await;
+    rig.stop(0).await;
+    rig.start_as(0, |cluster| cluster.data_dir = None).await.unwrap();
+    rig.wait_ready().await;
+    assert_eq!((rig.id(0), rig.wait_equal().await), (4, before));
 }

@@ -1,0 +1,192 @@
+//! Whole nodes on a paused clock, with a slow disk or with one shard far behind the others.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use kvindex_core::StreamId;
+use kvindex_core::command::GapPolicy;
+use kvindex_core::replication::log_store::{LogBackend, LogChange, LogError, MemoryBackend, StoredShard};
+use kvindex_core::replication::{NodeAddress, RaftSettings, Role, SnapshotStore, TransportError, Versions};
+use kvindex_ingest::{CommandSink, IngestError, Resume, Subscription};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::*;
+use crate::config::Config;
+use crate::node::{Metrics, WorkerOrigin};
+use crate::workers::RawWorker;
+
+const SECOND: Duration = Duration::from_secs(1);
+/// Place of the shard's number in a message between shards.
+const SHARD_BYTES: std::ops::Range<usize> = 33..35;
+
+/// A log in memory whose commits take time.
+#[derive(Debug, Clone, Default)]
+struct SlowDisk {
+    log: MemoryBackend,
+    delay: Arc<Mutex<Duration>>,
+}
+
+impl LogBackend for SlowDisk {
+    fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
+        sleep(*self.delay.lock()).then(|()| self.log.commit(changes)).boxed()
+    }
+    fn read(
+        &self,
+        shard: ShardId,
+        first: u64,
+        last: u64,
+        max_bytes: usize,
+    ) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
+        self.log.read(shard, first, last, max_bytes)
+    }
+    fn shard(&self, shard: ShardId) -> BoxFuture<'_, Result<StoredShard, LogError>> {
+        self.log.shard(shard)
+    }
+    fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {
+        self.log.close()
+    }
+    fn location(&self) -> String {
+        self.log.location()
+    }
+}
+
+impl NodeStorage for SlowDisk {
+    fn load(&self) -> Result<Option<NodeRecord>, IdentityError> {
+        InMemory.load()
+    }
+    fn store(&self, record: &NodeRecord) -> Result<(), IdentityError> {
+        InMemory.store(record)
+    }
+    fn logs(&self) -> Result<Arc<dyn LogBackend>, StorageError> {
+        Ok(Arc::new(self.clone()))
+    }
+    fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
+        InMemory.snapshots()
+    }
+    fn move_aside(&self) -> Result<String, StorageError> {
+        InMemory.move_aside()
+    }
+}
+
+/// The network between the nodes, and the ingest of one stream.
+#[derive(Debug, Default)]
+struct Rig {
+    nodes: Mutex<BTreeMap<String, Arc<Cluster>>>,
+    /// Address of the node that receives no messages of shard 0.
+    lagging: Mutex<Option<String>>,
+    is_led: AtomicBool,
+}
+
+impl Transport for Rig {
+    fn call<'a>(
+        &'a self,
+        address: &'a str,
+        request: Bytes,
+        _: Duration,
+    ) -> BoxFuture<'a, Result<Bytes, TransportError>> {
+        let is_of_shard_0 = !messages::is_node_message(&request) && request[SHARD_BYTES] == [0, 0];
+        let is_lost = is_of_shard_0 && self.lagging.lock().as_deref() == Some(address);
+        let node = self.nodes.lock().get(address).filter(|_| !is_lost).cloned();
+        Box::pin(async move {
+            sleep(SECOND / 1000).await;
+            let unreachable = TransportError::Unreachable { address: address.into(), reason: "lost".into() };
+            Ok(node.ok_or(unreachable)?.handle(request).await)
+        })
+    }
+}
+
+impl Streams for Rig {
+    fn subscribe(&self, _: Subscription, _: Arc<dyn CommandSink>) -> Result<(), IngestError> {
+        Ok(())
+    }
+    fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
+        self.stand_by(stream)
+    }
+    fn lead(&self, _: &StreamId, _: Option<Resume>) {
+        self.is_led.store(true, Relaxed);
+    }
+    fn stand_by<'a>(&'a self, _: &'a StreamId) -> BoxFuture<'a, ()> {
+        async { self.is_led.store(false, Relaxed) }.boxed()
+    }
+}
+
+fn address(number: u16) -> NodeAddress {
+    NodeAddress { peer: format!("node-{number}:9591"), public: format!("node-{number}:9590") }
+}
+
+impl Rig {
+    /// Starts one of `size` founding nodes, with three shards.
+    fn start(self: &Arc<Self>, number: u16, size: u16, disk: SlowDisk) -> Arc<Cluster> {
+        let cluster = Cluster::new(ClusterDeps {
+            settings: ClusterSettings {
+                address: address(number),
+                peers: (1..=size).map(|number| address(number).peer).collect(),
+                size,
+                shards: Some(3),
+                standby: true,
+                raft: RaftSettings { seed: number.into(), ..RaftSettings::default() },
+                keeps_snapshots: true,
+                change_timeout: 10 * SECOND,
+                checkpoint_interval: 60 * SECOND,
+            },
+            node: Arc::new(Node::new(&Config::defaults(), Metrics::new())),
+            storage: Arc::new(disk),
+            transport: Arc::clone(self) as _,
+            streams: Arc::clone(self) as _,
+            observer: None,
+            process_nonce: number.into(),
+            clock: || 0,
+        });
+        self.nodes.lock().insert(address(number).peer, Arc::clone(&cluster));
+        for (_, task) in cluster.tasks() {
+            tokio::spawn(task);
+        }
+        cluster
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_is_led_again_although_commits_are_slow() {
+    let (rig, disk) = (Arc::<Rig>::default(), SlowDisk::default());
+    let cluster = rig.start(1, 1, disk.clone());
+    sleep(20 * SECOND).await;
+    let endpoint = "tcp://127.0.0.1:1".into();
+    let worker = RawWorker { worker_id: "w".into(), model: "m".into(), endpoint, ..RawWorker::default() };
+    cluster.register(worker.check(GapPolicy::Purge).unwrap(), WorkerOrigin::Registered, false).await.unwrap();
+    for delay in [Duration::ZERO, SECOND / 2, 2 * SECOND] {
+        *disk.delay.lock() = delay;
+        rig.is_led.store(false, Relaxed);
+        cluster.assignment.wakeups.fell_back(cluster.node.subscriptions().remove(0).0.stream);
+        sleep(30 * SECOND).await;
+        assert!(rig.is_led.load(Relaxed), "commits take {delay:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_with_an_outdated_directory_undoes_no_change_of_members() {
+    let (node, shard) = (NodeId(1), ShardId(1));
+    for change in [
+        DirectoryChange::Admit { address: address(4), nonce: 4, size: 3, versions: Versions::OWN },
+        DirectoryChange::Move { node, address: NodeAddress { public: "new:9590".into(), ..address(1) } },
+    ] {
+        let rig = Arc::<Rig>::default();
+        let [first, second, third] = [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));
+        let members = |cluster: &Cluster| {
+            let members = cluster.status().remove(1).members.into_iter();
+            members.map(|(id, member)| (id, member.address, member.voter)).collect::<Vec<_>>()
+        };
+        sleep(30 * SECOND).await;
+        let before = members(&second);
+        *rig.lagging.lock() = Some(address(3).peer);
+        first.change_directory(change.clone()).await.unwrap();
+        sleep(5 * SECOND).await;
+        let changed = members(&second);
+        assert!(changed != before && third.directory() != first.directory(), "{change:?}");
+
+        first.transfer_leadership(shard, NodeId(3)).await.unwrap();
+        sleep(3 * SECOND).await;
+        assert_eq!((third.status()[1].role, members(&third)), (Role::Leader, changed));
+    }
+}
