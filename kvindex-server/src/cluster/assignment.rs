@@ -284,7 +284,8 @@ impl StreamAssignment {
             }
             // A stream whose stand-by was cancelled may still propose.
             let _turn = timeout(time_limit, proposer.turn(*shard)).await.ok()?;
-            let done = replica.propose_as_leader(*shard, Bytes::clone(&empty_entry), time_limit).await;
+            let remaining = time_limit.saturating_sub(began.elapsed());
+            let done = replica.propose_as_leader(*shard, Bytes::clone(&empty_entry), remaining).await;
             done.is_ok_and(|(at, _)| at.term == *term).then_some((*shard, *term))
         });
         let committed = futures_util::future::join_all(committed).await;

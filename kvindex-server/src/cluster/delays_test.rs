@@ -190,3 +190,19 @@ async fn leader_with_an_outdated_directory_undoes_no_change_of_members() {
         assert_eq!((third.status()[1].role, members(&third)), (Role::Leader, changed));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn removed_node_leaves_the_shard_that_it_leads() {
+    for removed in [1, 2, 3].map(NodeId) {
+        let rig = Arc::<Rig>::default();
+        let nodes = [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));
+        sleep(20 * SECOND).await;
+        let other = &nodes[removed.0 as usize % 3];
+        assert!(other.status().iter().any(|shard| shard.leader == Some(removed)));
+        other.change_directory(DirectoryChange::Remove(removed)).await.unwrap();
+        sleep(10 * SECOND).await;
+        for shard in other.status() {
+            assert!(shard.members.len() == 2 && !shard.members.contains_key(&removed), "{shard:?}");
+        }
+    }
+}

@@ -27,7 +27,9 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     let mut since: BTreeMap<ShardId, Instant> = BTreeMap::new();
     loop {
         sleep(PERIOD).await;
-        for status in member.replica.status() {
+        let shards = member.replica.status();
+        let mut changes = due_changes(&cluster, &member.replica, &shards).await;
+        for status in shards {
             if status.role != Role::Leader {
                 since.remove(&status.shard);
                 continue;
@@ -36,17 +38,39 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
             if cluster.directory().is_empty() {
                 continue;
             }
-            if let Err(error) = step(&cluster, &member.replica, &status, led_since).await {
+            let change = changes.remove(&status.shard);
+            if let Err(error) = step(&cluster, &member.replica, change, &status, led_since).await {
                 tracing::debug!(%error, "membership change failed; retrying");
             }
         }
     }
 }
 
+/// Returns the next change of each led shard, but only by a fresh directory. This node may be far behind in shard 0, and
+/// would then undo the changes of an earlier leader.
+async fn due_changes(
+    cluster: &Cluster,
+    replica: &Replica,
+    shards: &[ShardStatus],
+) -> BTreeMap<ShardId, MemberChange> {
+    let me = replica.identity().node;
+    let changes = |directory: &Directory| -> BTreeMap<_, _> {
+        let led = shards.iter().filter(|status| status.role == Role::Leader && !directory.is_empty());
+        led.filter_map(|status| Some((status.shard, next_change(directory, status, me)?))).collect()
+    };
+    let known = cluster.directory();
+    // A removed node gets no fresher directory, and must still leave its shards.
+    if !changes(&known).is_empty() && (known.was_removed(me) || cluster.directory_is_fresh(replica).await) {
+        return changes(&cluster.directory());
+    }
+    BTreeMap::new()
+}
+
 /// Makes at most one membership change, because each change alters the quorum that commits the next one.
 async fn step(
     cluster: &Cluster,
     replica: &Replica,
+    change: Option<MemberChange>,
     status: &ShardStatus,
     led_since: Instant,
 ) -> Result<(), ProposeError> {
@@ -56,15 +80,7 @@ async fn step(
         tracing::info!(%shard, "finishing a membership change of an earlier leader");
         return replica.finish_change(shard).await;
     }
-    if cluster.directory().was_removed(me) {
-        // A removal is final, and a removed node cannot get a fresh directory.
-        return MemberChange::Remove(me).propose(replica, shard).await;
-    }
-    // This node may be far behind in shard 0. An old directory would undo the changes of an earlier leader.
-    if next_change(&cluster.directory(), status, me).is_some()
-        && cluster.directory_is_fresh(replica).await
-        && let Some(change) = next_change(&cluster.directory(), status, me)
-    {
+    if let Some(change) = change {
         return change.propose(replica, shard).await;
     }
     let preferred = preferred_leader(status);
