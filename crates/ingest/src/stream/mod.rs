@@ -29,7 +29,7 @@ use crate::status::{Clock, SharedStatus};
 use crate::subscription::Subscription;
 use ranks::RankFilter;
 pub(crate) use recovery::run;
-use sequence::Replay;
+use sequence::RunningReplay;
 
 /// Shortest and longest interval between two checks of the idle timers, in milliseconds.
 const TICK_MS: (u64, u64) = (50, 1_000);
@@ -70,7 +70,7 @@ pub(crate) struct Stream {
     batcher: Batcher,
     budget: BudgetShare,
     check: Option<ProfileCheck>,
-    replay: Option<Replay>,
+    replay: Option<RunningReplay>,
     /// Time spent waiting for the engine since the first of several consecutive replays was requested. The stream's own
     /// work does not count, because a large replay may take long.
     replays_waited_ms: Option<u64>,

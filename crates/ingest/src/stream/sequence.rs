@@ -14,7 +14,7 @@ const MAX_REPLAY_WAITS: u64 = 10;
 
 /// A running replay.
 #[derive(Debug)]
-pub(super) struct Replay {
+pub(super) struct RunningReplay {
     from: BatchSeq,
     /// Highest batch number received.
     newest: Option<u64>,
@@ -22,7 +22,7 @@ pub(super) struct Replay {
     deadline_ms: u64,
 }
 
-impl Replay {
+impl RunningReplay {
     pub(super) fn deadline_ms(&self) -> u64 {
         self.deadline_ms
     }
@@ -208,7 +208,7 @@ impl Stream {
         match self.link.request_replay(from) {
             Ok(()) => {
                 let deadline_ms = self.now_ms.saturating_add(self.shared.replay_timeout_ms);
-                self.replay = Some(Replay { from, newest: None, deadline_ms });
+                self.replay = Some(RunningReplay { from, newest: None, deadline_ms });
             }
             Err(error) => {
                 self.socket_error("replay", &error);

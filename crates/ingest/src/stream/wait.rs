@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
-use super::sequence::Replay;
+use super::sequence::RunningReplay;
 use super::{Order, Stream, TICK_MS};
 
 impl Stream {
@@ -54,7 +54,7 @@ impl Stream {
 
     async fn wait_for_work(&mut self) {
         tokio::task::coop::consume_budget().await;
-        let due_ms = self.replay.as_ref().map_or(u64::MAX, Replay::deadline_ms).min(self.next_tick_ms);
+        let due_ms = self.replay.as_ref().map_or(u64::MAX, RunningReplay::deadline_ms).min(self.next_tick_ms);
         let since_ms = self.shared.clock.now_ms();
         self.wait_for_link(true, due_ms.saturating_sub(since_ms)).await;
         if let Some(waited_ms) = &mut self.replays_waited_ms {
