@@ -158,9 +158,7 @@ class WithANode(unittest.TestCase):
         with self.assertRaises(CallError) as raised:
             self.client.register(v1.RegisterRequest(worker_id="a", model="llama", role="decode"))
         self.assertEqual((raised.exception.code, raised.exception.retryable), ("already_exists", False))
-        with self.assertRaises(CallError) as raised:
-            self.client.cluster_status()
-        self.assertEqual(raised.exception.code, "failed_precondition")
+        self.assertEqual(len(self.client.cluster_status().nodes), 1)
         self.assertTrue(self.client.unregister("a"))
         self.assertFalse(self.client.unregister("a"))
 
