@@ -64,6 +64,10 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
     /// worker. The shard applies entries between two calls.
     fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece;
 
+    /// Shows a piece that will be imported. Called for all pieces of a snapshot before the first import, so that they
+    /// can share work. It must not change the state; [`import`](Self::import) reports a piece that cannot be used.
+    fn prepare_import(&self, _piece: &Bytes) {}
+
     /// Replaces all of the shard's workers in a range by those of a piece.
     ///
     /// # Errors

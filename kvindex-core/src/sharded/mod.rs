@@ -346,7 +346,8 @@ impl KvIndex {
     /// holds of the exported workers, and returns them; other workers do not change. Queries continue meanwhile.
     ///
     /// No change events are reported: subscribers that follow these workers must start again. O(entries imported or
-    /// replaced), and one pass over the block hashes of their shards.
+    /// replaced), and one pass over the block hashes of their shards. Many imports can
+    /// [share](Self::prepare_import) this pass.
     ///
     /// # Errors
     /// Returns an error if the bytes are not a snapshot, have another format version, or are damaged; the index is
@@ -354,11 +355,30 @@ impl KvIndex {
     pub fn import(&self, bytes: &[u8]) -> Result<Vec<WorkerId>, SnapshotError> {
         let snapshots = Snapshot::read_all(bytes)?;
         for snapshot in &snapshots {
-            for shard in snapshot.worker_ids().map(|id| self.shard_of(id)).collect::<BTreeSet<u16>>() {
+            for shard in self.shards_of(snapshot) {
                 self.writer(shard).import(snapshot, |id| self.shard_of(id) == shard)?;
             }
         }
         Ok(snapshots.iter().flat_map(Snapshot::worker_ids).cloned().collect())
+    }
+
+    /// Announces an [import](Self::import). Call it for all pieces of a large snapshot before importing the first: they
+    /// then share one pass over each shard, also if commands are applied between them. It does not change what an
+    /// import does. Takes about 30 bytes for each run until [`ShardWriter::end_imports`]. O(bytes).
+    ///
+    /// # Errors
+    /// Returns an error if the bytes are not a snapshot, have another format version, or have a wrong checksum.
+    pub fn prepare_import(&self, bytes: &[u8]) -> Result<(), SnapshotError> {
+        for snapshot in &Snapshot::decode_all(bytes)? {
+            for shard in self.shards_of(snapshot) {
+                self.writer(shard).prepare_import(snapshot);
+            }
+        }
+        Ok(())
+    }
+
+    fn shards_of(&self, snapshot: &Snapshot) -> BTreeSet<u16> {
+        snapshot.worker_ids().map(|id| self.shard_of(id)).collect()
     }
 
     /// Creates an index with one shard from a snapshot, and checks its invariants. O(entries).

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::placement::shard_of;
 use crate::command::Command;
+use crate::hash::SequenceHash;
 use crate::ids::{Registration, StreamId, WorkerId};
 use crate::index::apply::Progress;
 use crate::index::apply::applier::{OnChange, STEP_BUDGET};
@@ -20,6 +21,7 @@ use crate::index::snapshot::import::Import;
 use crate::index::snapshot::{Snapshot, SnapshotError};
 use crate::index::workers::stream::StreamStamp;
 use crate::index::{Index, WorkerStreams};
+use crate::tree::search::BlockSearch;
 use crate::visits;
 use crate::worker::WorkerSpec;
 
@@ -30,10 +32,17 @@ pub(super) struct IndexShard {
     index: RwLock<Index>,
     /// Held by the writer, and during long reads. Other writers wait here and not at `index`, where a waiting writer
     /// would block later queries.
-    writer: Mutex<()>,
+    writer: Mutex<PreparedImports>,
     /// This shard's number, and the number of shards.
     number: u16,
     count: u16,
+}
+
+/// Imports that will share one search of the shard.
+#[derive(Debug, Default)]
+struct PreparedImports {
+    /// First blocks of their runs.
+    first_blocks: Vec<SequenceHash>,
 }
 
 /// The only writer of a shard. Queries of the shard wait from its first command until [`unlock`](Self::unlock) or its
@@ -44,7 +53,8 @@ pub struct ShardWriter<'a> {
     locked: Option<RwLockWriteGuard<'a, Index>>,
     /// Work since the lock was taken.
     work_done: usize,
-    _only_writer: MutexGuard<'a, ()>,
+    /// Keeps other writers out.
+    prepared: MutexGuard<'a, PreparedImports>,
 }
 
 /// The blocks that were lost because a command panicked.
@@ -75,11 +85,11 @@ impl IndexShard {
     }
 
     pub(super) fn writer(&self) -> ShardWriter<'_> {
-        ShardWriter { shard: self, locked: None, work_done: 0, _only_writer: self.writer.lock() }
+        ShardWriter { shard: self, locked: None, work_done: 0, prepared: self.writer.lock() }
     }
 
     pub(super) fn try_writer(&self) -> Option<ShardWriter<'_>> {
-        Some(ShardWriter { shard: self, locked: None, work_done: 0, _only_writer: self.writer.try_lock()? })
+        Some(ShardWriter { shard: self, locked: None, work_done: 0, prepared: self.writer.try_lock()? })
     }
 }
 
@@ -174,13 +184,50 @@ impl ShardWriter<'_> {
         if found == expected { Ok(()) } else { Err(format!("copied {found} entries, expected {expected}")) }
     }
 
+    /// Includes the blocks of a snapshot in the next import's search.
+    pub(super) fn prepare_import(&mut self, snapshot: &Snapshot) {
+        self.prepared.first_blocks.extend(snapshot.first_blocks());
+    }
+
+    /// Frees what [`KvIndex::prepare_import`](crate::KvIndex::prepare_import) has collected for this shard.
+    pub fn end_imports(&mut self) {
+        *self.prepared = PreparedImports::default();
+        self.track(None);
+    }
+
     /// Replaces everything that the shard holds of the selected workers of a snapshot.
     pub(super) fn import(
         &mut self,
         snapshot: &Snapshot,
         select: impl Fn(&WorkerId) -> bool,
     ) -> Result<(), SnapshotError> {
-        let mut import = Import::new(snapshot, select);
+        self.track_first_blocks(snapshot);
+        let imported = self.run_import(Import::new(snapshot, select));
+        if self.prepared.first_blocks.is_empty() {
+            self.track(None);
+        }
+        imported
+    }
+
+    /// Searches the shard, unless an earlier import has done so for this snapshot too. Queries continue meanwhile.
+    fn track_first_blocks(&mut self, snapshot: &Snapshot) {
+        let wanted = self.prepared.first_blocks.iter().copied().chain(snapshot.first_blocks());
+        let search = self.read(|index| {
+            let tree = index.blocks.tree();
+            let is_needed = !snapshot.first_blocks().all(|block| tree.is_tracked(block));
+            is_needed.then(|| tree.search(wanted))
+        });
+        if search.is_some() {
+            self.track(search);
+        }
+    }
+
+    fn track(&mut self, search: Option<Box<BlockSearch>>) {
+        let _freed_without_lock = self.next_step().0.blocks.track(search);
+        self.unlock();
+    }
+
+    fn run_import(&mut self, mut import: Import<'_>) -> Result<(), SnapshotError> {
         loop {
             let (index, work_done) = self.next_step();
             if import.step(index, work_done)? {

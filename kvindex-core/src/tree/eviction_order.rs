@@ -6,7 +6,7 @@
 
 use super::PrefixTree;
 use super::ancestors::Ancestors;
-use super::run::{NamespaceId, Run, RunRange};
+use super::run::{NamespaceId, Position, Run, RunRange};
 use super::search::BlockSearch;
 use crate::hash::SequenceHash;
 
@@ -83,8 +83,8 @@ fn find_parents(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> Vec<Option<RunPr
         if wanted.is_empty() {
             break;
         }
-        let mut search = BlockSearch::new(wanted.iter().map(|(_, namespace, hash)| (*namespace, *hash)));
-        runs.iter().for_each(|(number, run, _)| search.scan(*number, run));
+        let mut search = BlockSearch::new(wanted.iter().map(|(_, _, hash)| *hash));
+        runs.iter().for_each(|(number, run, _)| search.scan(Position { run: *number, offset: 0 }, run));
         for (number, namespace, hash) in wanted {
             parents[number as usize] = search.position(namespace, hash).map(|at| {
                 let len = if level == 0 { at.offset + 1 } else { tree.run(at.run).blocks.len() as u32 };

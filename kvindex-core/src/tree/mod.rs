@@ -34,6 +34,7 @@ use ancestors::{AncestorTable, Ancestors};
 use holders::Holders;
 use owner_set::OwnerSlot;
 use run::{NamespaceId, Position, Run, RunRange};
+use search::BlockSearch;
 use sizes::{Size, Sizes};
 
 /// Chains of blocks, and the owners of each block.
@@ -48,6 +49,8 @@ pub(crate) struct PrefixTree {
     sizes: Sizes,
     ages: Ages,
     ancestors: AncestorTable,
+    /// Blocks that can be found in the middle of a run too. Set during imports.
+    tracked: Option<Box<BlockSearch>>,
 }
 
 /// Where the first blocks of a chain are, or where they would be created.
@@ -135,17 +138,25 @@ impl PrefixTree {
         if exists {
             return;
         }
-        if range.start.offset == 0 {
-            return self.create_run(namespace, parent, blocks);
+        match range.start.offset {
+            0 => self.create_run(namespace, parent, blocks),
+            _ => self.extend_run(range.start.run, blocks),
         }
-        let run = &mut self.runs[range.start.run];
+        if let Some(tracked) = &mut self.tracked {
+            let start = Position { offset: range.start.offset.max(1), ..range.start };
+            tracked.scan(start, &self.runs[start.run]);
+        }
+    }
+
+    fn extend_run(&mut self, number: u32, blocks: &[SequenceHash]) {
+        let run = &mut self.runs[number];
         let before = run.block_bytes();
         if run.blocks.capacity() - run.blocks.len() < blocks.len() {
             // Grow by a sixteenth instead of doubling: there are many runs, and most grow little.
             run.blocks.reserve_exact(blocks.len().max(run.blocks.len() / 16));
         }
         run.blocks.extend_from_slice(blocks);
-        self.sizes.change(namespace, 0, blocks.len() as isize, difference(before, run.block_bytes()));
+        self.sizes.change(run.namespace, 0, blocks.len() as isize, difference(before, run.block_bytes()));
     }
 
     fn create_run(&mut self, namespace: NamespaceId, parent: Option<Position>, blocks: &[SequenceHash]) {
@@ -298,6 +309,34 @@ impl PrefixTree {
     /// [`ChunkedVec`] can then be freed for this chunk.
     pub(crate) fn is_chunk_free(&self, number: u32) -> bool {
         self.runs.get(number).is_none()
+    }
+}
+
+/// Lookups of blocks whose parent is not known.
+impl PrefixTree {
+    /// Searches the middle of all runs for these blocks. O(tree).
+    pub(crate) fn search(&self, blocks: impl Iterator<Item = SequenceHash>) -> Box<BlockSearch> {
+        let mut search = Box::new(BlockSearch::new(blocks));
+        self.runs().for_each(|(number, run)| search.scan(Position { run: number, offset: 1 }, run));
+        search
+    }
+
+    /// Continues a search in all blocks that are created from now on, and returns the previous one. The tree must not
+    /// have changed since the [search](Self::search).
+    pub(crate) fn track(&mut self, search: Option<Box<BlockSearch>>) -> Option<Box<BlockSearch>> {
+        std::mem::replace(&mut self.tracked, search)
+    }
+
+    pub(crate) fn is_tracked(&self, hash: SequenceHash) -> bool {
+        self.tracked.as_ref().is_some_and(|tracked| tracked.wants(hash))
+    }
+
+    /// Returns the position of a tracked block if it is in the middle of a run.
+    pub(crate) fn tracked_position(&self, namespace: NamespaceId, hash: SequenceHash) -> Option<Position> {
+        let at = self.tracked.as_ref()?.position(namespace, hash)?;
+        // The block may have been removed since, and its position reused.
+        let run = self.get(at.run)?;
+        (run.namespace == namespace && run.blocks.get(at.offset as usize) == Some(&hash)).then_some(at)
     }
 }
 

@@ -2,49 +2,47 @@
 //! by one pass over the runs, for many blocks at once.
 
 use super::run::{NamespaceId, Position, Run};
-use crate::containers::Map;
+use crate::containers::Set;
+use crate::containers::chunked_map::ChunkedMap;
 use crate::hash::SequenceHash;
 
-/// A search for a set of blocks.
-#[derive(Debug, Default)]
+/// A search for a set of blocks, in all namespaces.
+#[derive(Debug)]
 pub(crate) struct BlockSearch {
-    /// The blocks, each with its position once it is found.
-    wanted: Map<(NamespaceId, SequenceHash), Option<Position>>,
-    /// Bit set of their hashes, to skip most other blocks quickly.
+    wanted: Set<SequenceHash>,
+    /// Bit set of the wanted hashes, to skip most other blocks quickly.
     bits: Vec<u64>,
+    found: ChunkedMap<(NamespaceId, SequenceHash), Option<Position>>,
 }
 
 impl BlockSearch {
-    pub(crate) fn new(blocks: impl Iterator<Item = (NamespaceId, SequenceHash)>) -> Self {
-        let wanted: Map<_, _> = blocks.map(|block| (block, None)).collect();
+    pub(crate) fn new(blocks: impl Iterator<Item = SequenceHash>) -> Self {
+        let wanted: Set<_> = blocks.collect();
         let mut bits = vec![0; (wanted.len() * 16).next_power_of_two().max(64) / 64];
-        for (_, hash) in wanted.keys() {
+        for hash in &wanted {
             let (word, bit) = bit_of(*hash, bits.len());
             bits[word] |= bit;
         }
-        Self { wanted, bits }
+        Self { wanted, bits, found: ChunkedMap::default() }
     }
 
-    /// Returns true if no block is searched for.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.wanted.is_empty()
+    pub(crate) fn wants(&self, hash: SequenceHash) -> bool {
+        let (word, bit) = bit_of(hash, self.bits.len());
+        self.bits[word] & bit != 0 && self.wanted.contains(&hash)
     }
 
-    /// Records the positions of the wanted blocks in a run. O(its blocks).
-    pub(crate) fn scan(&mut self, number: u32, run: &Run) {
-        for (offset, hash) in (0u32..).zip(&run.blocks) {
-            let (word, bit) = bit_of(*hash, self.bits.len());
-            if self.bits[word] & bit != 0
-                && let Some(position) = self.wanted.get_mut(&(run.namespace, *hash))
-            {
-                *position = Some(Position { run: number, offset });
+    /// Records the positions of the wanted blocks in a run, from `start` on. O(these blocks).
+    pub(crate) fn scan(&mut self, start: Position, run: &Run) {
+        for (distance, hash) in run.blocks[start.offset as usize..].iter().enumerate() {
+            if self.wants(*hash) {
+                *self.found.get_or_default((run.namespace, *hash)) = Some(start.plus(distance));
             }
         }
     }
 
-    /// Returns the position of a wanted block if a scanned run contains it.
+    /// Returns the position at which a wanted block was last scanned.
     pub(crate) fn position(&self, namespace: NamespaceId, hash: SequenceHash) -> Option<Position> {
-        *self.wanted.get(&(namespace, hash))?
+        *self.found.get((namespace, hash))?
     }
 }
 

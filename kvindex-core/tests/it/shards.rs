@@ -107,6 +107,12 @@ impl<'a> Replica<'a> {
     fn take_over(&mut self, shard: usize, source: &mut Self, dice: &mut Dice) -> Result<(), String> {
         let workers = &self.logs.workers[shard];
         let others: Vec<usize> = (0..self.applied.len()).filter(|other| *other != shard).collect();
+        if dice.below(2) == 0 {
+            for worker in workers {
+                let share = source.index.export(std::slice::from_ref(worker));
+                self.index.prepare_import(&share).map_err(|error| error.to_string())?;
+            }
+        }
         let mut rest = workers.as_slice();
         while !rest.is_empty() {
             let (piece, after) = rest.split_at(1 + dice.below(rest.len()));

@@ -63,6 +63,30 @@ fn import_works_with_differently_split_runs() {
     assert_eq!(target.index.stream(&stream("a")), source.index.stream(&stream("a")));
 }
 
+/// The source has a run that starts at `abx`. The target creates, moves or removes that block after its search.
+#[test]
+fn prepared_imports_see_changes_between_them() {
+    let mut source = rig();
+    source.index.apply(&Command::register(spec("first")));
+    source.store("first", "k", 0);
+    let pieces = ["first", "a"].map(|worker| source.index.export(&[id(worker)]));
+    for before in ["m", "ab", "abxz"] {
+        for (clears, between) in [(false, "abxz"), (true, "abxz"), (true, "mnop"), (true, "ab")] {
+            let mut target = Rig::new(&["c"]);
+            target.store("c", before, 0);
+            pieces.iter().for_each(|piece| target.index.prepare_import(piece).unwrap());
+            target.index.import(&pieces[0]).unwrap();
+            if clears {
+                target.send("c", vec![KvEvent::AllBlocksCleared]);
+            }
+            target.store("c", between, 0);
+            target.index.import(&pieces[1]).unwrap();
+            assert_eq!(target.index.check_invariants(), Ok(()), "{before}, {between}");
+            assert_eq!((target.hit("a", "abxy"), target.hit("c", between)), (4, between.len()));
+        }
+    }
+}
+
 #[test]
 fn import_replaces_existing_blocks() {
     let (source, mut target) = (rig(), other());

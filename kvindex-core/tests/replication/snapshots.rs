@@ -29,6 +29,8 @@ type Histories = BTreeMap<WorkerId, Vec<u64>>;
 #[derive(Debug, Default)]
 struct Recording {
     histories: Mutex<Histories>,
+    /// Pieces that were announced and are not imported yet.
+    prepared: Mutex<Vec<Bytes>>,
     replayed: Mutex<usize>,
     /// Position and state after the import.
     imported: Mutex<Option<(u64, Histories)>>,
@@ -58,7 +60,12 @@ impl StateMachine for Recording {
         Piece { last: next.map(|(id, _)| id.clone()), bytes: rmp_serde::to_vec(&next).unwrap().into() }
     }
 
+    fn prepare_import(&self, piece: &Bytes) {
+        self.prepared.lock().push(piece.clone());
+    }
+
     fn import(&self, _: ShardId, _: &WorkerRange, piece: &Bytes) -> Result<(), String> {
+        assert_eq!(self.prepared.lock().remove(0), piece);
         let worker: Option<(WorkerId, Vec<u64>)> = rmp_serde::from_slice(piece).unwrap();
         self.histories.lock().extend(worker);
         Ok(())
@@ -77,6 +84,7 @@ impl StateMachine for Recording {
     }
 
     fn imported(&self, _: ShardId, at: LogPosition) {
+        assert!(self.prepared.lock().is_empty());
         *self.imported.lock() = Some((at.index, self.histories.lock().clone()));
     }
 }

@@ -157,6 +157,12 @@ fn export_first(index: &KvIndex, mut workers: Vec<WorkerId>, max_entries: usize)
     (workers, export)
 }
 
+/// Returns the header of a piece and the index's export.
+fn split_piece(piece: &[u8]) -> Option<(&[u8], &[u8])> {
+    let end = piece.iter().position(|byte| *byte == b'\n')?;
+    Some((&piece[..end], &piece[end + 1..]))
+}
+
 fn answer_bytes(answer: DirectoryAnswer) -> Bytes {
     rmp_serde::to_vec(&answer).unwrap_or_default().into()
 }
@@ -204,9 +210,15 @@ impl StateMachine for NodeStateMachine {
         Piece { last, bytes: [&header[..], b"\n", &index].concat().into() }
     }
 
+    fn prepare_import(&self, piece: &Bytes) {
+        if let Some((_, index)) = split_piece(piece) {
+            // The import reports the error. A piece without workers has no export.
+            _ = self.node.index().prepare_import(index);
+        }
+    }
+
     fn import(&self, shard: ShardId, workers: &WorkerRange, piece: &Bytes) -> Result<(), String> {
-        let end = piece.iter().position(|byte| *byte == b'\n').ok_or("the list of workers is missing")?;
-        let (first, index) = (&piece[..end], &piece[end + 1..]);
+        let (first, index) = split_piece(piece).ok_or("the list of workers is missing")?;
         let invalid = |error| format!("invalid list of workers: {error}");
         self.follow_version(serde_json::from_slice::<HeaderVersion>(first).map_err(invalid)?.version)?;
         let header: SnapshotHeader = serde_json::from_slice(first).map_err(invalid)?;
@@ -238,6 +250,7 @@ impl StateMachine for NodeStateMachine {
     }
 
     fn imported(&self, shard: ShardId, _: LogPosition) {
+        self.node.index().writer(shard.0).end_imports();
         self.record_change(shard);
         self.changed.send_modify(|version| *version += 1);
     }

@@ -6,7 +6,7 @@ use kvindex_core::command::GapPolicy;
 use kvindex_core::ids::Generation;
 use kvindex_core::{
     BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId,
-    visits::inject_panics,
+    visits::{self, inject_panics},
 };
 
 use super::*;
@@ -38,8 +38,12 @@ fn batch(worker: &str, seq: u64, tokens: &[u32]) -> PushedBatch {
 
 /// Returns a replica in which the workers `a` and `b` hold [`PROMPT`].
 fn replica() -> NodeStateMachine {
+    replica_with(["a", "b"])
+}
+
+fn replica_with<'a>(workers: impl IntoIterator<Item = &'a str>) -> NodeStateMachine {
     let node = Arc::new(Node::new(&Config::defaults(), Metrics::new()));
-    for (at, worker) in (1..).zip(["a", "b"]) {
+    for (at, worker) in (1..).zip(workers) {
         let raw = RawWorker { worker_id: worker.into(), model: "m".into(), ..RawWorker::default() };
         let definition = Box::new(raw.check(GapPolicy::Purge).unwrap());
         node.apply_change(
@@ -148,4 +152,30 @@ fn snapshot_of_a_newer_version_is_refused_with_the_remedy() {
     let piece = Bytes::from_static(b"{\"version\": 9, \"workers\": \"another format\"}\n");
     let error = replica().import(SHARD, &WorkerRange::default(), &piece).unwrap_err();
     assert!(error.starts_with("this node is too old: its cluster has version 9"), "{error}");
+}
+
+/// Returns the number of accesses to runs and owners for importing a snapshot with one piece for each worker.
+fn import_work(workers: u32) -> u64 {
+    let names: Vec<String> = (0..workers).map(|number| format!("w{number}")).collect();
+    let (source, target) = (replica_with(names.iter().map(String::as_str)), replica_with([]));
+    for (token, name) in (100..).zip(&names) {
+        source.node.publish(batch(name, 1, &[token])).unwrap();
+    }
+    let next = |piece: &Piece| Some(source.export(SHARD, Some(piece.last.as_ref()?), 1));
+    let pieces: Vec<Piece> = std::iter::successors(Some(source.export(SHARD, None, 1)), next).collect();
+    pieces.iter().for_each(|piece| target.prepare_import(&piece.bytes));
+    let (before, mut range) = (visits::total(), WorkerRange::default());
+    for piece in pieces {
+        range = WorkerRange { after: range.last, last: piece.last };
+        target.import(SHARD, &range, &piece.bytes).unwrap();
+    }
+    let work = visits::total() - before;
+    assert_eq!(target.node.digest(), source.node.digest());
+    work
+}
+
+#[test]
+fn work_of_an_import_is_linear_in_its_pieces() {
+    let (small, large) = (import_work(50), import_work(500));
+    assert!(small > 0 && large <= 11 * small, "{small}, {large}");
 }

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::ids::{Generation, Registration};
@@ -239,8 +240,8 @@ impl Node {
         workers: Vec<RegisteredWorker>,
         export: &[u8],
     ) -> Result<(), String> {
-        let gone = before.iter().filter(|id| !workers.iter().any(|known| known.definition.spec.id == **id));
-        for worker in gone {
+        let kept: BTreeSet<&WorkerId> = workers.iter().map(|known| &known.definition.spec.id).collect();
+        for worker in before.iter().filter(|id| !kept.contains(id)) {
             self.remove_worker(worker);
         }
         if !export.is_empty() {

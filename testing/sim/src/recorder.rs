@@ -151,6 +151,10 @@ impl StateMachine for RecordedMachine {
         self.machine.export(shard, after, max_entries)
     }
 
+    fn prepare_import(&self, piece: &Bytes) {
+        self.machine.prepare_import(piece);
+    }
+
     fn import(&self, shard: ShardId, workers: &WorkerRange, piece: &Bytes) -> Result<(), String> {
         let mut piece = piece.clone();
         if self.recorder.mutation == Mutation::KeepOnImport {

@@ -14,6 +14,7 @@ use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::tree::ancestors::Ancestors;
 use crate::tree::owner_set::OwnerSlot;
 use crate::tree::run::{NamespaceId, Position, RunRange};
+use crate::tree::search::BlockSearch;
 use crate::tree::{Location, PrefixTree};
 use crate::visits;
 use crate::worker::Namespace;
@@ -430,6 +431,11 @@ impl Blocks {
         if let Some(len) = self.tree.trim(run) {
             self.hashes.on_trimmed(&self.tree, run, len);
         }
+    }
+
+    /// See [`PrefixTree::track`].
+    pub(crate) fn track(&mut self, search: Option<Box<BlockSearch>>) -> Option<Box<BlockSearch>> {
+        self.tree.track(search)
     }
 
     /// Makes all runs one store older.

@@ -14,17 +14,28 @@ use crate::limits::{MAX_OWNERS_PER_STREAM, MAX_RUN_BLOCKS};
 type CheckError = &'static str;
 
 impl Snapshot {
-    /// Reads one or more snapshots that follow each other.
-    pub(crate) fn read_all(mut bytes: &[u8]) -> Result<Vec<Self>, SnapshotError> {
+    /// Reads and checks one or more snapshots that follow each other.
+    pub(crate) fn read_all(bytes: &[u8]) -> Result<Vec<Self>, SnapshotError> {
+        let mut all = Self::decode_all(bytes)?;
+        all.iter_mut()
+            .try_for_each(Self::check)
+            .map_err(|reason| SnapshotError::Damaged(reason.to_owned()))?;
+        Ok(all)
+    }
+
+    /// Reads snapshots without checking their content. They must not be imported.
+    pub(crate) fn decode_all(mut bytes: &[u8]) -> Result<Vec<Self>, SnapshotError> {
         let mut all = Vec::new();
         while all.is_empty() || !bytes.is_empty() {
             let body = ENVELOPE.open_next(&mut bytes)?;
-            let mut snapshot: Self =
-                rmp_serde::from_slice(body).map_err(|error| SnapshotError::Damaged(error.to_string()))?;
-            snapshot.check().map_err(|reason| SnapshotError::Damaged(reason.to_owned()))?;
-            all.push(snapshot);
+            all.push(rmp_serde::from_slice(body).map_err(|error| SnapshotError::Damaged(error.to_string()))?);
         }
         Ok(all)
+    }
+
+    /// Returns the first block of each run.
+    pub(crate) fn first_blocks(&self) -> impl Iterator<Item = SequenceHash> {
+        self.runs().flatten().filter_map(|run| run.blocks.first().copied())
     }
 
     pub(crate) fn worker_ids(&self) -> impl Iterator<Item = &WorkerId> {

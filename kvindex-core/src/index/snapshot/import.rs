@@ -3,8 +3,8 @@
 //! The index finds a run only by its first block, and may divide the same blocks into other runs than the snapshot. But
 //! a block that is not the first one of a run always follows its parent there. So only the first block of a snapshot's
 //! run has to be searched for. Each further block is either the next one in the same run, the first one of another run,
-//! or new. First blocks that start no run in the index may be in the middle of one; a single walk over all runs finds
-//! them.
+//! or new. First blocks that start no run in the index may be in the middle of one, so the tree must
+//! [track](crate::tree::PrefixTree::track) them during the import.
 //!
 //! The import trusts that consecutive blocks in the snapshot follow each other: only their tokens could prove it, and
 //! snapshots come from our own nodes with a checksum.
@@ -14,7 +14,7 @@ use super::{ColumnOffsets, HeldRange, RunRecord, Snapshot, SnapshotError};
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::ids::WorkerId;
 use crate::index::Index;
-use crate::index::apply::applier::{Applier, Backlog, STEP_BUDGET};
+use crate::index::apply::applier::{Applier, Backlog};
 use crate::index::apply::{run_task, streams};
 use crate::index::blocks::Blocks;
 use crate::index::engine_hashes::HeldBefore;
@@ -22,10 +22,6 @@ use crate::index::namespaces::NamespaceKey;
 use crate::index::workers::stream::Coverage;
 use crate::tree::owner_set::{CacheId, OwnerSlot};
 use crate::tree::run::{NamespaceId, RunRange};
-use crate::tree::search::BlockSearch;
-
-/// Number of blocks that are compared with the first blocks of the snapshot's runs in the time of storing one.
-const COMPARED_PER_BLOCK: usize = 256;
 
 /// A snapshot that is being imported.
 pub(crate) struct Import<'a> {
@@ -44,8 +40,6 @@ struct Importer<'a> {
     slots: Vec<Option<OwnerSlot>>,
     /// Coverage that each stream gets when all its blocks are imported.
     coverage: Vec<(CacheId, Coverage)>,
-    /// First blocks of the snapshot's runs that start no run in the index.
-    first_blocks: BlockSearch,
 }
 
 /// Progress of an import.
@@ -55,8 +49,6 @@ enum ImportStage {
     Replace(usize),
     /// Registers the workers from this one on, with their blocks that have no known position.
     Register(usize),
-    /// Searches the index's runs, from this one on, for first blocks of the snapshot's runs.
-    Search(u32),
     /// Adds the snapshot's runs, from this one on.
     Runs(ColumnOffsets),
     Done,
@@ -74,12 +66,11 @@ impl<'a> Import<'a> {
             namespaces: Vec::new(),
             slots: Vec::new(),
             coverage: Vec::new(),
-            first_blocks: BlockSearch::default(),
         };
         Self { backlog: Backlog::default(), importer }
     }
 
-    /// Continues until the import is done, which returns true, or until `work_done` reaches [`STEP_BUDGET`]. Only
+    /// Continues until the import is done, which returns true, or until `work_done` reaches a step's budget. Only
     /// queries may run before the next step. Until the import is done, the [`Coverage`] of its streams is incomplete.
     ///
     /// # Errors
@@ -125,8 +116,7 @@ impl Importer<'_> {
                 self.register(applier, &workers[next], self.selected[next]);
                 ImportStage::Register(next + 1)
             }
-            ImportStage::Register(_) => self.begin_search(&applier.index.blocks),
-            ImportStage::Search(from) => self.search(applier, from),
+            ImportStage::Register(_) => ImportStage::Runs(ColumnOffsets::default()),
             ImportStage::Runs(at) => self.import_next_run(applier, at),
             ImportStage::Done | ImportStage::Failed => return false,
         };
@@ -159,33 +149,6 @@ impl Importer<'_> {
         }
     }
 
-    /// Collects the first blocks that must be searched for in the middle of the index's runs.
-    fn begin_search(&mut self, blocks: &Blocks) -> ImportStage {
-        let tree = blocks.tree();
-        let first = |run: RunRecord<'_>| (self.namespaces[run.namespace_number as usize], run.blocks[0]);
-        let wanted = self.snapshot.runs().flatten().map(first).filter(|(namespace, first)| {
-            tree.namespace_size(*namespace).0 > 0 && tree.head(*namespace, *first).is_none()
-        });
-        self.first_blocks = BlockSearch::new(wanted);
-        ImportStage::Search(0)
-    }
-
-    fn search(&mut self, applier: &mut Applier<'_>, from: u32) -> ImportStage {
-        let (tree, mut compared) = (applier.index.blocks.tree(), 0);
-        let end = if self.first_blocks.is_empty() { 0 } else { tree.run_number_limit() };
-        for number in from..end {
-            if compared >= STEP_BUDGET * COMPARED_PER_BLOCK {
-                *applier.work_done += STEP_BUDGET;
-                return ImportStage::Search(number);
-            }
-            if let Some(run) = tree.get(number) {
-                self.first_blocks.scan(number, run);
-                compared += 8 + run.blocks().len();
-            }
-        }
-        ImportStage::Runs(ColumnOffsets::default())
-    }
-
     fn import_next_run(&self, applier: &mut Applier<'_>, at: ColumnOffsets) -> ImportStage {
         let Some((run, next)) = self.snapshot.run_at(at) else {
             for (cache, coverage) in &self.coverage {
@@ -208,7 +171,7 @@ impl Importer<'_> {
         };
         let len = held().map(|(_, range, _)| range.end() as usize).max().unwrap_or(0);
         let located =
-            self.extend_chain(blocks, self.namespaces[run.namespace_number as usize], &run.blocks[..len]);
+            extend_chain(blocks, self.namespaces[run.namespace_number as usize], &run.blocks[..len]);
         if let Some((first, false)) = located.first() {
             blocks.change_ancestors(first.start.run, |_| run.ancestors);
         }
@@ -222,26 +185,24 @@ impl Importer<'_> {
         located.iter().for_each(|(range, _)| blocks.trim(range.start.run));
         result
     }
+}
 
-    /// Finds or creates the blocks of a chain. Returns their ranges, each with true if it existed.
-    fn extend_chain(
-        &self,
-        blocks: &mut Blocks,
-        namespace: NamespaceId,
-        chain: &[SequenceHash],
-    ) -> Vec<(RunRange, bool)> {
-        let found = chain.first().and_then(|first| self.first_blocks.position(namespace, *first));
-        let mut located =
-            Vec::from_iter(found.map(|at| (at.range(blocks.tree().match_len(at, chain)), true)));
-        let mut from = located.first().map_or(0, |(range, _)| range.len);
-        while from < chain.len() {
-            let parent = located.last().map(|(range, _)| range.last());
-            let location = blocks.extend_chain(namespace, parent, &chain[from..]);
-            located.push((location.range, location.exists));
-            from += location.range.len;
-        }
-        located
+/// Finds or creates the blocks of a chain. Returns their ranges, each with true if it existed.
+fn extend_chain(
+    blocks: &mut Blocks,
+    namespace: NamespaceId,
+    chain: &[SequenceHash],
+) -> Vec<(RunRange, bool)> {
+    let found = chain.first().and_then(|first| blocks.tree().tracked_position(namespace, *first));
+    let mut located = Vec::from_iter(found.map(|at| (at.range(blocks.tree().match_len(at, chain)), true)));
+    let mut from = located.first().map_or(0, |(range, _)| range.len);
+    while from < chain.len() {
+        let parent = located.last().map(|(range, _)| range.last());
+        let location = blocks.extend_chain(namespace, parent, &chain[from..]);
+        located.push((location.range, location.exists));
+        from += location.range.len;
     }
+    located
 }
 
 /// Makes an owner hold a range of a snapshot's run, whose blocks are at `located` in the index.

@@ -146,6 +146,20 @@ impl<'a> Reader<'a> {
     }
 }
 
+/// Decodes the frames of a file, and passes them to `visit` in order. `visit` may block.
+pub(crate) async fn for_each_frame(
+    shard: ShardId,
+    file: &dyn SnapshotFile,
+    mut visit: impl FnMut(Frame) -> Result<(), SnapshotFileError>,
+) -> Result<(), SnapshotFileError> {
+    let mut reader = Reader::start(shard, file).await?;
+    while !reader.is_done() {
+        let block = reader.next_block().await?;
+        run_blocking(|| visit(Frame::decode(&block)?))?;
+    }
+    Ok(())
+}
+
 /// Verifies all checksums and returns the snapshot's position and membership. Decodes only the last frame.
 pub(crate) async fn verify(
     shard: ShardId,

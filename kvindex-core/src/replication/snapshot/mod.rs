@@ -25,7 +25,7 @@ use super::state::{position, run_blocking};
 use super::wire::WirePosition;
 use super::{NodeAddress, NodeId, ShardId, entry};
 use crate::ids::WorkerId;
-use format::{Frame, Reader, SnapshotFileError, Writer};
+use format::{Frame, SnapshotFileError, Writer};
 
 pub(crate) type ShardSnapshot = Snapshot<
     openraft::type_config::alias::CommittedLeaderIdOf<Raft>,
@@ -207,17 +207,20 @@ impl Snapshots {
     ) -> Result<(), SnapshotFileError> {
         let mut applied = self.applied.lock().await;
         applied.build = Build::Idle;
-        let mut reader = Reader::start(self.shard, file).await?;
+        let own = applied.meta.last_log_id;
+        let prepare = |frame: Frame| {
+            if is_new(frame.applied, own) {
+                self.machine.prepare_import(&frame.piece);
+            }
+            Ok(())
+        };
+        format::for_each_frame(self.shard, file, prepare).await?;
         let mut workers = WorkerRange::default();
-        while !reader.is_done() {
-            let block = reader.next_block().await?;
-            run_blocking(|| {
-                let frame = Frame::decode(&block)?;
-                workers = WorkerRange { after: workers.last.take(), last: frame.last.clone() };
-                self.import_frame(&frame, &workers, applied.meta.last_log_id)
-                    .map_err(SnapshotFileError::Rejected)
-            })?;
-        }
+        let import = |frame: Frame| {
+            workers = WorkerRange { after: workers.last.take(), last: frame.last.clone() };
+            self.import_frame(&frame, &workers, own).map_err(SnapshotFileError::Rejected)
+        };
+        format::for_each_frame(self.shard, file, import).await?;
         self.machine.imported(self.shard, meta.last_log_id.map(position).unwrap_or_default());
         applied.meta = meta.clone();
         Ok(())
@@ -225,13 +228,16 @@ impl Snapshots {
 
     /// Skips what is not later than `own`, this node's position: no worker may go back in time.
     fn import_frame(&self, frame: &Frame, workers: &WorkerRange, own: Option<LogId>) -> Result<(), String> {
-        let is_new = |at: Option<WirePosition>| own.is_none() || at.map(LogId::from) > own;
-        for (at, entry) in frame.entries.iter().filter(|(at, _)| is_new(Some(*at))) {
+        for (at, entry) in frame.entries.iter().filter(|(at, _)| is_new(Some(*at), own)) {
             let last = workers.after.as_ref().ok_or("an entry precedes the first piece")?;
             let entry = entry::decode(entry).map_err(|error| error.to_string())?;
             self.machine.replay(self.shard, position((*at).into()), entry, last)?;
         }
-        if is_new(frame.applied) { self.machine.import(self.shard, workers, &frame.piece) } else { Ok(()) }
+        if is_new(frame.applied, own) {
+            self.machine.import(self.shard, workers, &frame.piece)
+        } else {
+            Ok(())
+        }
     }
 
     /// Cancels a build. The stored snapshot does not change after this returns.
@@ -239,4 +245,8 @@ impl Snapshots {
         self.closed.store(true, Ordering::Relaxed);
         drop(self.commit_lock.lock().await);
     }
+}
+
+fn is_new(at: Option<WirePosition>, own: Option<LogId>) -> bool {
+    own.is_none() || at.map(LogId::from) > own
 }
