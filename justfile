@@ -43,9 +43,9 @@ bench *args:
     cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- report {{ args }}
     cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets > docs/benchmarks/fleets.md
 
-# Gain of routing with kvindex on published traces (kvcache-ai/Mooncake, FAST25-release/traces): `just routing --trace conversation_trace.jsonl`; writes docs/benchmarks/routing.md.
+# Routing policies on traces, for docs/benchmarks/routing.md: `just routing conversation_trace.jsonl`.
 routing *args:
-    cargo run --profile dist -p kvindex-bench -- routing --out docs/benchmarks/routing.md --plot docs/benchmarks/routing.svg {{ args }}
+    cargo run --release -p kvindex-routing-bench -- {{ args }}
 
 # Compares answers, latency and memory of the server with Dynamo's standalone indexer; writes docs/benchmarks/service.md.
 bench-service *args:

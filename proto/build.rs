@@ -20,7 +20,14 @@ const PACKAGES: [(&str, &str); 4] = [
 const ENCODED: &str = ".kvindex.v1.MatchResponse";
 
 /// Messages sent by clients. Unknown JSON fields are rejected, so that a mistyped name is not silently ignored.
-const REQUESTS: [&str; 24] = [
+const REQUESTS: [&str; 31] = [
+    "ScheduleRequest",
+    "ScheduleCandidate",
+    "PreviousTurn",
+    "Reservation",
+    "Progress",
+    "ReportProgressRequest",
+    "ScheduleStatusRequest",
     "ClusterStatusRequest",
     "RemoveNodeRequest",
     "SetVoterRequest",
@@ -54,6 +61,7 @@ const BYTES: [&str; 4] =
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "kvindex/v1/query.proto",
+        "kvindex/v1/schedule.proto",
         "kvindex/v1/ingest.proto",
         "kvindex/v1/cluster.proto",
         "kvindex/peer/v1/peer.proto",

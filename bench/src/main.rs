@@ -1,5 +1,5 @@
 //! Benchmarks of a single node (ingest speed, memory per entry, latency of queries with long prompts), of replication,
-//! and of routing on a published trace. The comparison with other indexes is in `peers/`, a separate package. `--smoke`
+//! and of the hit statistics. The comparisons with other indexes and routers are in `peers/` and `routing/`. `--smoke`
 //! runs everything once, briefly.
 //!
 //! Absolute times depend on the machine. Use them to compare commits on one machine.
@@ -9,6 +9,7 @@ mod consensus_bytes;
 mod cpu;
 mod dialects;
 mod empty_server;
+mod hits;
 #[path = "../../kvindex-core/tests/it/hostile.rs"]
 #[allow(clippy::unwrap_used)]
 mod hostile;
@@ -19,7 +20,6 @@ mod mirrors;
 mod overload;
 mod prompt;
 mod replication;
-mod routing;
 mod steps;
 mod stopwatch;
 
@@ -102,10 +102,8 @@ enum Task {
         #[arg(long)]
         out: Option<PathBuf>,
     },
-    /// Routing with kvindex compared with other policies, on a published trace with simulated engines
-    Routing(routing::RoutingArgs),
     /// Accuracy of `kvindex hits`, on a published trace with simulated engines
-    Hits(routing::hits::HitsArgs),
+    Hits(hits::HitsArgs),
     /// Memory and CPU time of a node, compared with the formulas of docs/sizing.md
     Sizing {
         /// Number of (block, owner) entries
@@ -224,8 +222,7 @@ fn main() -> anyhow::Result<()> {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             publish(&runtime.block_on(overload::run(program, plan))?, out.as_deref())
         }
-        Some(Task::Routing(args)) => publish(&routing::run(&args)?, args.out.as_deref()),
-        Some(Task::Hits(args)) => publish(&routing::hits::run(&args)?, args.out.as_deref()),
+        Some(Task::Hits(args)) => publish(&hits::run(&args)?, args.out.as_deref()),
         Some(Task::Sizing { entries, seconds, program }) => {
             let program = program.map_or_else(replication::program, Ok)?;
             let time = std::time::Duration::from_secs(seconds);

@@ -87,7 +87,7 @@ pub(crate) enum Command {
     Watch(watch::WatchArgs),
     /// Run the endpoint picker for Kubernetes gateways
     Picker(picker::PickerArgs),
-    /// Run the reference router or simulated engines
+    /// Run the router or simulated engines
     Router(router::RouterArgs),
     /// Publish a recording over ZeroMQ, as live engines would
     Replay(replay::ReplayArgs),
@@ -113,6 +113,7 @@ pub(crate) struct ServerArgs {
     /// Node to query, or several nodes of a cluster with commas
     #[arg(
         long,
+        alias = "index",
         value_name = "ADDR",
         env = "KVINDEX_SERVER",
         default_value = connect::DEFAULT_SERVER,

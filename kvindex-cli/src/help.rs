@@ -41,7 +41,7 @@ const EXAMPLES: [(&[&str], &str); 40] = [
     (&["picker", "serve"], "kvindex picker serve --inference-pool llama --server http://kvindex:9590"),
     (&["router"], "kvindex router try"),
     (&["router", "try"], "kvindex router try"),
-    (&["router", "serve"], "kvindex router serve --index http://127.0.0.1:9590 --listen 127.0.0.1:8080"),
+    (&["router", "serve"], "kvindex router serve --server http://127.0.0.1:9590 --listen 127.0.0.1:8080"),
     (&["router", "engine"], "kvindex router engine --id engine-0"),
     (&["workers"], "kvindex workers --model llama"),
     (&["register"], "kvindex register 10.0.0.7:8000"),

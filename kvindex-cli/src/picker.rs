@@ -2,7 +2,6 @@
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use kvindex_client::Client;
 use kvindex_gateway::picker::{self, PickerOptions, TlsIdentity};
 use kvindex_gateway::try_out;
 use std::net::SocketAddr;
@@ -10,9 +9,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::args::{Output, ServerArgs};
+use crate::args::Output;
 use crate::router::{GatewayArgs, ShutdownSignals};
-use crate::{connect, failure, output};
+use crate::{connect, output};
 
 #[derive(Debug, Args)]
 pub(crate) struct PickerArgs {
@@ -66,8 +65,6 @@ struct PickerServeArgs {
     drain_delay: u64,
     #[command(flatten)]
     gateway: GatewayArgs,
-    #[command(flatten)]
-    server: ServerArgs,
 }
 
 pub(crate) fn run(args: PickerArgs, format: Output) -> anyhow::Result<ExitCode> {
@@ -82,12 +79,7 @@ pub(crate) fn run(args: PickerArgs, format: Output) -> anyhow::Result<ExitCode> 
 async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
     args.gateway.start_logging(format)?;
     let (mut stop, mut abort) = (ShutdownSignals::listen()?, ShutdownSignals::listen()?);
-    let mut config = args.gateway.configure(connect::config(&args.server)?);
-    if let Some(path) = &args.server.token_file {
-        // Reloaded when it changes.
-        config = config.token_file(path);
-    }
-    let client = Client::connect(config).map_err(|error| failure::usage(format!("--server: {error}")))?;
+    let client = args.gateway.connect()?;
     let tls = match (&args.tls_cert, &args.tls_key) {
         (Some(cert), Some(key)) => Some(TlsIdentity {
             certificate: connect::read("--tls-cert", cert)?,

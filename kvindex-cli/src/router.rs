@@ -2,11 +2,12 @@
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use kvindex_client::{Client, ClientConfig, v1};
+use kvindex_client::{Client, v1};
 use kvindex_engines::EngineAddress;
 use kvindex_gateway::engine::{Engine, EngineOptions, EventEndpoints};
 use kvindex_gateway::{
-    GatewayOptions, IDLE_TIMEOUT, MAX_HELD_BYTES, Router, RouterOptions, TOKENIZE_TIMEOUT, try_out,
+    DEFAULT_MAX_HOLD, GatewayOptions, IDLE_TIMEOUT, MAX_HELD_BYTES, Policy, Router, RouterOptions,
+    TOKENIZE_TIMEOUT, try_out,
 };
 use kvindex_net::HostPort;
 use std::pin::pin;
@@ -16,8 +17,8 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
-use crate::args::Output;
-use crate::failure;
+use crate::args::{Output, ServerArgs};
+use crate::{connect, failure};
 
 /// Maximum lag of an index node. The gateway uses a node with more lag only if no other node is current. Readiness does
 /// not show the lag: a node stays ready while it is cut off from its cluster.
@@ -26,6 +27,15 @@ const MAX_ANSWER_AGE: Duration = Duration::from_secs(2);
 /// Flags that picker and router share.
 #[derive(Debug, Args)]
 pub(crate) struct GatewayArgs {
+    /// How engines are chosen: cost, random, or length_buckets for prefill-decode groups
+    #[arg(long, value_name = "NAME", default_value = "cost")]
+    policy: Policy,
+    /// Time for which a long prompt may wait for a free engine; 0 turns holding off
+    #[arg(long, value_name = "SECONDS", default_value_t = DEFAULT_MAX_HOLD as u64, value_parser = clap::value_parser!(u64).range(..=300))]
+    hold_timeout: u64,
+    /// Send even short prompts through a prefill engine, for decode engines or proxies that need one
+    #[arg(long)]
+    always_split: bool,
     /// Time for which a short prompt waits for its token IDs, in milliseconds; 10 more for each 1,000 tokens
     #[arg(long, value_name = "MS", default_value_t = TOKENIZE_TIMEOUT.as_millis() as u64,
         value_parser = clap::value_parser!(u64).range(1..=60_000))]
@@ -47,6 +57,8 @@ pub(crate) struct GatewayArgs {
     /// Log level; info logs every request. `--output json` selects JSON logs
     #[arg(long, value_name = "FILTER", default_value = "info")]
     log_filter: String,
+    #[command(flatten)]
+    server: ServerArgs,
 }
 
 impl GatewayArgs {
@@ -56,15 +68,23 @@ impl GatewayArgs {
             render_service: self.render_service.clone(),
             explain_headers: self.explain_headers,
             max_held_bytes: (self.max_held as usize) << 20,
+            policy: self.policy,
+            max_hold: Duration::from_secs(self.hold_timeout),
+            always_split: self.always_split,
         }
     }
 
-    /// Sets a client's deadline, and makes it use every address of its names and avoid nodes that are behind.
-    pub(crate) fn configure(&self, config: ClientConfig) -> ClientConfig {
-        config
+    /// Returns a client that uses every address of its names and avoids nodes that are behind.
+    pub(crate) fn connect(&self) -> anyhow::Result<Client> {
+        let mut config = connect::config(&self.server)?
             .every_address()
             .max_age(MAX_ANSWER_AGE)
-            .routing_timeout(Duration::from_millis(self.match_timeout))
+            .routing_timeout(Duration::from_millis(self.match_timeout));
+        if let Some(path) = &self.server.token_file {
+            // Reloaded when it changes.
+            config = config.token_file(path);
+        }
+        Client::connect(config).map_err(|error| failure::usage(format!("--server: {error}")))
     }
 
     pub(crate) fn start_logging(&self, format: Output) -> anyhow::Result<()> {
@@ -104,15 +124,6 @@ struct RouterServeArgs {
     /// Address for metrics and the status page [default: none]
     #[arg(long, value_name = "ADDR")]
     admin_listen: Option<std::net::SocketAddr>,
-    /// URL of the index, or of several of its nodes with commas
-    #[arg(
-        long,
-        alias = "server",
-        env = "KVINDEX_SERVER",
-        value_name = "ADDR",
-        default_value = "http://127.0.0.1:9590"
-    )]
-    index: String,
     /// Proxy for requests to a prefill-decode group; it gets the chosen pair in headers. Without it the router calls
     /// both engines itself
     #[arg(long, value_name = "HOST:PORT", value_parser = HostPort::parse)]
@@ -206,13 +217,16 @@ impl ShutdownSignals {
 async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
     args.gateway.start_logging(format)?;
     let mut signals = ShutdownSignals::listen()?;
-    let client =
-        Client::connect(args.gateway.configure(crate::connect::nodes(&args.index))).context("--index")?;
+    let client = args.gateway.connect()?;
     let listener =
         TcpListener::bind(&args.listen).await.with_context(|| format!("--listen {}", args.listen))?;
     let bind = |address| kvindex_net::listen(address).with_context(|| format!("--admin-listen {address}"));
     let admin = args.admin_listen.map(bind).transpose()?;
-    println!("serving http://{} with index {}; Ctrl-C to stop", listener.local_addr()?, args.index);
+    println!(
+        "serving http://{} with index {}; Ctrl-C to stop",
+        listener.local_addr()?,
+        args.gateway.server.server
+    );
     let options = RouterOptions {
         proxy: args.proxy,
         answer_timeout: Duration::from_secs(args.answer_timeout),
@@ -237,7 +251,7 @@ async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
 
 async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
     let mut signals = ShutdownSignals::listen()?;
-    let client = crate::connect::nodes(&args.index).admin_timeout(Duration::from_secs(5));
+    let client = connect::nodes(&args.index).admin_timeout(Duration::from_secs(5));
     let client = Client::connect(client).context("--index")?;
     let (model, blocks, ranks) = (args.model, args.blocks, args.ranks);
     let events = args.kv_events_config.unwrap_or_default();

@@ -41,12 +41,19 @@ pub(crate) enum QuerySize {
 
 impl QuerySize {
     pub(crate) fn of<'a>(requests: impl IntoIterator<Item = &'a v1::MatchRequest>) -> Self {
+        Self::of_prompts(requests.into_iter().filter_map(|request| request.prompt.as_ref()))
+    }
+
+    pub(crate) fn of_prompts<'a>(prompts: impl IntoIterator<Item = &'a v1::Prompt>) -> Self {
         let length = |prompt: &v1::Prompt| {
             let hashes = prompt.sequence_hashes.len() + prompt.engine_block_hashes.len();
             prompt.token_ids.len() + prompt.token_ids_le.len() / size_of::<u32>() + hashes
         };
-        let prompts = requests.into_iter().filter_map(|request| request.prompt.as_ref());
-        if prompts.map(length).sum::<usize>() > LARGE_QUERY { Self::Large } else { Self::Ordinary }
+        if prompts.into_iter().map(length).sum::<usize>() > LARGE_QUERY {
+            Self::Large
+        } else {
+            Self::Ordinary
+        }
     }
 }
 
@@ -70,7 +77,7 @@ impl Client {
     pub(crate) async fn routing_call<T, F>(
         &self,
         size: QuerySize,
-        call: impl Fn(QueryClient) -> F,
+        call: impl Fn(CallChannel) -> F,
         age: impl Fn(&T) -> Option<Duration>,
     ) -> Result<T, CallError>
     where
@@ -90,7 +97,7 @@ impl Client {
     async fn attempts<T, F>(
         &self,
         size: QuerySize,
-        call: impl Fn(QueryClient) -> F,
+        call: impl Fn(CallChannel) -> F,
         age: impl Fn(&T) -> Option<Duration>,
     ) -> Result<T, CallError>
     where
@@ -163,7 +170,7 @@ impl Client {
         &self,
         endpoint: Arc<Endpoint>,
         size: QuerySize,
-        call: impl Fn(QueryClient) -> F,
+        call: impl Fn(CallChannel) -> F,
         age: impl Fn(&T) -> Option<Duration>,
         deadline: Instant,
     ) -> (Arc<Endpoint>, Result<CheckedAnswer<T>, (CallError, Verdict)>)
@@ -172,8 +179,7 @@ impl Client {
     {
         let attempt = endpoint.begin(size == QuerySize::Ordinary);
         let left = deadline.saturating_duration_since(Instant::now());
-        let query = query_client(endpoint.call_channel(Some(left)), self.config.max_answer_bytes);
-        let ended = match error::with_timeout(left, call(query)).await {
+        let ended = match error::with_timeout(left, call(endpoint.call_channel(Some(left)))).await {
             Ok(answer) => {
                 let is_stale =
                     self.config.max_age.is_some_and(|max_age| age(&answer).is_none_or(|age| age > max_age));

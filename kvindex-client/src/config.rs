@@ -17,10 +17,6 @@ pub const DEFAULT_ROUTING_TIMEOUT: Duration = Duration::from_millis(20);
 /// Default timeout of admin calls.
 pub const DEFAULT_ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Default time for which a routed prompt counts as cached before the engine reports its blocks: covers queueing and
-/// prefill.
-pub const DEFAULT_SPECULATIVE_TTL: Duration = Duration::from_secs(5);
-
 /// Default interval of readiness probes.
 pub const DEFAULT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -70,7 +66,6 @@ pub struct ClientConfig {
     pub(crate) hedge: Hedge,
     pub(crate) max_age: Option<Duration>,
     pub(crate) probe_interval: Duration,
-    pub(crate) speculative_ttl: Duration,
     pub(crate) every_address: bool,
     token: Token,
     token_file: Option<PathBuf>,
@@ -145,7 +140,6 @@ impl ClientConfig {
             hedge: Hedge::default(),
             max_age: None,
             probe_interval: DEFAULT_PROBE_INTERVAL,
-            speculative_ttl: DEFAULT_SPECULATIVE_TTL,
             every_address: false,
             token: Token::default(),
             token_file: None,
@@ -198,13 +192,6 @@ impl ClientConfig {
     #[must_use]
     pub fn probe_interval(mut self, interval: Duration) -> Self {
         self.probe_interval = interval;
-        self
-    }
-
-    /// Sets for how long a routed prompt counts as cached; see [`Client::routed`](crate::Client::routed).
-    #[must_use]
-    pub fn speculative_ttl(mut self, ttl: Duration) -> Self {
-        self.speculative_ttl = ttl.min(MAX_DURATION);
         self
     }
 

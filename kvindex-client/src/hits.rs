@@ -13,22 +13,22 @@ impl Client {
     /// response's `usage.prompt_tokens_details.cached_tokens`. Call it when the response ends.
     ///
     /// Returns at once. Only sampled queries are reported, by a task on the current tokio runtime, and only those sent
-    /// after the first call of this function or of [`Client::routed`].
+    /// after the first call of this function. A request of [`Client::schedule`] needs no such report.
     pub fn served(&self, worker: &v1::WorkerMatch, cached_tokens: Option<u64>) {
-        self.report(worker, true, cached_tokens);
-    }
-
-    pub(crate) fn report(&self, worker: &v1::WorkerMatch, served: bool, cached_tokens: Option<u64>) {
-        self.balancer().speculations.has_routes.store(true, Ordering::Relaxed);
+        self.balancer().has_routes.store(true, Ordering::Relaxed);
         let v1::WorkerMatch { sample_id: sample_id @ 1.., dp_rank, .. } = *worker else { return };
         self.report_route(v1::ReportRouteRequest {
             sample_id,
             worker_id: worker.worker_id.clone(),
             dp_rank,
-            served,
+            served: true,
             cached_tokens,
             ..v1::ReportRouteRequest::default()
         });
+    }
+
+    pub(crate) fn will_report(&self) -> bool {
+        self.balancer().has_routes.load(Ordering::Relaxed)
     }
 
     /// Like [`Client::served`], with all fields of a report. Use it for a request that had no query, or whose query had

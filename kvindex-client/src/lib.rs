@@ -1,7 +1,8 @@
 //! kvindex-client: the client library for routers. Queries a kvindex node for the workers that have a prompt's prefix
 //! cached.
 //!
-//! There are two kinds of calls:
+//! There are three kinds of calls:
+//! - [`Client::schedule`] chooses the engine for a request, by caches and by the load of all routers. Start here.
 //! - **Routing calls** ([`Client::match_tokens`], [`Client::match_hashes`], [`Client::match_prompt`],
 //!   [`Client::match_batch`], [`Client::match_stream`]) *fail open*. They end within a deadline (20 ms by default) and
 //!   return an [`Answer`], which is [`Answer::Unknown`] if the nodes are slow, unreachable or reject the query. They
@@ -12,9 +13,8 @@
 //!
 //! With several nodes ([`ClientConfig::of`]) the client prefers the node with the lowest expected latency, uses another
 //! one if a call fails or is slow, and excludes failing nodes; [`Client::stats`] reports their state.
-//! [`Client::follow`] watches changes and continues at another node when one ends. [`Client::routed`] makes a routed
-//! prompt count as cached before its engine reports the blocks. With [`Client::served`], it also provides the data
-//! for [`Client::hits`].
+//! [`Client::follow`] watches changes and continues at another node when one ends. A router that chooses by itself
+//! gives [`Client::hits`] its data with [`Client::served`].
 //!
 //! ```no_run
 //! use kvindex_client::{Answer, Client, ClientConfig, PromptTokens};
@@ -41,8 +41,9 @@ mod config;
 mod error;
 mod hits;
 mod prompt;
+mod reports;
 mod routing;
-mod speculative;
+mod schedule;
 mod stats;
 mod stream;
 mod tls;
@@ -53,14 +54,13 @@ pub use address::server_url;
 pub use admin::Watcher;
 pub use answer::{Answer, UnknownReason};
 pub use config::{
-    ClientConfig, ConnectError, DEFAULT_ADMIN_TIMEOUT, DEFAULT_PROBE_INTERVAL, DEFAULT_ROUTING_TIMEOUT,
-    DEFAULT_SPECULATIVE_TTL, Hedge,
+    ClientConfig, ConnectError, DEFAULT_ADMIN_TIMEOUT, DEFAULT_PROBE_INTERVAL, DEFAULT_ROUTING_TIMEOUT, Hedge,
 };
 pub use error::CallError;
 pub use kvindex_proto::v1;
 pub use prompt::{PromptHashes, PromptTokens};
 pub use routing::Client;
-pub use speculative::{Routed, SPECULATIVE};
+pub use schedule::Reservation;
 pub use stats::{ClientStats, EndpointState, EndpointStats, LATENCY_BOUNDS};
 pub use stream::{MatchStream, StreamAnswer};
 pub use watch::{Followed, Follower, ResyncReason};

@@ -7,7 +7,7 @@ use kvindex_proto::v1;
 
 use crate::answer::Answer;
 use crate::balancer::{Balancer, BalancerHandle};
-use crate::calls::QuerySize;
+use crate::calls::{QuerySize, query_client};
 use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
 use crate::prompt::{PromptHashes, PromptTokens};
@@ -19,8 +19,6 @@ use crate::stream::MatchStream;
 pub struct Client {
     running: Arc<BalancerHandle>,
     pub(crate) config: Arc<ClientConfig>,
-    /// See [`Client::scoped`].
-    pub(crate) scope: u64,
 }
 
 impl Client {
@@ -34,15 +32,7 @@ impl Client {
     pub fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
         let config = config.with_urls()?;
         let running = Arc::new(BalancerHandle::start(&config)?);
-        Ok(Self { running, config: Arc::new(config), scope: 0 })
-    }
-
-    /// Returns a clone that shares [routed prompts](Client::routed) only with clients of the same `scope`. Derive the
-    /// scope from a user's credential, so that the prompts of one user do not show in the answers for another. A new
-    /// client has the scope 0.
-    #[must_use]
-    pub fn scoped(&self, scope: u64) -> Self {
-        Self { scope, ..self.clone() }
+        Ok(Self { running, config: Arc::new(config) })
     }
 
     /// Waits until a background task of this client has ended or panicked, and returns the task's name. The client then
@@ -75,17 +65,14 @@ impl Client {
     /// # }
     /// ```
     pub async fn match_prompt(&self, mut request: v1::MatchRequest) -> Answer {
-        let speculated = self.balancer().speculations.prepare(self.scope, &mut request);
+        request.will_report |= self.will_report();
         let size = QuerySize::of([&request]);
-        let call = |mut query: crate::calls::QueryClient| {
-            let request = request.clone();
+        let call = |channel| {
+            let (mut query, request) = (query_client(channel, self.config.max_answer_bytes), request.clone());
             async move { query.r#match(request).await }
         };
         match self.routing_call(size, call, age_of).await {
-            Ok(mut response) => {
-                self.balancer().speculations.complete(speculated, &mut response);
-                Answer::from_parts(Some(response), None)
-            }
+            Ok(response) => Answer::from_parts(Some(response), None),
             Err(error) => Answer::unknown(error),
         }
     }
@@ -93,25 +80,19 @@ impl Client {
     /// Sends many queries in one call. Returns one answer for each, in the same order.
     pub async fn match_batch(&self, mut requests: Vec<v1::MatchRequest>) -> Vec<Answer> {
         let query_count = requests.len();
-        let speculations = &self.balancer().speculations;
-        let speculated: Vec<_> =
-            requests.iter_mut().map(|request| speculations.prepare(self.scope, request)).collect();
+        requests.iter_mut().for_each(|request| request.will_report |= self.will_report());
         let size = QuerySize::of(&requests);
         let request = v1::MatchBatchRequest { requests };
-        let call = |mut query: crate::calls::QueryClient| {
-            let request = request.clone();
+        let call = |channel| {
+            let (mut query, request) = (query_client(channel, self.config.max_answer_bytes), request.clone());
             async move { query.match_batch(request).await }
         };
         let failed = match self.routing_call(size, call, oldest_of).await {
             Ok(response) if response.results.len() == query_count => {
-                let results = response.results.into_iter().zip(speculated);
-                return results
-                    .map(|(mut result, speculated)| {
-                        if let Some(response) = &mut result.response {
-                            speculations.complete(speculated, response);
-                        }
-                        Answer::from_parts(result.response, result.error)
-                    })
+                return response
+                    .results
+                    .into_iter()
+                    .map(|it| Answer::from_parts(it.response, it.error))
                     .collect();
             }
             Ok(response) => CallError::Refused {
@@ -150,7 +131,11 @@ fn best_and_lengths(request: v1::MatchRequest) -> v1::MatchRequest {
 
 /// Returns the age of an answer, or `None` if it is unknown.
 pub(crate) fn age_of(response: &v1::MatchResponse) -> Option<Duration> {
-    match &response.freshness {
+    age_of_freshness(response.freshness.as_ref())
+}
+
+pub(crate) fn age_of_freshness(freshness: Option<&v1::Freshness>) -> Option<Duration> {
+    match freshness {
         // Every node sends it; without it there is no reason to doubt the answer.
         None => Some(Duration::ZERO),
         Some(freshness) => freshness.age_ms.map(Duration::from_millis),

@@ -48,8 +48,8 @@ pub struct ClientStats {
     pub hedges_won: u64,
     /// Hedged calls that were suppressed by their budget.
     pub hedges_refused: u64,
-    /// Routed prompts that currently count as cached; see [`Client::routed`](crate::Client::routed).
-    pub speculative_prompts: usize,
+    /// Requests in flight; see [`Reservation`](crate::Reservation).
+    pub open_reservations: usize,
 }
 
 /// Statistics of one endpoint.

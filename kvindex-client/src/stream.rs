@@ -16,7 +16,6 @@ use crate::balancer::{Endpoint, Health};
 use crate::calls::query_client;
 use crate::error::{self, CallError, Verdict};
 use crate::routing::{Client, age_of};
-use crate::speculative::PreparedQuery;
 
 /// Capacity of the send queue. More queries would only wait here until their deadline.
 const QUEUE_CAPACITY: usize = 64;
@@ -71,7 +70,6 @@ struct Pending {
     id: u64,
     sent: Instant,
     deadline: Instant,
-    speculated: Option<PreparedQuery>,
     /// Why the query will get no answer, if that is already known.
     failed: Option<CallError>,
 }
@@ -86,11 +84,11 @@ impl MatchStream {
     pub async fn send(&mut self, mut request: v1::MatchRequest) -> u64 {
         let id = self.next_id;
         self.next_id += 1;
-        let speculated = self.client.balancer().speculations.prepare(self.client.scope, &mut request);
+        request.will_report |= self.client.will_report();
         let sent = Instant::now();
         let deadline = sent + self.client.config.routing_timeout;
         let failed = self.try_send(id, request, deadline).await.err();
-        self.pending.push_back(Pending { id, sent, deadline, speculated, failed });
+        self.pending.push_back(Pending { id, sent, deadline, failed });
         id
     }
 
@@ -99,14 +97,13 @@ impl MatchStream {
     pub async fn next(&mut self) -> Option<StreamAnswer> {
         let front = self.pending.front()?;
         let (id, sent, deadline, failed) = (front.id, front.sent, front.deadline, front.failed.clone());
-        let mut answer = match failed {
+        let answer = match failed {
             Some(error) => Answer::unknown(error),
             None => self.receive(id, sent, deadline).await,
         };
-        let speculated = self.pending.pop_front().and_then(|pending| pending.speculated);
-        if let Answer::Known(response) = &mut answer {
+        self.pending.pop_front();
+        if let Answer::Known(response) = &answer {
             self.close_if_stale(response);
-            self.client.balancer().speculations.complete(speculated, response);
         }
         Some(StreamAnswer { id, answer })
     }

@@ -1,15 +1,13 @@
 //! Routes requests to LLM engines by cached prefix and load, in two forms:
 //!
 //! - [`picker`]: an endpoint picker for Kubernetes gateways.
-//! - [`Router`]: an example of a proxy, without rate limits and authentication.
+//! - [`Router`]: a proxy for fleets without Kubernetes. The engines check credentials; it has no rate limits.
 //!
 //! Both are thin fronts on `pipeline/`, and follow these principles:
-//! - **They fail open.** Without token ids or an answer of the index, a request goes to its conversation's engine, on
+//! - **They fail open.** Without a node, a request goes to its conversation's engine, on
 //!   which all replicas agree. If the list of workers cannot be refreshed, the last one is used.
 //! - **Nothing is silent.** Each request counts as matched, estimated or not understood, with a reason.
-//! - **Cache and load have one unit.** An engine's cost is the number of prompt tokens to compute before this request's
-//!   first token: those already queued, and the uncached part of this prompt ([`choose`]).
-//! - **Trust is used.** A match on a suspect stream counts half.
+//! - **Replicas act as one.** A node's scheduler knows the requests of all of them, and chooses for all.
 //! - **Callers are separate.** None can get the others refused (`budget.rs`), or see their prompts (`pipeline/caller.rs`).
 //!
 //! Both need a multi-threaded tokio runtime.
@@ -18,7 +16,6 @@
 
 mod block_buffer;
 mod budget;
-pub mod choose;
 pub mod engine;
 mod fleet;
 mod headers;
@@ -36,5 +33,6 @@ pub mod try_out;
 
 pub use budget::{IDLE_TIMEOUT, MAX_HELD_BYTES};
 pub use fleet::{Backend, Fleet};
+pub use kvindex_scheduler::{DEFAULT_MAX_HOLD, Policy};
 pub use pipeline::{GatewayOptions, TOKENIZE_TIMEOUT};
 pub use router::{Router, RouterOptions};

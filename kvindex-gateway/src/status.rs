@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use crate::budget::Budget;
 use crate::fleet::{Backend, Condition};
 use crate::headers::HeaderList;
-use crate::pipeline::{ClientRequest, MatchedPrompt, Outcome, Pipeline, Route};
+use crate::pipeline::{ClientRequest, Outcome, Pipeline, PreparedPrompt, Route};
 use crate::refusal::Refusal;
 use crate::server::Server;
 
@@ -33,7 +33,9 @@ type CountsByOutcome = Family<[(&'static str, &'static str); 2], Counter>;
 #[derive(Debug)]
 pub(crate) struct PickRecord {
     at: Instant,
+    /// Without the time for which the request was held.
     took: Duration,
+    held: Duration,
     endpoint: String,
     worker: String,
     decode: Option<String>,
@@ -46,19 +48,20 @@ pub(crate) struct PickRecord {
 }
 
 impl PickRecord {
-    pub(crate) fn new(request: &ClientRequest, prompt: &MatchedPrompt, route: &Route) -> Self {
+    pub(crate) fn new(request: &ClientRequest, prompt: &PreparedPrompt, route: &Route) -> Self {
         Self {
             at: Instant::now(),
-            took: request.arrived.elapsed(),
+            took: request.arrived.elapsed().saturating_sub(route.held),
+            held: route.held,
             endpoint: route.prefill.engine.address.authority.clone(),
             worker: route.prefill.engine.worker.clone(),
             decode: route.decode.as_ref().map(|decode| decode.engine.address.authority.clone()),
-            reason: route.reason,
+            reason: route.reason.name(),
             outcome: prompt.outcome,
             tokens: prompt.tokens,
-            matched: route.prefill.cached,
+            matched: route.prefill.scheduled.cached_tokens,
             best_match: route.best_match,
-            queued: route.prefill.queued,
+            queued: route.prefill.scheduled.backlog_tokens,
         }
     }
 
@@ -74,6 +77,7 @@ impl PickRecord {
             ("x-kvindex-prompt-tokens", self.tokens.to_string()),
             ("x-kvindex-matched-tokens", self.matched.to_string()),
             ("x-kvindex-queued-tokens", self.queued.to_string()),
+            ("x-kvindex-held-ms", self.held.as_millis().to_string()),
         ];
         headers.retain(|(_, value)| !value.is_empty());
         headers
@@ -81,7 +85,17 @@ impl PickRecord {
 
     fn log(&self, request_id: Option<&str>) {
         let Self {
-            ref endpoint, ref decode, reason, outcome, tokens, matched, best_match, queued, took, ..
+            ref endpoint,
+            ref decode,
+            reason,
+            outcome,
+            tokens,
+            matched,
+            best_match,
+            queued,
+            took,
+            held,
+            ..
         } = *self;
         let (outcome, why) = (outcome.name(), outcome.reason());
         tracing::info!(
@@ -95,12 +109,13 @@ impl PickRecord {
             best_match,
             queued,
             ?took,
+            ?held,
             request_id,
             "picked"
         );
     }
 
-    fn row(&self) -> [String; 9] {
+    fn row(&self) -> [String; 10] {
         let outcome = self.outcome.name();
         let outcome = self.outcome.reason().map_or(outcome.into(), |reason| format!("{outcome} ({reason})"));
         [
@@ -113,6 +128,7 @@ impl PickRecord {
             self.best_match.to_string(),
             self.queued.to_string(),
             format!("{:.1?}", self.took),
+            format!("{:.1?}", self.held),
         ]
     }
 }
@@ -221,7 +237,7 @@ impl GatewayStatus {
         ] {
             registry.register(name, help, count.clone());
         }
-        let help = "Time from the complete request to its pick";
+        let help = "Time from the complete request to its pick, without holding";
         registry.register("pick_duration_seconds", help, self.duration.clone());
         if self.front == "picker" {
             registry.register("open_streams", "Open streams from gateways", self.open_streams.clone());
@@ -315,6 +331,7 @@ async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
             "best match",
             "queued tokens",
             "took",
+            "held",
         ],
         pipeline.status.last_picks.lock().iter().map(PickRecord::row),
     );

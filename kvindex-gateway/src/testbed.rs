@@ -29,7 +29,7 @@ pub struct Testbed {
     index: Option<RunningApp>,
     /// A client of the index.
     pub client: Client,
-    /// The router's client, which also counts routed prompts as cached.
+    /// The router's client.
     pub router_client: Client,
     /// The engines with their worker ids, in the given order.
     pub engines: Vec<(&'static str, Engine)>,

@@ -14,6 +14,7 @@ pub mod fuzz;
 pub mod hits;
 pub mod node;
 pub mod pool;
+mod schedule;
 mod tasks;
 #[cfg(test)]
 #[path = "../../testing/support/test_clock.rs"]

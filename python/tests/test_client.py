@@ -97,6 +97,31 @@ class WithANode(unittest.TestCase):
         asyncio.run(asyncio.wait_for(route(), 60))
         self.assertEqual(self.client.hits(model="llama").models[0].prompt_tokens, 16 * BLOCK)
 
+    def test_schedule_holds_a_long_prompt_until_the_first_token_of_another(self) -> None:
+        long = {"total_tokens": 500_000, "streamed": True, "max_hold_ms": 300_000}
+
+        async def follow(first: Any) -> None:
+            async with AsyncClient(self.client.settings) as client:
+                held = asyncio.ensure_future(client.schedule(prompt_of_tokens("llama", [7] * BLOCK), ["b"], **long))
+                # Longer than a lease, so the first request must have been renewed.
+                await asyncio.wait([held], timeout=4)
+                self.assertFalse(held.done())
+                first.first_token()
+                with await held as second:
+                    self.assertEqual((second.engine.worker_id, second.engine.backlog_tokens), ("b", 0))
+
+        with self.client.schedule(prompt_of_tokens("llama", range(4 * BLOCK)), **long) as first:
+            self.assertEqual((first.engine.worker_id, first.engine.cached_tokens), ("b", 3 * BLOCK))
+            asyncio.run(asyncio.wait_for(follow(first), 60))
+
+    def test_schedule_never_raises(self) -> None:
+        self.assertEqual(self.client.schedule(prompt_of_tokens("other", [1])).unknown.code, "not_found")
+        self.assertFalse(self.client.schedule(prompt_of_tokens("llama", [1]), no_such_field=1))
+        self.node.stop()
+        with self.client.schedule(prompt_of_tokens("llama", [1])) as reservation:
+            reservation.first_token()
+            self.assertFalse(reservation)
+
     def test_tokens_and_hashes_find_the_longest_prefix(self) -> None:
         tokens = range(64)
         for form in (tokens, list(tokens), array("I", tokens).tobytes()):

@@ -146,9 +146,9 @@ def test_the_rank_with_the_prefix_is_picked(node):
     assert [gateway.served(chat(rank * 512)) for rank in "1100"] == [1, 1, 0, 0]
     # Behind one port, a header names the rank, until that rank is busy.
     gateway = Gateway([first], node)
-    held = [gateway.send(chat("1" * 512), headers=HOLD) for _ in range(4)]
+    held = [gateway.send(chat("1" * 512), headers=HOLD) for _ in range(12)]
     ranks = [json.loads(response.readline())["headers"].get("x-data-parallel-rank") for response in held]
-    assert ranks == ["1", "1", "1", None]
+    assert ranks == ["1"] * 11 + ["0"]
 
 
 @both_ways
@@ -182,8 +182,8 @@ def test_bodies_that_cannot_be_matched_have_a_reason():
     assert {gateway.refusal(body) for body in [b"", b"{", b"[]"]} == {(400, "invalid_body")}
     assert gateway.explain({"messages": CHAT["messages"]}) == ("best_match", None), "no model"
     image = {"type": "image_url", "image_url": {"url": "http://a"}}
-    assert gateway.explain(chat([image])) == ("conversation_hash", "multimodal")
-    assert gateway.explain(chat("x" * (9 << 20))) == ("conversation_hash", "too_large")
+    assert gateway.explain(chat([image])) == ("least_loaded", "multimodal")
+    assert gateway.explain(chat("x" * (9 << 20))) == ("least_loaded", "too_large")
 
 
 def test_sheddable_requests_get_429_while_all_engines_are_busy():
@@ -379,7 +379,7 @@ INFERNEX_PODS = [
 
 @pytest.mark.parametrize("pods", [LLM_D_PODS, INFERNEX_PODS], ids=["llm-d", "infernex"])
 def test_the_decode_pod_is_the_destination_and_headers_name_the_pair(pods):
-    gateway = Gateway([EchoEngine(labels=labels) for labels in pods])
+    gateway = Gateway([EchoEngine(labels=labels) for labels in pods], flags=[*PATIENT, "--always-split"])
     decode, prefill = gateway.engines[0].address, gateway.engines[-1].address
     for _ in range(2):
         echo = gateway.json()

@@ -14,6 +14,8 @@ pub(super) struct Dashboard {
     pub(super) workers: Vec<WorkerRow>,
     pub(super) shards: Vec<ShardRow>,
     pub(super) hot: Vec<HotRow>,
+    /// The engines that are being scheduled, longest backlog first.
+    pub(super) schedule: Vec<ScheduleRow>,
     /// Data that is missing, and why.
     pub(super) notes: Vec<String>,
     /// Nodes that are down, and what one more loss would mean.
@@ -93,6 +95,30 @@ pub(super) struct HotRow {
     pub(super) held_by: u64,
 }
 
+/// The load of one engine.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub(super) struct ScheduleRow {
+    #[serde(flatten)]
+    pub(super) engine: v1::EngineSchedule,
+    /// Why it got its last request; `None` if that is not among the model's last decisions.
+    pub(super) last_reason: Option<String>,
+}
+
+fn schedule_rows(now: &Sample) -> Vec<ScheduleRow> {
+    let mut rows = Vec::new();
+    for model in &now.schedule {
+        for engine in &model.engines {
+            let last = model
+                .decisions
+                .iter()
+                .find(|it| it.worker_id == engine.worker_id && it.dp_rank == engine.dp_rank);
+            rows.push(ScheduleRow { engine: engine.clone(), last_reason: last.map(|it| it.reason.clone()) });
+        }
+    }
+    rows.sort_by_key(|row| std::cmp::Reverse(row.engine.backlog_tokens));
+    rows
+}
+
 impl Dashboard {
     pub(super) fn new(server: &str, now: &Sample, before: Option<&Sample>) -> Self {
         let seconds = before.map_or(0.0, |before| now.at.saturating_duration_since(before.at).as_secs_f64());
@@ -107,7 +133,7 @@ impl Dashboard {
         let notes = missing.into_iter().flatten().chain(waits).cloned().collect();
         let warning =
             now.cluster.as_ref().ok().map(|cluster| cluster.warning.clone()).filter(|text| !text.is_empty());
-        Self { node, workers, shards, hot: hot_rows(now), notes, warning }
+        Self { node, workers, shards, hot: hot_rows(now), schedule: schedule_rows(now), notes, warning }
     }
 }
 

@@ -28,6 +28,7 @@ pub(super) struct Sample {
     pub(super) page: Result<MetricsPage, String>,
     /// `None` if the node is too old to support the call.
     pub(super) hot: Option<v1::HotPrefixesResponse>,
+    pub(super) schedule: Vec<v1::ModelSchedule>,
 }
 
 /// Takes samples of a node.
@@ -76,15 +77,23 @@ impl Sampler {
     pub(super) async fn try_sample(&self) -> Result<Sample, CallError> {
         let hot =
             v1::HotPrefixesRequest { limit: Some(HOT_PREFIX_LIMIT), ..v1::HotPrefixesRequest::default() };
-        let ((workers, at), cluster, hot, page) = tokio::join!(
+        let ((workers, at), cluster, hot, schedule, page) = tokio::join!(
             // Rates are computed between the times of these responses.
             async { (self.client.list_workers(v1::ListWorkersRequest::default()).await, Instant::now()) },
             self.client.probe_cluster(false),
             self.client.hot_prefixes(hot),
+            self.client.schedule_status(v1::ScheduleStatusRequest::default()),
             self.page(),
         );
         let cluster = cluster.map_err(|error| error.to_string());
-        Ok(Sample { at, workers: workers?.workers, cluster, page, hot: hot.ok() })
+        Ok(Sample {
+            at,
+            workers: workers?.workers,
+            cluster,
+            page,
+            hot: hot.ok(),
+            schedule: schedule.unwrap_or_default().models,
+        })
     }
 
     async fn page(&self) -> Result<MetricsPage, String> {

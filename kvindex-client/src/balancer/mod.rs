@@ -10,7 +10,7 @@ mod tasks;
 
 pub(crate) use endpoint::{Attempt, CallChannel, Endpoint, Health};
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ use tasks::BalancerTasks;
 
 use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
-use crate::speculative::Speculations;
+use crate::reports::{self, Reports};
 use crate::stats::ClientStats;
 
 /// Retries per hundred calls, as in gRPC and Finagle clients.
@@ -41,7 +41,9 @@ pub(crate) struct Balancer {
     pub(crate) retries: Budget,
     pub(crate) hedges: Budget,
     pub(crate) counts: Counts,
-    pub(crate) speculations: Speculations,
+    pub(crate) reports: Reports,
+    /// Whether the client's user reports routes, so that nodes can expect that.
+    pub(crate) has_routes: AtomicBool,
     recent: Mutex<LatencyWindow>,
 }
 
@@ -75,11 +77,13 @@ impl BalancerHandle {
             retries: Budget::percent(RETRY_PERCENT),
             hedges: Budget::percent(HEDGE_PERCENT),
             counts: Counts::default(),
-            speculations: Speculations::new(config.speculative_ttl),
+            reports: Reports::default(),
+            has_routes: false.into(),
             recent: Mutex::default(),
         });
         let mut tasks = BalancerTasks::default();
         tasks.spawn("readiness probes", probe::run(Arc::clone(&balancer), config.probe_interval));
+        tasks.spawn("progress reports", reports::run(Arc::clone(&balancer)));
         if config.every_address {
             tasks.spawn(
                 "name resolution",
@@ -175,7 +179,7 @@ impl Balancer {
             hedges: self.hedges.spent(),
             hedges_won: counted(&self.counts.hedges_won),
             hedges_refused: self.hedges.refused(),
-            speculative_prompts: self.speculations.len(),
+            open_reservations: self.reports.open_count(),
         }
     }
 }

@@ -13,12 +13,12 @@ use crate::node::{self, PATIENT, client_of, store};
 use crate::several::{SOON, ask, ask_until, prompt};
 
 /// Returns free ports: the nodes' configurations need all addresses before any node listens.
-fn peers() -> Vec<SocketAddr> {
+pub(crate) fn peers() -> Vec<SocketAddr> {
     (0..3).map(|_| node::reserved_address()).collect()
 }
 
 /// Starts one node of three.
-async fn start(data: &TempDir, peers: &[SocketAddr], number: usize) -> RunningApp {
+pub(crate) async fn start(data: &TempDir, peers: &[SocketAddr], number: usize) -> RunningApp {
     let mut config = Config::defaults();
     config.drain = Duration::from_millis(500);
     config.cluster = ClusterConfig {

@@ -41,13 +41,10 @@ async fn maximum_durations_are_accepted() {
     let longest = ClientConfig::new(format!("http://{}", reserved_address()))
         .routing_timeout(Duration::MAX)
         .admin_timeout(Duration::MAX)
-        .speculative_ttl(Duration::MAX)
         .hedge(kvindex_client::Hedge::After(Duration::MAX));
     let client = Client::connect(longest).unwrap();
     let answer = client.match_tokens(&prompt()).await;
     assert!(matches!(answer, Answer::Unknown { reason: UnknownReason::Unreachable { .. } }), "{answer:?}");
-    let routed = client.routed(prompt().message(), &v1::WorkerMatch::default());
-    client.not_routed(routed);
     assert!(client.explain(v1::ExplainRequest::default()).await.is_err());
 }
 

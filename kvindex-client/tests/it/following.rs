@@ -1,4 +1,4 @@
-//! Watches that continue at another node, and routed prompts.
+//! Watches that continue at another node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::routing::post;
-use kvindex_client::{Client, ClientConfig, Followed, Follower, ResyncReason, SPECULATIVE, v1};
+use kvindex_client::{Client, Followed, Follower, ResyncReason, v1};
 use kvindex_server::RunningApp;
 use tokio::net::TcpListener;
 
 use crate::link::{Link, Way};
-use crate::node::{self, BLOCK, PATIENT, client_of, store, tokens, worker};
+use crate::node::{client_of, worker};
 use crate::several::{SOON, config, nodes, prompt};
 
 async fn next(follower: &mut Follower) -> Followed {
@@ -113,83 +113,4 @@ async fn watch_that_ends_immediately_is_restarted_with_backoff() {
     // A watch that takes over 20 ms to open is cancelled above, and rightly started again without a pause.
     let cancelled = client.stats().endpoints[0].cancelled;
     assert!(u64::from(begun) <= 8 + cancelled, "{begun} watches in 1.5 s, {cancelled} cancelled");
-}
-
-/// Returns a worker's matched blocks, and whether the match is speculative.
-async fn held(client: &Client, worker_id: &str) -> (u64, bool) {
-    let answer = client.match_tokens(&prompt()).await.known().unwrap();
-    let found = answer.workers.iter().find(|worker| worker.worker_id == worker_id).unwrap();
-    (found.matched_blocks, found.doubts.iter().any(|doubt| doubt == SPECULATIVE))
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn routed_prompt_counts_until_the_engine_sends_events() {
-    let (_running, client) = node::start().await;
-    store(&client, "a", 1).await;
-    client.register(worker("b")).await.unwrap();
-    let answer = client.match_tokens(&prompt()).await.known().unwrap();
-    let to = answer.workers.iter().find(|worker| worker.worker_id == "b").unwrap();
-    client.routed(prompt().message(), to);
-    assert_eq!(held(&client, "b").await, (2, true));
-    let best = v1::MatchRequest { top_k: Some(1), ..(&prompt()).into() };
-    let batch = client.match_batch(vec![best.clone(), best.clone()]).await;
-    let mut stream = client.match_stream();
-    stream.send(best).await;
-    let streamed = stream.next().await.unwrap().answer;
-    for answer in batch.into_iter().chain([streamed]) {
-        let answer = answer.known().unwrap();
-        assert_eq!(node::blocks(&answer), [("b", 2)]);
-        assert!(answer.workers[0].ambiguous);
-    }
-    push(&client, 0, &[stored(2)]).await;
-    assert_eq!(held(&client, "b").await, (2, false));
-    let removed = v1::PublishEvent {
-        r#type: "removed".into(),
-        block_hashes: vec![500, 501],
-        ..v1::PublishEvent::default()
-    };
-    push(&client, 1, &[removed]).await;
-    assert_eq!(held(&client, "b").await, (0, false), "the engine removed the blocks");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn routed_prompt_expires_or_is_withdrawn() {
-    let (running, direct) = node::start().await;
-    store(&direct, "a", 1).await;
-    let config = ClientConfig::new(format!("http://{}", running.local_addr())).routing_timeout(PATIENT);
-    let brief = Client::connect(config.clone().speculative_ttl(Duration::from_millis(200))).unwrap();
-    let answer = brief.match_tokens(&prompt()).await.known().unwrap();
-    brief.routed(prompt().message(), &answer.workers[0]);
-    let deadline = Instant::now() + SOON;
-    while held(&brief, "a").await != (1, false) {
-        assert!(Instant::now() < deadline, "the routed prompt does not expire");
-    }
-    assert_eq!(brief.stats().speculative_prompts, 0);
-    let long = Client::connect(config.speculative_ttl(SOON * 10)).unwrap();
-    let routed = long.routed(prompt().message(), &answer.workers[0]);
-    assert_eq!(held(&long, "a").await, (2, true));
-    assert_eq!(held(&brief, "a").await, (1, false), "other clients do not count it");
-    long.clone().not_routed(routed);
-    assert_eq!(held(&long, "a").await, (1, false));
-}
-
-fn stored(blocks: u32) -> v1::PublishEvent {
-    v1::PublishEvent {
-        r#type: "stored".into(),
-        block_hashes: (0..u64::from(blocks)).map(|i| 500 + i).collect(),
-        token_ids: tokens(blocks * BLOCK),
-        block_size: BLOCK,
-        ..v1::PublishEvent::default()
-    }
-}
-
-async fn push(client: &Client, seq: u64, events: &[v1::PublishEvent]) {
-    let batch = v1::PublishRequest {
-        worker_id: "b".into(),
-        generation: 1,
-        seq,
-        events: events.to_vec(),
-        ..v1::PublishRequest::default()
-    };
-    client.publish(batch).await.unwrap();
 }

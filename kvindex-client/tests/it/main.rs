@@ -9,6 +9,7 @@ mod fail_open;
 mod following;
 mod link;
 mod node;
+mod schedule;
 mod several;
 mod streams;
 mod tls;

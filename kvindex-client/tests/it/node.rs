@@ -30,7 +30,7 @@ pub(crate) async fn start() -> (RunningApp, Client) {
 }
 
 pub(crate) fn client_of(address: &str) -> Client {
-    let config = ClientConfig::new(format!("http://{address}")).speculative_ttl(PATIENT * 10);
+    let config = ClientConfig::new(format!("http://{address}"));
     Client::connect(config.routing_timeout(PATIENT).admin_timeout(PATIENT)).unwrap()
 }
 

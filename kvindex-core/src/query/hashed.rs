@@ -4,7 +4,7 @@ use smallvec::SmallVec;
 use std::borrow::Cow;
 
 use super::prompt::{BlockHashing, Prompt, PromptItem, Query, QueryError};
-use crate::hash::SequenceHash;
+use crate::hash::{HashScheme, SequenceHash};
 use crate::index::Index;
 use crate::limits::MAX_HASHINGS_PER_QUERY;
 use crate::tree::run::NamespaceId;
@@ -95,6 +95,19 @@ impl<'q> HashedQuery<'q> {
         }
         let known = self.prompts.iter().find(|prompt| prompt.hashing == hashing);
         known.and_then(|prompt| prompt.hashes.as_deref()).unwrap_or_default()
+    }
+
+    /// See [`PreparedQuery::into_hashes`](crate::sharded::PreparedQuery::into_hashes).
+    pub(crate) fn into_hashes(self, block_size: u32) -> (u32, Vec<SequenceHash>) {
+        let block_size = self.query.block_size.unwrap_or(block_size);
+        let assumed = BlockHashing {
+            block_size,
+            scheme: HashScheme { salt: true, ..HashScheme::default() },
+            without_extras: false,
+        };
+        let (hashing, hashes) =
+            self.prompts.into_iter().next().map_or((assumed, None), |first| (first.hashing, first.hashes));
+        (hashing.block_size, hashes.unwrap_or_else(|| self.query.sequence_hashes(hashing)).into_owned())
     }
 
     /// Returns the hashes of block `at` in the prompt's own namespaces, including removed ones.

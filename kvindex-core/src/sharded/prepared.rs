@@ -2,6 +2,7 @@
 
 use super::KvIndex;
 use super::shard::IndexShard;
+use crate::hash::SequenceHash;
 use crate::index::Index;
 use crate::query::explain::select_hashings;
 use crate::query::hashed::HashedQuery;
@@ -83,6 +84,13 @@ impl<'q> PreparedQuery<'q> {
     pub fn held_prefix(&mut self, index: &KvIndex) -> Option<HeldPrefix<'_>> {
         self.hash();
         steps::held_prefix(index.shards.iter().map(IndexShard::read), &mut self.0)
+    }
+
+    /// Returns the tokens per block and the prompt's sequence hashes; none for engine hashes. If the model's workers hash
+    /// in several ways, it is one of them. If they have no block yet, blocks have `block_size` tokens.
+    #[must_use]
+    pub fn into_hashes(self, block_size: u32) -> (u32, Vec<SequenceHash>) {
+        self.0.into_hashes(block_size)
     }
 
     /// Returns why the query cannot match whatever its prompt contains, or `None` if it can.

@@ -6,13 +6,13 @@
 use kvindex_client::v1;
 use kvindex_core::EngineKind;
 use kvindex_engines::{EngineAddress, EngineModel, ServedModels};
+use kvindex_scheduler::{EngineId, Role};
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::address::AddressTable;
 use super::state::LiveState;
-use crate::choose::{Candidate, EngineRole};
 
 /// An engine that can serve requests: one HTTP address.
 #[derive(Debug, Clone)]
@@ -22,8 +22,8 @@ pub struct Backend {
     /// Where the engine serves HTTP.
     pub address: EngineAddress,
     pub(crate) model: EngineModel,
-    pub(crate) role: EngineRole,
-    group: Option<String>,
+    pub(crate) role: Role,
+    pub(crate) group: Option<Arc<str>>,
     /// The data-parallel ranks behind the address. Empty if the index knows none yet.
     pub(crate) ranks: Vec<EngineRank>,
     /// Tokens per block by the engine's own account; 0 if unknown.
@@ -44,6 +44,23 @@ pub(crate) struct EngineRank {
     pub(crate) header: u32,
     /// Whether the index can learn from its reports of cache hits.
     pub(crate) accepts_reports: bool,
+}
+
+/// What a scheduler chooses: one rank of an engine.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RankRef<'a> {
+    pub(crate) engine: &'a Arc<Backend>,
+    /// The rank's worker, or the address of an engine that the index does not know.
+    pub(crate) name: &'a str,
+    pub(crate) dp_rank: u32,
+    /// The value of the rank header; `None` if the engine has one rank.
+    pub(crate) header: Option<u32>,
+}
+
+impl RankRef<'_> {
+    pub(crate) fn id(&self) -> EngineId {
+        EngineId::new(self.name, self.dp_rank)
+    }
 }
 
 /// A ready pod of an `InferencePool`.
@@ -72,8 +89,8 @@ impl Backend {
                 kind: kind.unwrap_or_default(),
                 served: worker.served.as_ref().map(names),
             },
-            role: role_of(worker.role.as_deref()),
-            group: worker.pd_group.clone(),
+            role: Role::of_label(worker.role.as_deref()),
+            group: worker.pd_group.as_deref().map(Arc::from),
             ranks: Vec::new(),
             block_size: worker.served.as_ref().map_or(0, |served| served.block_size),
             is_drained: false,
@@ -92,23 +109,21 @@ impl Backend {
         self.ranks.len() > 1
     }
 
-    /// Returns the engine with its current load, for a prompt of which it has `cached` tokens.
-    pub(crate) fn candidate(&self, cached: u64) -> Candidate {
-        let (queued, running) = self.state.queued_and_running();
-        Candidate { role: self.role, group: self.group.clone(), cached, queued, running }
+    /// Returns its ranks. An engine without known ranks counts as one.
+    pub(crate) fn rank_refs(self: &Arc<Self>) -> impl Iterator<Item = RankRef<'_>> {
+        let name = if self.worker.is_empty() { &self.address.authority } else { &self.worker };
+        let whole = self.ranks.is_empty().then_some(RankRef { engine: self, name, dp_rank: 0, header: None });
+        whole.into_iter().chain(self.ranks.iter().map(|rank| RankRef {
+            engine: self,
+            name: &rank.worker,
+            dp_rank: rank.dp_rank,
+            header: self.has_ranks().then_some(rank.header),
+        }))
     }
 
     /// Returns `drained`, or the name of the engine's condition.
     pub(crate) fn condition_name(&self) -> &'static str {
         if self.is_drained { "drained" } else { self.state.condition().name() }
-    }
-}
-
-fn role_of(label: Option<&str>) -> EngineRole {
-    match label {
-        Some("prefill" | "encode-prefill") => EngineRole::Prefill,
-        Some("decode") => EngineRole::Decode,
-        _ => EngineRole::Aggregate,
     }
 }
 
@@ -185,8 +200,8 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Backend]) -> Vec<Backend> 
                 _ => Backend::new(&v1::Worker::default(), String::new()),
             };
             engine.address.authority.clone_from(authority);
-            engine.role = pod.role.as_deref().map_or(engine.role, |label| role_of(Some(label)));
-            engine.group = pod.group.clone().or(engine.group);
+            engine.role = pod.role.as_deref().map_or(engine.role, |label| Role::of_label(Some(label)));
+            engine.group = pod.group.as_deref().map(Arc::from).or(engine.group);
             engines.push(engine);
         }
     }

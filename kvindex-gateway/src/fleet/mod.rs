@@ -4,6 +4,7 @@
 mod address;
 mod backend;
 mod health;
+mod local;
 mod monitor;
 mod state;
 mod workers;
@@ -15,18 +16,16 @@ use kvindex_engines::{BlockHashing, EngineCall, EngineClient};
 use parking_lot::RwLock;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::timeout;
 
-use crate::choose::next_mean_tokens;
 use crate::status::CountsByLabel;
 pub(crate) use address::AddressForm;
 use address::AddressTable;
 pub use backend::Backend;
-pub(crate) use backend::{EngineRank, PoolPod};
+pub(crate) use backend::{PoolPod, RankRef};
 pub(crate) use health::{Condition, OpenRequest};
-pub use monitor::SCRAPE_INTERVAL;
+pub(crate) use local::{LocalReservation, LocalScheduler};
 pub(crate) use state::{LiveState, LoadGuard};
 use workers::WorkerList;
 
@@ -47,8 +46,7 @@ pub struct Fleet {
     pub(crate) http: EngineClient,
     form: AddressForm,
     state: RwLock<FleetState>,
-    /// Average prompt tokens to compute for a request.
-    mean_tokens: AtomicU64,
+    pub(crate) scheduler: Arc<LocalScheduler>,
     pub(crate) ejections: CountsByLabel,
 }
 
@@ -70,7 +68,7 @@ impl Fleet {
             ejections.get_or_create(&[("reason", reason)]).inc_by(0);
         }
         let (http, state) = (EngineClient::default(), RwLock::default());
-        Arc::new(Self { client, http, form, state, mean_tokens: AtomicU64::new(0), ejections })
+        Arc::new(Self { client, http, form, state, scheduler: LocalScheduler::new(), ejections })
     }
 
     /// Refreshes the list periodically, without end. Calls `on_refresh` after each success.
@@ -164,17 +162,6 @@ impl Fleet {
         let scheme =
             HashScheme { salt, lookahead: lookahead.try_into().ok()?, content_only, ..HashScheme::default() };
         hashings.iter().all(|hashing| shape(hashing) == first).then_some(BlockHashing { block_size, scheme })
-    }
-
-    /// Records that an engine has accepted a request with `tokens` prompt tokens to compute.
-    pub(crate) fn record_accepted(&self, tokens: u64) {
-        if tokens > 0 {
-            self.mean_tokens.store(next_mean_tokens(self.mean_tokens(), tokens), Ordering::Relaxed);
-        }
-    }
-
-    fn mean_tokens(&self) -> u64 {
-        self.mean_tokens.load(Ordering::Relaxed)
     }
 }
 

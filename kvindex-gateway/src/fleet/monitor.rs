@@ -12,7 +12,7 @@ use super::health::{Condition, PROBE_TIMEOUT, Probe, STALE_TIME, Scrape};
 use super::{Backend, Fleet};
 
 /// Time between two scrapes of an engine.
-pub const SCRAPE_INTERVAL: Duration = Duration::from_secs(1);
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of the response to a probe.
 const MAX_PROBE_BYTES: usize = 1 << 20;
 
@@ -26,6 +26,7 @@ impl Fleet {
                     std::panic::resume_unwind(panic);
                 }
             }
+            self.scheduler.tick();
             let (mut engines, began) = (self.all(), tokio::time::Instant::now());
             engines.sort_by(|one, other| one.address.authority.cmp(&other.address.authority));
             engines.dedup_by(|one, other| Arc::ptr_eq(&one.state, &other.state));
@@ -46,14 +47,17 @@ impl Fleet {
     }
 
     /// Reads the engine's metrics, unless the last call is still open. Without them it keeps its last numbers.
-    async fn scrape(&self, engine: &Backend) {
+    async fn scrape(&self, engine: &Arc<Backend>) {
         let Ok(_scraping) = engine.state.scraping.try_lock() else { return };
         let call =
             self.http.fetch(&engine.address, EngineCall::get(EngineMetrics::PATH), EngineMetrics::MAX_BYTES);
         let scrape = match timeout(STALE_TIME, call).await {
             Ok(Ok((status, page))) if !status.is_server_error() => {
                 let metrics = EngineMetrics::parse(std::str::from_utf8(&page).unwrap_or_default());
-                engine.state.set_reported_load(metrics, self.mean_tokens());
+                let (waiting, running) = (metrics.waiting.unwrap_or(0), metrics.running.unwrap_or(0));
+                let ranks = Vec::from_iter(engine.rank_refs().map(|rank| rank.id()));
+                engine.state.set_waiting_requests(waiting);
+                self.scheduler.record_metrics(&ranks, waiting, running);
                 Scrape::Answered(metrics)
             }
             Ok(Err(EngineError::Unreachable(_))) => Scrape::Unreachable,

@@ -1,7 +1,7 @@
 //! What this process knows about the engine at one address: its load and its health.
 
 use axum::http::HeaderMap;
-use kvindex_engines::{EngineFault, EngineMetrics};
+use kvindex_engines::EngineFault;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,10 +9,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 use super::health::{Condition, Health, OpenRequest};
-use crate::choose::{DECODE_COST, OtherLoad};
-
-/// Time that a slow engine needs for a prompt token.
-const PREFILL_TIME: Duration = Duration::from_micros(200);
 
 /// The state of an engine. It outlives changes of the engine's worker.
 #[derive(Debug, Default)]
@@ -38,9 +34,6 @@ struct Load {
     requests: BTreeMap<u64, OwnRequest>,
     /// From the engine's metrics.
     waiting: u64,
-    other: OtherLoad,
-    /// Halved with each tick. A fault counts like a request, or an engine that fails at once would look idle.
-    recent_faults: u64,
     last_chosen: Option<Instant>,
 }
 
@@ -54,13 +47,8 @@ pub(crate) struct RenderLoad {
 
 #[derive(Debug)]
 struct OwnRequest {
-    /// The value of the rank header.
-    rank: Option<u32>,
-    /// Prompt tokens that are probably not computed yet.
-    queued: u64,
     /// `None` if the engine has nothing to compute.
     watched: Option<OpenRequest>,
-    sent_at: Instant,
     /// Whether it was sent on trial, and has no output yet.
     is_trial: bool,
 }
@@ -74,34 +62,13 @@ pub(crate) struct LoadGuard {
 
 impl LiveState {
     /// Adds a request to the load. Its silence counts toward a stall if it `computes`.
-    pub(crate) fn add_request(
-        self: &Arc<Self>,
-        request: OpenRequest,
-        rank: Option<u32>,
-        computes: bool,
-    ) -> LoadGuard {
+    pub(crate) fn add_request(self: &Arc<Self>, request: OpenRequest, computes: bool) -> LoadGuard {
         let is_trial = computes && self.condition() == Condition::OnTrial;
-        let (queued, watched, sent_at) =
-            (request.uncached_tokens, computes.then_some(request), Instant::now());
         let mut load = self.load.lock();
         let id = load.requests.last_key_value().map_or(0, |(last, _)| last + 1);
-        load.requests.insert(id, OwnRequest { rank, queued, watched, sent_at, is_trial });
-        load.last_chosen = Some(sent_at);
+        load.requests.insert(id, OwnRequest { watched: computes.then_some(request), is_trial });
+        load.last_chosen = Some(Instant::now());
         LoadGuard { state: Arc::clone(self), id }
-    }
-
-    /// Returns the prompt tokens to compute, and the number of requests; those of other routers too.
-    pub(crate) fn queued_and_running(&self) -> (u64, u64) {
-        let load = self.load.lock();
-        let queued: u64 = load.requests.values().map(|request| request.queued).sum();
-        (queued + load.other.queued, load.requests.len() as u64 + load.other.running + load.recent_faults)
-    }
-
-    /// Returns the cost of the requests that this process has directed to one rank, in tokens.
-    pub(crate) fn rank_cost(&self, rank: u32) -> u64 {
-        let load = self.load.lock();
-        let at_rank = load.requests.values().filter(|request| request.rank == Some(rank));
-        at_rank.map(|request| request.queued + DECODE_COST).sum()
     }
 
     /// Returns the number of requests that this process has sent and that have not ended.
@@ -138,7 +105,6 @@ impl LiveState {
     }
 
     pub(crate) fn record_fault(&self, fault: EngineFault) {
-        self.load.lock().recent_faults += 1;
         self.health.lock().record_fault(fault, Instant::now());
     }
 
@@ -151,26 +117,13 @@ impl LiveState {
         self.health.lock().record_unreachable();
     }
 
-    /// Takes over the load in the engine's metrics. A waiting request of another router counts as `mean_tokens`.
-    pub(super) fn set_reported_load(&self, metrics: EngineMetrics, mean_tokens: u64) {
-        let (waiting, running) = (metrics.waiting.unwrap_or(0), metrics.running.unwrap_or(0));
-        let mut load = self.load.lock();
-        // A response that is not streamed does not show the end of its prefill.
-        for request in
-            load.requests.values_mut().filter(|request| !request.watched.is_some_and(|it| it.is_streamed))
-        {
-            if waiting == 0 && request.sent_at.elapsed() > PREFILL_TIME * request.queued as u32 {
-                request.queued = 0;
-            }
-        }
-        load.waiting = waiting;
-        load.other = OtherLoad::new(waiting, running, load.requests.len() as u64, mean_tokens);
+    pub(super) fn set_waiting_requests(&self, waiting: u64) {
+        self.load.lock().waiting = waiting;
     }
 
     /// Lets `elapsed` pass, and checks for a stall.
     pub(super) fn tick(&self, elapsed: Duration) {
         let mut load = self.load.lock();
-        load.recent_faults /= 2;
         let watched = Vec::from_iter(load.requests.values().filter_map(|request| request.watched));
         let mut health = self.health.lock();
         health.tick(&watched, elapsed, Instant::now());
@@ -185,7 +138,6 @@ impl LoadGuard {
     /// Records output for the request: its prompt is computed, and the engine works.
     pub(crate) fn record_output(&self) {
         if let Some(request) = self.state.load.lock().requests.get_mut(&self.id) {
-            request.queued = 0;
             request.is_trial = false;
             request.watched = request
                 .watched

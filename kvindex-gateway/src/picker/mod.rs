@@ -29,7 +29,6 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::server::HealthReporter;
 
 use crate::fleet::AddressForm;
-pub use crate::fleet::SCRAPE_INTERVAL;
 use crate::pipeline::{GatewayOptions, Pipeline};
 use crate::server::Server;
 use crate::status::admin_server;

@@ -7,14 +7,15 @@ use std::sync::Arc;
 
 use super::Picker;
 use super::exchange::{Exchange, GatewayRequest};
-use crate::choose::EngineRole;
 use crate::fleet::Backend;
 use crate::headers::{DECODE, HeaderList, LLMD_PREFILL, PREFILL, RANK};
 use crate::pipeline::{
-    CREDENTIAL_HEADERS, ClientRequest, InFlight, MatchedPrompt, Pipeline, RequestHead, Route,
+    CREDENTIAL_HEADERS, ClientRequest, InFlight, Pipeline, PreparedPrompt, RequestHead, Reservations, Route,
+    RouteOptions,
 };
 use crate::refusal::Refusal;
 use crate::status::PickRecord;
+use kvindex_scheduler::Role;
 
 /// An engine with this many waiting requests is busy, as in llm-d.
 const BUSY_QUEUE: u64 = 5;
@@ -47,13 +48,11 @@ impl Picker {
             is_upgrade: sent.is_upgrade(),
         };
         let request = pipeline.read(head, || sent.body()).await?;
-        let matched = pipeline.match_prompt(&request, &self.candidates(sent, &request)?).await;
-        // Read again, because a pod may have left in the meantime.
-        let engines = self.candidates(sent, &request)?.engines;
-        let route = matched.choose(&engines)?;
-        let destinations = self.destinations(&matched, &route, engines);
+        let mut matched = pipeline.prepare_prompt(&request, &self.candidates(sent, &request)?).await;
+        let (route, reservations) = self.route(sent, &request, &mut matched).await?;
+        let destinations = self.destinations(&route);
         let record = PickRecord::new(&request, &matched, &route);
-        let mut flight = pipeline.dispatch(&request, &matched, &route, route.decode.is_none());
+        let mut flight = pipeline.dispatch(&request, &matched, &route, reservations, route.decode.is_none());
         if head.path.is_none() {
             // NGINX Gateway Fabric sends no path, and no response either.
             flight.confirm();
@@ -69,6 +68,25 @@ impl Picker {
             body.and_then(|body| body.changed_text()),
         );
         Ok(OpenPick { destinations, flight, explanation })
+    }
+
+    /// Chooses the engines, and does so again if one of them has left while the request was held.
+    async fn route(
+        &self,
+        sent: &GatewayRequest,
+        request: &ClientRequest,
+        prompt: &mut PreparedPrompt,
+    ) -> Result<(Route, Reservations), Refusal> {
+        let options = RouteOptions { has_fallbacks: self.options.fallbacks > 0, is_retry: false };
+        // Read again, because a pod may have left while the prompt was rendered.
+        let engines = self.candidates(sent, request)?.engines;
+        let (route, reservations) = self.pipeline.route(request, prompt, &engines, options).await?;
+        let engines = if route.held.is_zero() { engines } else { self.candidates(sent, request)?.engines };
+        if route.is_among(&engines) {
+            return Ok((route, reservations));
+        }
+        reservations.cancel();
+        self.pipeline.route(request, prompt, &engines, RouteOptions { is_retry: true, ..options }).await
     }
 
     /// Returns the engines that the gateway allows, and that can serve the request.
@@ -98,12 +116,7 @@ impl Picker {
     }
 
     /// Returns the engine that gets the request, followed by the next best ones. A pair has no fallbacks.
-    fn destinations(
-        &self,
-        matched: &MatchedPrompt,
-        route: &Route,
-        mut engines: Vec<Arc<Backend>>,
-    ) -> Vec<Arc<Backend>> {
+    fn destinations(&self, route: &Route) -> Vec<Arc<Backend>> {
         let mut chosen = vec![Arc::clone(&route.responder().engine)];
         // A fallback gets the same headers.
         let accepts_rank = |engine: &Backend| {
@@ -111,11 +124,12 @@ impl Picker {
                 |header| engine.has_ranks() && engine.ranks.iter().any(|rank| rank.header == header);
             route.prefill.rank.is_none_or(has_rank)
         };
-        engines.retain(|engine| engine.role != EngineRole::Prefill && accepts_rank(engine));
-        while route.decode.is_none() && chosen.len() <= self.options.fallbacks {
-            engines.retain(|engine| chosen.iter().all(|other| other.address != engine.address));
-            let Ok(next) = matched.choose(&engines) else { break };
-            chosen.push(next.prefill.engine);
+        for engine in route.fallbacks.iter().filter(|engine| accepts_rank(engine)) {
+            if chosen.len() <= self.options.fallbacks
+                && chosen.iter().all(|other| other.address != engine.address)
+            {
+                chosen.push(Arc::clone(engine));
+            }
         }
         chosen
     }
@@ -164,7 +178,7 @@ impl Picker {
                 }
                 match self.pipeline.fleet.all().into_iter().find(is_served) {
                     Some(engine) => pick.flight.move_to(&engine),
-                    None => pick.flight.abandon(),
+                    None => pick.flight.fail(None),
                 }
             }
         }
@@ -173,7 +187,7 @@ impl Picker {
 
 /// Returns true if all engines that compute prompts are busy, or all that decode.
 fn are_busy(engines: &[Arc<Backend>]) -> bool {
-    [EngineRole::Decode, EngineRole::Prefill].into_iter().any(|other_role| {
+    [Role::Decode, Role::Prefill].into_iter().any(|other_role| {
         let of_role = engines.iter().filter(|engine| engine.role != other_role);
         of_role.map(|engine| engine.state.waiting_requests()).min() >= Some(BUSY_QUEUE)
     })

@@ -4,6 +4,7 @@
 use axum::http::HeaderMap;
 use kvindex_engines::{HIDDEN_FIELDS, RequestBody};
 use quick_cache::sync::Cache;
+use sha2::{Digest, Sha256};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,12 +13,13 @@ pub(crate) const CREDENTIAL_HEADERS: [&str; 3] = ["authorization", "x-api-key", 
 /// Number of remembered credentials. One that is forgotten costs a blind pick.
 const REMEMBERED: usize = 65_536;
 
-/// The sender of a request, as hashes with a secret key.
+/// The sender of a request, as hashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Caller {
     /// Credential and model name: engines of different models may accept different credentials.
     credential: u64,
     /// Credential, model name, adapter and salt. Part of the key of everything that is remembered about a prompt.
+    /// Equal in all replicas.
     pub(crate) scope: u64,
 }
 
@@ -38,10 +40,17 @@ impl Callers {
     /// Returns the caller of a request. `credentials` are its [`CREDENTIAL_HEADERS`].
     pub(crate) fn identify(&self, credentials: &HeaderMap, request: &RequestBody) -> Caller {
         let values = CREDENTIAL_HEADERS.map(|name| Vec::from_iter(credentials.get_all(name)));
-        let credential = self.hasher.hash_one((values, request.raw("model")));
-        let hidden = HIDDEN_FIELDS.map(|name| request.raw(name));
-        let scope = self.hasher.hash_one((credential, request.raw("cache_salt"), hidden));
-        Caller { credential, scope }
+        let credential = self.hasher.hash_one((&values, request.raw("model")));
+        let mut scope = Sha256::new();
+        let fields = ["model", "cache_salt"]
+            .into_iter()
+            .chain(HIDDEN_FIELDS)
+            .map(|name| request.raw(name).map_or(&[][..], |json| json));
+        for part in values.iter().flatten().map(|value| value.as_bytes()).chain(fields) {
+            scope.update(part.len().to_le_bytes());
+            scope.update(part);
+        }
+        Caller { credential, scope: scope.finalize().first_chunk().copied().map_or(0, u64::from_le_bytes) }
     }
 
     /// Returns true if the engines check credentials and have not accepted this one yet. Nothing that is cached may

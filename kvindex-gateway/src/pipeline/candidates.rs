@@ -7,9 +7,9 @@ use std::time::Instant;
 
 use super::Pipeline;
 use super::request::ClientRequest;
-use crate::choose::EngineRole;
 use crate::fleet::{Backend, Condition};
 use crate::refusal::Refusal;
+use kvindex_scheduler::Role;
 
 impl Pipeline {
     /// Returns the engines for a request, least recently chosen first. `engines` are those that the front allows.
@@ -44,7 +44,7 @@ impl Pipeline {
             return Err(Refusal::no_endpoints("all engines for this request are drained or asleep"));
         }
         let (mut prefill, mut decoding): (Vec<_>, _) =
-            std::mem::take(engines).into_iter().partition(|engine| engine.role == EngineRole::Prefill);
+            std::mem::take(engines).into_iter().partition(|engine| engine.role == Role::Prefill);
         retain_if_any(&mut decoding, is_reachable);
         prefill.retain(|engine| request.api.is_ok() && is_reachable(engine));
         // All prefill engines may go, because a decode engine can compute the prompt.

@@ -1,23 +1,24 @@
 //! Follows a request from the choice of its engines to the end of its response.
 //!
-//! The request counts as load, and its prompt as cached. Its response tells whether the engines work, and what the index
-//! is told. Nothing of a prompt is remembered unless an engine accepts it.
+//! The request counts as load, and its prompt as cached. Its response tells whether the engines work, and what the
+//! schedulers are told. Nothing of a prompt is remembered unless an engine accepts it.
 
 use axum::http::{HeaderMap, StatusCode};
-use kvindex_client::{Client, Routed, v1};
+use kvindex_client::Reservation;
 use kvindex_engines::{Api, EngineFault, PromptUsage, RequestBody, ResponsePiece, ResponseReader};
+use kvindex_scheduler::{Cached, Ending, Placement, Request};
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 
 use super::Pipeline;
 use super::affinity::{Affinity, Destination};
 use super::caller::Caller;
-use super::matching::MatchedPrompt;
+use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
-use super::route::{Route, RouteTarget};
+use super::route::{Reservations, Route, RouteTarget};
 use crate::fleet::{Backend, LoadGuard, OpenRequest};
 
-/// A request at its engines. Dropping it releases their load, and reports the request to the index.
+/// A request at its engines. Dropping it releases their load.
 #[derive(Debug)]
 pub(crate) struct InFlight {
     pipeline: Arc<Pipeline>,
@@ -26,8 +27,13 @@ pub(crate) struct InFlight {
     caller: Option<Caller>,
     /// `None` once an engine has accepted or refused the request.
     unconfirmed: Option<Unconfirmed>,
-    report: Option<v1::ReportRouteRequest>,
+    /// `None` once the request has failed.
+    reservations: Option<Reservations>,
+    /// Whether the prompt is at the reserved rank. The hit statistics count only such requests.
+    is_rank_known: bool,
     response: ResponseReader,
+    /// Events of a stream, each of which has about one token.
+    events: u64,
     has_output: bool,
     /// What the engine that computes the prompt has to do.
     prompt: OpenRequest,
@@ -49,16 +55,11 @@ struct Stage {
 /// What is remembered if an engine accepts the request.
 #[derive(Debug)]
 struct Unconfirmed {
-    routed: RoutedPrompts,
     affinity: Option<Affinity>,
     /// Where the prompt is computed.
     prefill: Destination,
     credentials: HeaderMap,
 }
-
-/// Records of the client library, which are withdrawn on drop.
-#[derive(Debug)]
-struct RoutedPrompts(Client, Vec<Routed>);
 
 impl Pipeline {
     /// Records that a request is sent along `route`. `sends_rank` says whether the engines get their rank header.
@@ -66,12 +67,13 @@ impl Pipeline {
     pub(crate) fn dispatch(
         self: &Arc<Self>,
         request: &ClientRequest,
-        matched: &MatchedPrompt,
+        matched: &PreparedPrompt,
         route: &Route,
+        mut reservations: Reservations,
         sends_rank: bool,
     ) -> InFlight {
         let (prefill, is_pair) = (&route.prefill, route.decode.is_some());
-        let cached_tokens = prefill.cached.min(matched.tokens);
+        let cached_tokens = prefill.scheduled.cached_tokens.min(matched.tokens);
         let uncached_tokens = matched.tokens - cached_tokens;
         let prompt = OpenRequest { is_streamed: request.is_streamed(), uncached_tokens, cached_tokens };
         // The decode engine waits for the prompt, and does not compute it.
@@ -79,22 +81,20 @@ impl Pipeline {
         let stage = |(target, work): (&RouteTarget, _)| {
             Stage::new(&target.engine, target.rank, work, request.computes)
         };
-        // A match is about one rank.
-        let row_of = |target: &RouteTarget| {
-            target.row.clone().filter(|_| !target.engine.has_ranks() || sends_rank && target.rank.is_some())
-        };
+        reservations.shared.iter_mut().for_each(|shared| shared.set_arrival(request.arrived));
         InFlight {
             pipeline: Arc::clone(self),
             stages: route.targets().zip([prompt, loaded]).map(stage).collect(),
             caller: matched.caller,
             unconfirmed: Some(Unconfirmed {
-                routed: self.count_as_cached(matched, route.targets().filter_map(row_of)),
                 affinity: matched.affinity.clone(),
                 prefill: (prefill.engine.address.authority.clone(), prefill.rank),
                 credentials: request.credentials.clone(),
             }),
-            report: route_report(matched, prefill, row_of(prefill)).filter(|_| request.computes),
+            reservations: Some(reservations),
+            is_rank_known: !prefill.engine.has_ranks() || sends_rank && prefill.rank.is_some(),
             response: ResponseReader::default(),
+            events: 0,
             has_output: false,
             prompt,
             computes: request.computes,
@@ -107,7 +107,7 @@ impl Pipeline {
     pub(crate) fn body_for(
         &self,
         request: &ClientRequest,
-        matched: &MatchedPrompt,
+        matched: &PreparedPrompt,
         route: &Route,
     ) -> Option<RequestBody> {
         let mut body = request.body.clone()?;
@@ -120,48 +120,11 @@ impl Pipeline {
         }
         Some(body)
     }
-
-    /// Counts the prompt as cached at these streams until they announce it.
-    fn count_as_cached(
-        &self,
-        matched: &MatchedPrompt,
-        rows: impl Iterator<Item = v1::WorkerMatch>,
-    ) -> RoutedPrompts {
-        let (client, mut routed) =
-            (self.client.scoped(matched.caller.map_or(0, |caller| caller.scope)), Vec::new());
-        for mut row in rows {
-            for prompt in &matched.forms {
-                routed.push(client.routed(prompt, &row));
-                // The index gets one report.
-                row.sample_id = 0;
-            }
-        }
-        RoutedPrompts(client, routed)
-    }
-}
-
-/// Returns the report about a request that the index has sampled, or has not answered at all.
-fn route_report(
-    matched: &MatchedPrompt,
-    target: &RouteTarget,
-    row: Option<v1::WorkerMatch>,
-) -> Option<v1::ReportRouteRequest> {
-    let mut report =
-        v1::ReportRouteRequest { served: true, prompt_tokens: Some(matched.tokens), ..Default::default() };
-    if matched.forms.is_empty() {
-        (report.worker_id, report.unmatched) =
-            (target.engine.worker.clone(), matched.outcome.reason()?.into());
-        report.dp_rank = target.engine.ranks.first().map_or(0, |rank| rank.dp_rank);
-    } else {
-        let row = row.filter(|row| row.sample_id != 0)?;
-        (report.worker_id, report.dp_rank, report.sample_id) = (row.worker_id, row.dp_rank, row.sample_id);
-    }
-    Some(report).filter(|report| !report.worker_id.is_empty())
 }
 
 impl Stage {
     fn new(engine: &Arc<Backend>, rank: Option<u32>, request: OpenRequest, computes: bool) -> Self {
-        Self { engine: Arc::clone(engine), rank, load: engine.state.add_request(request, rank, computes) }
+        Self { engine: Arc::clone(engine), rank, load: engine.state.add_request(request, computes) }
     }
 
     fn destination(&self) -> Destination {
@@ -187,15 +150,16 @@ impl InFlight {
 
     /// Remembers where the prompt went.
     pub(crate) fn confirm(&mut self) {
-        let Some(mut unconfirmed) = self.unconfirmed.take() else { return };
-        unconfirmed.routed.1.clear();
+        let Some(unconfirmed) = self.unconfirmed.take() else { return };
+        if let Some(Reservations { shared: shared @ None, unannounced, .. }) = &mut self.reservations {
+            *shared = unannounced.take().map(|record| self.pipeline.client.announce(record));
+        }
         // Engines may serve other routes without a credential.
         for stage in self.stages.iter().filter(|_| self.caller.is_some()) {
             stage.engine.state.credentials.lock().clone_from(&unconfirmed.credentials);
         }
         if let Some(affinity) = &unconfirmed.affinity {
             self.pipeline.last_routes.record(affinity, &unconfirmed.prefill);
-            self.pipeline.fleet.record_accepted(self.prompt.uncached_tokens);
         }
     }
 
@@ -203,7 +167,10 @@ impl InFlight {
     pub(crate) fn on_piece(&mut self, piece: &[u8]) {
         match self.response.read(piece) {
             ResponsePiece::Filler => {}
-            ResponsePiece::Output => self.on_output(),
+            ResponsePiece::Output => {
+                self.count_events(piece);
+                self.on_output();
+            }
             ResponsePiece::Failure(fault) => self.fail(fault),
         }
         if self.awaits_id
@@ -214,17 +181,39 @@ impl InFlight {
         }
     }
 
+    /// Counts the events of a stream, and reports the first one.
+    fn count_events(&mut self, piece: &[u8]) {
+        let Some(Reservations { local, shared, .. }) =
+            self.reservations.as_mut().filter(|_| self.prompt.is_streamed)
+        else {
+            return;
+        };
+        if !self.has_output {
+            local.end_prefill();
+            shared.iter_mut().for_each(Reservation::first_token);
+        }
+        self.events += piece.windows(2).filter(|pair| pair == b"\n\n").count() as u64;
+    }
+
     /// Records that the engines have computed something for the request.
     pub(crate) fn on_output(&mut self) {
         if self.computes {
             self.has_output = true;
-            self.end_prefill();
+            self.release_prefill_stage();
             self.stages.iter().for_each(|stage| stage.load.record_output());
         }
     }
 
-    /// Records that the prefill engine of a pair has computed the prompt.
+    /// Records that the prefill engine of a pair has just computed the prompt.
     pub(crate) fn end_prefill(&mut self) {
+        if let Some(Reservations { local, shared, .. }) = &mut self.reservations {
+            local.end_prefill();
+            shared.iter_mut().for_each(Reservation::prefilled);
+        }
+        self.release_prefill_stage();
+    }
+
+    fn release_prefill_stage(&mut self) {
         if self.stages.len() > 1 {
             let prefill = self.stages.remove(0);
             prefill.load.record_output();
@@ -246,33 +235,63 @@ impl InFlight {
     pub(crate) fn move_to(&mut self, engine: &Arc<Backend>) {
         let rank = self.stages.first().and_then(|stage| stage.rank);
         let stage = Stage::new(engine, rank, self.prompt, self.computes);
-        // A report is about one stream.
-        self.report.take_if(|_| engine.has_ranks() || engine.worker.is_empty());
-        if let Some(report) = &mut self.report {
-            report.worker_id.clone_from(&engine.worker);
-            report.dp_rank = engine.ranks.first().map_or(0, |rank| rank.dp_rank);
+        self.is_rank_known = !engine.has_ranks();
+        let moved = engine.rank_refs().min_by_key(|it| it.header != rank);
+        if let (Some(Reservations { local, shared, .. }), Some(moved)) = (&mut self.reservations, moved) {
+            local.place(
+                Request::default(),
+                Placement { prefill: moved.id(), decode: None, cached: Cached::default() },
+            );
+            if let Some(shared) = shared {
+                shared.update(|record| {
+                    (record.worker_id, record.dp_rank, record.cached_tokens) =
+                        (moved.name.into(), moved.dp_rank, 0);
+                    record.decode_worker_id.clear();
+                });
+            }
         }
         if let Some(unconfirmed) = &mut self.unconfirmed {
-            unconfirmed.routed.withdraw();
             unconfirmed.prefill = stage.destination();
         }
         self.stages = vec![stage];
     }
 
-    /// Ends a request that an unknown engine serves.
-    pub(crate) fn abandon(&mut self) {
-        self.fail(None);
-        self.report = None;
-    }
-
     /// Ends the request without a complete answer. A fault counts against all its engines; a probe clears a healthy one.
     pub(crate) fn fail(&mut self, fault: Option<EngineFault>) {
-        for stage in self.stages.drain(..) {
-            if let Some(fault) = fault.filter(|_| self.computes) {
-                stage.engine.state.record_fault(fault);
-            }
+        let fault = fault.filter(|_| self.computes);
+        if let Some(fault) = fault {
+            self.stages.iter().for_each(|stage| stage.engine.state.record_fault(fault));
         }
+        self.release(if fault.is_some() { Ending::Failed } else { Ending::Cancelled });
+        self.stages.clear();
         self.unconfirmed = None;
+    }
+
+    fn release(&mut self, ending: Ending) {
+        let Some(Reservations { mut local, shared, .. }) = self.reservations.take() else { return };
+        local.ending = ending;
+        match (shared, ending) {
+            (None, _) => {}
+            (Some(shared), Ending::Served) => self.report_usage(shared),
+            (Some(shared), Ending::Cancelled) => shared.cancel(),
+            (Some(shared), Ending::Failed) => shared.fail(),
+        }
+    }
+
+    /// Ends a served request, with what the hit statistics can learn from its response.
+    fn report_usage(&self, mut shared: Reservation) {
+        let (usage, mut cached) = (self.response.usage(), None);
+        shared.update(|record| {
+            if usage.is_none() || !self.is_rank_known {
+                record.sample_id = 0;
+            }
+            let Some(usage) = usage else { return record.unmatched.clear() };
+            record.prompt_tokens = usage.tokens.unwrap_or(record.prompt_tokens);
+            if !self.is_pair {
+                cached = cached_tokens(usage, &record.worker_id, &self.pipeline.reporting_workers);
+            }
+        });
+        shared.end(cached, self.events);
     }
 }
 
@@ -281,12 +300,7 @@ impl Drop for InFlight {
         if self.has_output {
             self.stages.iter().for_each(|stage| stage.engine.state.record_success());
         }
-        let (Some(mut report), Some(usage)) = (self.report.take(), self.response.usage()) else { return };
-        if !self.is_pair {
-            report.cached_tokens = cached_tokens(usage, &report.worker_id, &self.pipeline.reporting_workers);
-        }
-        report.prompt_tokens = usage.tokens.or(report.prompt_tokens);
-        self.pipeline.client.report_route(report);
+        self.release(if self.unconfirmed.is_none() { Ending::Served } else { Ending::Cancelled });
     }
 }
 
@@ -298,18 +312,6 @@ fn cached_tokens(usage: PromptUsage, worker: &str, reporting_workers: &Cache<Str
         return usage.cached;
     }
     (usage.is_final && usage.tokens.is_some() && reporting_workers.get(worker).is_some()).then_some(0)
-}
-
-impl RoutedPrompts {
-    fn withdraw(&mut self) {
-        self.1.drain(..).for_each(|routed| self.0.not_routed(routed));
-    }
-}
-
-impl Drop for RoutedPrompts {
-    fn drop(&mut self) {
-        self.withdraw();
-    }
 }
 
 #[cfg(test)]

@@ -4,16 +4,15 @@
 //! | --- | --- | --- |
 //! | find the API, the model and the stored response that the request names | [`Pipeline::read`] | `request.rs` |
 //! | find the engines that can serve it | [`Pipeline::candidates`] | `candidates.rs` |
-//! | get its token ids or its known beginning, and query the index | [`Pipeline::match_prompt`] | `matching.rs` |
-//! | choose the engines with the lowest cost | [`MatchedPrompt::choose`] | `route.rs` |
+//! | get its token ids or its known beginning | [`Pipeline::prepare_prompt`] | `prompt.rs` |
+//! | have a node, or else this replica, choose the engines | [`Pipeline::route`] | `route.rs` |
 //! | follow the request until its response has ended | [`Pipeline::dispatch`] | `flight.rs` |
 
 mod affinity;
 mod caller;
 mod candidates;
 mod flight;
-mod lengths;
-mod matching;
+mod prompt;
 mod rendering;
 mod request;
 mod route;
@@ -22,6 +21,7 @@ mod unknown_prefixes;
 
 use kvindex_client::Client;
 use kvindex_engines::EngineAddress;
+use kvindex_scheduler::{DEFAULT_MAX_HOLD, Policy};
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,11 +35,11 @@ pub(crate) use caller::CREDENTIAL_HEADERS;
 use caller::Callers;
 pub(crate) use flight::InFlight;
 #[cfg(test)]
-pub(crate) use matching::MAX_QUERY_TOKENS;
-pub(crate) use matching::{MatchedPrompt, Outcome};
+pub(crate) use prompt::MAX_QUERY_TOKENS;
+pub(crate) use prompt::{Outcome, PreparedPrompt};
 use rendering::Rendering;
 pub(crate) use request::{ClientRequest, RequestHead};
-pub(crate) use route::{Route, RouteTarget};
+pub(crate) use route::{Reservations, Route, RouteOptions, RouteTarget};
 use stored_responses::StoredResponses;
 use unknown_prefixes::UnknownPrefixes;
 
@@ -59,6 +59,12 @@ pub struct GatewayOptions {
     pub explain_headers: bool,
     /// Memory for connections, requests and unread responses.
     pub max_held_bytes: usize,
+    /// How engines are chosen.
+    pub policy: Policy,
+    /// Time for which a long prompt may wait for a free engine, up to 300 s. Zero turns holding off.
+    pub max_hold: Duration,
+    /// Whether a decode engine gets even a short prompt from a prefill engine.
+    pub always_split: bool,
 }
 
 impl Default for GatewayOptions {
@@ -68,6 +74,9 @@ impl Default for GatewayOptions {
             render_service: None,
             explain_headers: false,
             max_held_bytes: MAX_HELD_BYTES,
+            policy: Policy::Cost,
+            max_hold: Duration::from_secs_f64(DEFAULT_MAX_HOLD),
+            always_split: false,
         }
     }
 }
@@ -79,6 +88,7 @@ pub(crate) struct Pipeline {
     pub(crate) fleet: Arc<Fleet>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) status: GatewayStatus,
+    options: GatewayOptions,
     callers: Callers,
     rendering: Arc<Rendering>,
     last_routes: LastRoutes,
@@ -101,6 +111,7 @@ impl Pipeline {
             client,
             budget: Budget::new(options.max_held_bytes),
             status: GatewayStatus::new(front),
+            options: options.clone(),
             callers: Callers::new(),
             rendering: Rendering::new(fleet.http.clone(), options),
             last_routes: LastRoutes::default(),

@@ -19,7 +19,7 @@ use crate::budget::Budget;
 use crate::fleet::{Backend, LiveState};
 
 /// A prompt of this size is long: an engine needs 6 ms or more to render it.
-pub(super) const LONG_BYTES: usize = 8 << 10;
+const LONG_BYTES: usize = 8 << 10;
 /// A healthy engine renders this much within the deadline. Only such a call shows that its tokenizer is slow.
 const SHORT_BYTES: usize = 32 << 10;
 /// Time that a request waits for each token. An engine needs about 3 µs.

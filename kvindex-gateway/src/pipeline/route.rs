@@ -1,13 +1,20 @@
-//! Chooses the engines and their ranks for a prompt, by its matches and their load.
+//! Chooses the engines of a request. A node does that for all replicas; without one, this replica's own scheduler does.
 
-use kvindex_client::v1::{self, TrustState};
-use std::cmp::Reverse;
+use kvindex_client::{CallError, Reservation, v1};
+use kvindex_core::EngineKind;
+use kvindex_scheduler::{Cached, Candidate, EngineId, Placement, Reason, Request, Role, Target};
+use prost::Message;
 use std::sync::Arc;
+use std::time::Duration;
 
-use super::matching::MatchedPrompt;
-use crate::choose::{Choice, choose, weighted_tokens};
-use crate::fleet::{Backend, EngineRank};
+use super::Pipeline;
+use super::prompt::{Outcome, PreparedPrompt};
+use super::request::ClientRequest;
+use crate::fleet::{Backend, LocalReservation, RankRef};
 use crate::refusal::Refusal;
+
+/// The most fallbacks that a node returns.
+const MAX_FALLBACKS: usize = 16;
 
 /// The engines for one request.
 #[derive(Debug)]
@@ -16,10 +23,12 @@ pub(crate) struct Route {
     pub(crate) prefill: RouteTarget,
     /// The engine that decodes, if it is another one.
     pub(crate) decode: Option<RouteTarget>,
+    /// The engine of each next best rank.
+    pub(crate) fallbacks: Vec<Arc<Backend>>,
     /// The longest match of any engine, in tokens.
     pub(crate) best_match: u64,
-    /// Why the prompt goes to its engine, as one word (docs/routing.md).
-    pub(crate) reason: &'static str,
+    pub(crate) reason: Reason,
+    pub(crate) held: Duration,
 }
 
 /// A chosen engine.
@@ -28,40 +37,32 @@ pub(crate) struct RouteTarget {
     pub(crate) engine: Arc<Backend>,
     /// The value of the rank header; `None` if the engine has one rank, or may choose.
     pub(crate) rank: Option<u32>,
-    /// Tokens of the prompt that it has cached, matched or estimated.
-    pub(crate) cached: u64,
-    /// Prompt tokens in its queue at the time of the choice.
-    pub(crate) queued: u64,
-    pub(super) row: Option<v1::WorkerMatch>,
+    /// Its match and its backlog at the time of the choice.
+    pub(crate) scheduled: v1::ScheduledEngine,
 }
 
-/// What speaks for one rank of an engine, in tokens.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct RankMatch<'a> {
-    pub(super) engine: &'a Arc<Backend>,
-    /// `None` if the engine has one rank.
-    pub(super) header: Option<u32>,
-    pub(super) row: Option<v1::StreamLength<'a>>,
-    /// By the index, and beyond that by affinity.
-    pub(super) matched: u64,
-    pub(super) estimated: u64,
-    /// Counts in the choice, but is not cached.
-    pub(super) preference: u64,
+/// A request's entries in both schedulers.
+#[derive(Debug)]
+pub(crate) struct Reservations {
+    pub(super) local: LocalReservation,
+    /// `None` if the request is no load for a model of the index.
+    pub(super) shared: Option<Reservation>,
+    /// The request of an unverified caller, which a node learns only if an engine accepts it.
+    pub(super) unannounced: Option<v1::Reservation>,
 }
 
-impl RankMatch<'_> {
-    /// Returns true for this address and rank. A request without the header may have gone to any rank.
-    pub(super) fn is_at(&self, address: &str, header: Option<u32>) -> bool {
-        self.engine.address.authority == address && (header.is_none() || header == self.header)
+impl Reservations {
+    pub(crate) fn cancel(self) {
+        self.shared.into_iter().for_each(Reservation::cancel);
     }
+}
 
-    fn cached(&self) -> u64 {
-        self.matched + self.estimated
-    }
-
-    fn benefit(&self) -> u64 {
-        self.cached() + self.preference
-    }
+/// What a front asks of a choice.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct RouteOptions {
+    pub(crate) has_fallbacks: bool,
+    /// Whether an earlier choice for this request has failed. It is neither held nor counted again.
+    pub(crate) is_retry: bool,
 }
 
 impl Route {
@@ -73,71 +74,233 @@ impl Route {
     pub(crate) fn responder(&self) -> &RouteTarget {
         self.decode.as_ref().unwrap_or(&self.prefill)
     }
+
+    /// Returns false if one of its engines has left while the request was held.
+    pub(crate) fn is_among(&self, engines: &[Arc<Backend>]) -> bool {
+        self.targets().all(|target| engines.iter().any(|engine| engine.address == target.engine.address))
+    }
+
+    fn placement(&self) -> Placement {
+        let id = |target: &RouteTarget| EngineId::new(&target.scheduled.worker_id, target.scheduled.dp_rank);
+        let cached = Cached::on_device(self.prefill.scheduled.cached_tokens as u32);
+        Placement { prefill: id(&self.prefill), decode: self.decode.as_ref().map(id), cached }
+    }
 }
 
-impl MatchedPrompt {
-    /// Returns each rank of an engine with its match. An engine without known ranks counts as one.
-    pub(super) fn rows<'a>(
-        &'a self,
-        engine: &'a Backend,
-    ) -> impl Iterator<Item = (Option<&'a EngineRank>, Option<v1::StreamLength<'a>>)> {
-        let ranks = engine.ranks.iter().map(Some).chain(engine.ranks.is_empty().then_some(None));
-        ranks.map(|rank| {
-            let worker = rank.map_or(&engine.worker, |rank| &rank.worker);
-            (rank, self.lengths.get(worker, rank.map(|rank| rank.dp_rank)))
+/// One request with its candidates.
+struct Routing<'a> {
+    pipeline: &'a Pipeline,
+    request: &'a ClientRequest,
+    prompt: &'a mut PreparedPrompt,
+    ranks: Vec<RankRef<'a>>,
+    options: RouteOptions,
+}
+
+impl Pipeline {
+    /// Chooses and reserves engines, and waits while the request is held. Corrects the prompt's outcome if the index
+    /// has not helped. O(ranks).
+    pub(crate) async fn route(
+        &self,
+        request: &ClientRequest,
+        prompt: &mut PreparedPrompt,
+        engines: &[Arc<Backend>],
+        options: RouteOptions,
+    ) -> Result<(Route, Reservations), Refusal> {
+        let ranks = engines.iter().flat_map(Backend::rank_refs).collect();
+        let (mut routing, local) =
+            (Routing { pipeline: self, request, prompt, ranks, options }, self.fleet.scheduler.open());
+        if let Some(message) = routing.message() {
+            match routing.choose_at_node(message).await {
+                Ok((route, shared)) => {
+                    local.place(routing.local_request(), route.placement());
+                    return Ok((route, Reservations { local, shared: Some(shared), unannounced: None }));
+                }
+                Err(reason) => routing.prompt.set_blind(reason),
+            }
+        }
+        let route = routing.choose_locally(&local)?;
+        if matches!(route.reason, Reason::BestMatchBusy | Reason::LeastLoaded) {
+            // Other replicas do not learn of this detour, so the next turn returns to where they expect it.
+            routing.prompt.affinity = None;
+        }
+        let mut unannounced = routing.record(&route);
+        let shared =
+            unannounced.take_if(|_| !routing.is_unverified()).map(|record| self.client.announce(record));
+        Ok((route, Reservations { local, shared, unannounced }))
+    }
+}
+
+impl Routing<'_> {
+    fn is_unverified(&self) -> bool {
+        self.prompt.outcome == Outcome::Blind("new_credential")
+    }
+
+    fn local_request(&self) -> Request {
+        let has_sglang = self.ranks.iter().any(|rank| rank.engine.model.kind == EngineKind::Sglang);
+        Request {
+            tokens: self.prompt.tokens as u32,
+            is_streamed: self.request.is_streamed(),
+            // SGLang's decode engines cannot compute a prompt.
+            always_split: self.pipeline.options.always_split || has_sglang,
+            fallbacks: if self.options.has_fallbacks { MAX_FALLBACKS } else { 0 },
+            policy: self.pipeline.options.policy,
+            ..Request::default()
+        }
+    }
+
+    /// Returns the call for a node; `None` if the request must not cost a node anything, or has no chance there.
+    fn message(&self) -> Option<v1::ScheduleRequest> {
+        let (prompt, pipeline, local) = (&*self.prompt, self.pipeline, self.local_request());
+        let can_decode = self.ranks.iter().any(|rank| rank.engine.role != Role::Prefill);
+        let query =
+            prompt.query.as_ref().filter(|_| self.request.computes && can_decode && !self.is_unverified())?;
+        // A held request keeps its body and its token ids in memory.
+        let budgets = [&pipeline.budget, &pipeline.rendering.budget];
+        let may_hold =
+            !self.options.is_retry && budgets.iter().all(|it| it.held_bytes() <= it.max_bytes() / 4);
+        let candidate = |rank: &RankRef<'_>| v1::ScheduleCandidate {
+            name: rank.name.into(),
+            dp_rank: Some(rank.dp_rank),
+            role: Some(rank.engine.role.name().into()),
+            pd_group: rank.engine.group.as_deref().map(str::to_owned),
+        };
+        let previous = prompt.affinity.as_ref().and_then(|affinity| affinity.last_rank(&self.ranks));
+        Some(v1::ScheduleRequest {
+            prompt: Some(query.clone()),
+            candidates: self.ranks.iter().map(candidate).collect(),
+            total_tokens: if prompt.outcome == Outcome::Matched { 0 } else { prompt.tokens },
+            conversation: prompt.affinity.as_ref().map(|it| it.conversation.to_string()).unwrap_or_default(),
+            streamed: local.is_streamed,
+            max_hold_ms: Some(if may_hold { pipeline.options.max_hold.as_millis() as u32 } else { 0 }),
+            policy: local.policy.name().into(),
+            fallbacks: local.fallbacks as u32,
+            always_split: local.always_split,
+            scope: prompt.caller.map_or(0, |caller| caller.scope),
+            previous: previous.map(|(rank, tokens)| v1::PreviousTurn {
+                worker_id: rank.name.into(),
+                dp_rank: rank.dp_rank,
+                tokens,
+            }),
+            unmatched: prompt.outcome.reason().filter(|_| !prompt.has_tokens()).unwrap_or_default().into(),
+            skip_hits: self.options.is_retry,
+            ..v1::ScheduleRequest::default()
         })
     }
 
-    /// Returns the engines with the lowest cost. O(ranks).
-    pub(crate) fn choose(&self, engines: &[Arc<Backend>]) -> Result<Route, Refusal> {
-        let ranks = self.best_ranks(engines);
-        let candidates = Vec::from_iter(ranks.iter().map(|rank| rank.engine.candidate(rank.benefit())));
-        let Choice { prefill, decode } = choose(self.tokens, &candidates)
-            .ok_or_else(|| Refusal::no_endpoints("none of the engines for this request can decode"))?;
-        let target = |i: usize| RouteTarget {
-            engine: Arc::clone(ranks[i].engine),
-            rank: ranks[i].header.filter(|_| ranks[i].benefit() > 0),
-            cached: ranks[i].cached(),
-            queued: candidates[i].queued,
-            row: ranks[i].row.map(|row| row.to_match()),
+    /// An error is the reason for [`Outcome::Blind`].
+    async fn choose_at_node(
+        &mut self,
+        message: v1::ScheduleRequest,
+    ) -> Result<(Route, Reservation), &'static str> {
+        let lease = self.pipeline.rendering.budget.lease(2 * message.encoded_len());
+        let (response, reservation) =
+            match lease.run(self.pipeline.client.schedule(message)).await.map_err(|_| "displaced")? {
+                Ok(scheduled) => scheduled,
+                Err(CallError::Refused { code: tonic::Code::NotFound, .. }) => return Err("not_indexed"),
+                Err(error) => {
+                    tracing::debug!(%error, "no node has scheduled the request; choosing locally");
+                    return Err("index_unavailable");
+                }
+            };
+        if let Some(reason) = Outcome::BLIND_REASONS.into_iter().find(|reason| *reason == response.blind) {
+            self.prompt.set_blind(reason);
+        }
+        let Some(route) = self.route_of(response) else {
+            reservation.cancel();
+            return Err("index_unavailable");
         };
-        let best_match = ranks.iter().map(RankMatch::cached).max().unwrap_or(0);
-        let reason = match ranks[prefill] {
-            chosen if chosen.cached() < best_match => "best_match_busy",
-            RankMatch { estimated: 1.., .. } => "same_conversation",
-            RankMatch { matched: 1.., .. } => "best_match",
-            RankMatch { preference: 1.., .. } => "conversation_hash",
-            _ => "least_loaded",
-        };
-        Ok(Route { prefill: target(prefill), decode: decode.map(target), best_match, reason })
+        Ok((route, reservation))
     }
 
-    /// Returns the rank with the lowest cost of each engine.
-    fn best_ranks<'a>(&'a self, engines: &'a [Arc<Backend>]) -> Vec<RankMatch<'a>> {
-        let mut ranks = Vec::with_capacity(engines.len());
-        for engine in engines {
-            ranks.extend(self.rows(engine).map(|(rank, row)| RankMatch {
-                engine,
-                header: rank.filter(|_| engine.has_ranks()).map(|rank| rank.header),
-                row,
-                matched: row.map_or(0, |row| {
-                    weighted_tokens(
-                        row.length.matched_tokens,
-                        row.length.trust_state() == TrustState::Suspect,
-                    )
-                }),
-                estimated: 0,
-                preference: 0,
-            }));
-        }
-        if let Some(affinity) = &self.affinity {
-            affinity.apply(&mut ranks, self.tokens);
-        }
-        let cost = |rank: &&RankMatch<'_>| {
-            let load = rank.header.map_or(0, |header| rank.engine.state.rank_cost(header));
-            (load + self.tokens.saturating_sub(rank.benefit()), Reverse(rank.benefit()))
+    fn choose_locally(&self, local: &LocalReservation) -> Result<Route, Refusal> {
+        let candidate = |rank: &RankRef<'_>| Candidate {
+            role: rank.engine.role,
+            group: rank.engine.group.clone(),
+            ..Candidate::new(rank.id())
         };
-        let by_engine = ranks.chunk_by(|one, other| Arc::ptr_eq(one.engine, other.engine));
-        by_engine.filter_map(|ranks| ranks.iter().min_by_key(cost).copied()).collect()
+        let hint =
+            self.prompt.affinity.as_ref().and_then(|affinity| affinity.hint(&self.ranks, self.prompt.tokens));
+        let assignment = local
+            .choose(Request { hint, ..self.local_request() }, self.ranks.iter().map(candidate).collect());
+        let assignment = assignment
+            .map_err(|_| Refusal::no_endpoints("none of the engines for this request can decode"))?;
+        let rank_of =
+            |id| self.ranks.iter().find(|rank| rank.id() == id).expect("the scheduler chooses a candidate");
+        let target = |Target { engine, cached, backlog_tokens }| {
+            let (rank, cached_tokens) = (rank_of(engine), cached.all.into());
+            self.target(
+                rank,
+                v1::ScheduledEngine {
+                    worker_id: rank.name.into(),
+                    dp_rank: rank.dp_rank,
+                    cached_tokens,
+                    backlog_tokens,
+                    ..Default::default()
+                },
+            )
+        };
+        Ok(Route {
+            prefill: target(assignment.prefill),
+            decode: assignment.decode.map(target),
+            fallbacks: assignment.fallbacks.iter().map(|id| Arc::clone(rank_of(*id).engine)).collect(),
+            best_match: assignment.best_match.into(),
+            reason: assignment.reason,
+            held: Duration::ZERO,
+        })
+    }
+
+    /// Returns `None` if a node has chosen an engine that is no candidate.
+    fn route_of(&self, response: v1::ScheduleResponse) -> Option<Route> {
+        let rank_of = |chosen: &v1::ScheduledEngine| {
+            // The node may know the worker at an address before this replica does.
+            let has_name = |name| name == chosen.worker_id || name == chosen.address();
+            self.ranks.iter().find(|rank| rank.dp_rank == chosen.dp_rank && has_name(rank.name))
+        };
+        let target = |chosen| Some(self.target(rank_of(&chosen)?, chosen));
+        Some(Route {
+            prefill: target(response.engine?)?,
+            decode: match response.decode {
+                Some(decode) => Some(target(decode)?),
+                None => None,
+            },
+            fallbacks: response
+                .fallbacks
+                .iter()
+                .filter_map(|it| Some(Arc::clone(rank_of(it)?.engine)))
+                .collect(),
+            best_match: response.best_match_tokens,
+            reason: Reason::ALL
+                .into_iter()
+                .find(|it| it.name() == response.reason)
+                .unwrap_or(Reason::LeastLoaded),
+            held: Duration::from_millis(response.held_ms.into()),
+        })
+    }
+
+    fn target(&self, rank: &RankRef<'_>, scheduled: v1::ScheduledEngine) -> RouteTarget {
+        // Without a prompt, the engine knows better which rank is free.
+        RouteTarget {
+            engine: Arc::clone(rank.engine),
+            rank: rank.header.filter(|_| self.prompt.caller.is_some()),
+            scheduled,
+        }
+    }
+
+    /// Returns what a node must know about a local choice.
+    fn record(&self, route: &Route) -> Option<v1::Reservation> {
+        let query = self.prompt.query.as_ref().filter(|_| self.request.computes)?;
+        let (prefill, decode) =
+            (&route.prefill.scheduled, route.decode.as_ref().map(|decode| &decode.scheduled));
+        Some(v1::Reservation {
+            model: query.model.clone(),
+            worker_id: prefill.worker_id.clone(),
+            dp_rank: prefill.dp_rank,
+            decode_worker_id: decode.map(|decode| decode.worker_id.clone()).unwrap_or_default(),
+            decode_dp_rank: decode.map_or(0, |decode| decode.dp_rank),
+            prompt_tokens: self.prompt.tokens,
+            cached_tokens: prefill.cached_tokens,
+            unmatched: self.prompt.outcome.reason().unwrap_or_default().into(),
+            ..v1::Reservation::default()
+        })
     }
 }

@@ -13,8 +13,8 @@ use tokio::time::timeout;
 
 use super::affinity::Destination;
 use super::request::ClientRequest;
-use crate::choose::EngineRole;
 use crate::fleet::{Backend, Condition, Fleet};
+use kvindex_scheduler::Role;
 
 /// Number of remembered responses. They take about 50 MiB.
 const REMEMBERED: usize = 1 << 18;
@@ -69,7 +69,7 @@ impl StoredResponses {
         let mut engines =
             select_model(fleet.all(), request.model.as_deref(), |engine| &engine.model).ok()?.engines;
         engines.retain(|engine| {
-            engine.role != EngineRole::Prefill && engine.state.condition() != Condition::Unreachable
+            engine.role != Role::Prefill && engine.state.condition() != Condition::Unreachable
         });
         let ask = async |engine: Arc<Backend>| {
             let call =

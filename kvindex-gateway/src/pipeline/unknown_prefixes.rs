@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::Pipeline;
 use super::caller::Caller;
-use super::matching::MatchedPrompt;
+use super::prompt::PreparedPrompt;
 use super::route::{Route, RouteTarget};
 
 /// Number of remembered prefixes.
@@ -31,20 +31,15 @@ impl Default for UnknownPrefixes {
 
 impl Pipeline {
     /// Returns true if the engine should report this request's cache hit.
-    pub(super) fn needs_report(&self, matched: &MatchedPrompt, route: &Route) -> bool {
+    pub(super) fn needs_report(&self, matched: &PreparedPrompt, route: &Route) -> bool {
         // Both engines of a pair get the same request.
         let accepts = |target: &RouteTarget| {
             let ranks = &target.engine.ranks;
-            let is_rebuilding =
-                target.row.as_ref().is_some_and(|row| row.trust_state() == TrustState::Rebuilding);
+            let is_rebuilding = target.scheduled.state == TrustState::Rebuilding.name();
             is_rebuilding && !ranks.is_empty() && ranks.iter().all(|rank| rank.accepts_reports)
         };
-        let (true, Some(caller), Some(prompt), Some(row)) =
-            (route.targets().all(accepts), matched.caller, matched.forms.last(), &route.prefill.row)
-        else {
-            return false;
-        };
-        let Some(block) = first_unknown_block(prompt, row) else { return false };
+        let Some(caller) = matched.caller.filter(|_| route.targets().all(accepts)) else { return false };
+        let Some(block) = first_unknown_block(matched, &route.prefill.scheduled) else { return false };
         let (prefixes, key, now) = (&self.unknown_prefixes.0, (caller, block), Instant::now());
         let seen = prefixes.get(&key);
         let is_due = seen.is_some_and(|reported| reported.is_none_or(|at| now > at + REPORT_INTERVAL));
@@ -59,15 +54,18 @@ impl Pipeline {
 }
 
 /// Returns a hash of the stream, and of the prompt up to the end of the first block that the index lacks there.
-fn first_unknown_block(prompt: &v1::Prompt, row: &v1::WorkerMatch) -> Option<u64> {
-    // Unlike `matched_tokens`, the tiers do not include routed prompts.
-    let known =
-        row.tiers.iter().find(|tier| tier.tier == "device").map_or(0, |tier| tier.prefix_tokens) as usize;
+fn first_unknown_block(prompt: &PreparedPrompt, engine: &v1::ScheduledEngine) -> Option<u64> {
+    let (query, known) = (prompt.query.as_ref()?, engine.device_tokens as usize);
     let mut hasher = Xxh3::new();
-    (&row.worker_id, row.dp_rank).hash(&mut hasher);
-    match known.checked_div(prompt.block_size as usize) {
-        Some(blocks) => prompt.sequence_hashes.get(blocks)?.hash(&mut hasher),
-        None => prompt.token_ids_le.get(..4 * (known + row.block_size as usize))?.hash(&mut hasher),
+    (&engine.worker_id, engine.dp_rank).hash(&mut hasher);
+    match (known.checked_div(query.block_size as usize), prompt.hashing) {
+        (Some(blocks), _) => query.sequence_hashes.get(blocks)?.hash(&mut hasher),
+        // As a hash, because the next turn may have only hashes.
+        (None, Some(hashing)) => {
+            let hashes = hashing.hashes(&query.token_ids_le, query.cache_salt.as_deref());
+            hashes.get(known.checked_div(hashing.block_size as usize)?)?.hash(&mut hasher);
+        }
+        (None, None) => query.token_ids_le.get(..4 * (known + engine.block_size as usize))?.hash(&mut hasher),
     }
     Some(hasher.finish())
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use hyper::body::Body as _;
 use kvindex_client::Client;
-use kvindex_engines::{Api, EngineCall, EngineFault, RequestBody};
+use kvindex_engines::{Api, EngineAddress, EngineCall, EngineFault, RequestBody};
 use kvindex_net::HostPort;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -26,7 +26,10 @@ use crate::block_buffer::BlockBuffer;
 use crate::budget::{Lease, Wait};
 use crate::fleet::{AddressForm, Backend, Fleet};
 use crate::headers::{DECODE, HeaderList, PREFILL};
-use crate::pipeline::{ClientRequest, GatewayOptions, InFlight, MatchedPrompt, Pipeline, RequestHead, Route};
+use crate::pipeline::{
+    ClientRequest, GatewayOptions, InFlight, Pipeline, PreparedPrompt, RequestHead, Reservations, Route,
+    RouteOptions,
+};
 use crate::refusal::{MAX_BODY, Refusal};
 use crate::server::Server;
 use crate::status::{PickRecord, admin_server};
@@ -66,7 +69,7 @@ pub struct Router {
 /// A client's request, while it may be needed for another attempt.
 struct KeptRequest {
     request: ClientRequest,
-    matched: MatchedPrompt,
+    matched: PreparedPrompt,
     /// With the body that the client sent.
     call: EngineCall,
 }
@@ -74,7 +77,9 @@ struct KeptRequest {
 impl Router {
     /// Creates a router on the index of `client`.
     #[must_use]
-    pub fn new(client: Client, options: RouterOptions) -> Arc<Self> {
+    pub fn new(client: Client, mut options: RouterOptions) -> Arc<Self> {
+        // The decode engines may be reachable only through the proxy.
+        options.gateway.always_split |= options.proxy.is_some();
         Arc::new(Self {
             pipeline: Pipeline::new("router", client, &options.gateway, AddressForm::HostPort),
             options,
@@ -129,24 +134,35 @@ impl Router {
             is_upgrade: false,
         };
         let request = self.pipeline.read(head, || body.clone()).await?;
-        let matched =
-            self.pipeline.match_prompt(&request, &Pipeline::candidates(&request, self.fleet().all())?).await;
+        let matched = self
+            .pipeline
+            .prepare_prompt(&request, &Pipeline::candidates(&request, self.fleet().all())?)
+            .await;
         let path = parts.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
         let call = EngineCall { method: parts.method, path, headers, body };
         self.forward_with_retries(KeptRequest { request, matched, call }, lease).await
     }
 
     /// Sends a request to the best engine, and to others while that fails.
-    async fn forward_with_retries(&self, kept: KeptRequest, lease: &Lease) -> Result<Response, Refusal> {
+    async fn forward_with_retries(&self, mut kept: KeptRequest, lease: &Lease) -> Result<Response, Refusal> {
         let mut engines = Pipeline::candidates(&kept.request, self.fleet().all())?.engines;
-        let mut route = kept.matched.choose(&engines)?;
+        lease.wait_for(Wait::Engine);
+        let mut routed =
+            self.pipeline.route(&kept.request, &mut kept.matched, &engines, RouteOptions::default()).await?;
+        if !routed.0.held.is_zero()
+            && !routed.0.is_among(&Pipeline::candidates(&kept.request, self.fleet().all())?.engines)
+        {
+            routed.1.cancel();
+            let again = self.route_again(Some(&mut kept), &[], &mut engines).await;
+            routed = again.ok_or_else(|| Refusal::no_endpoints("the engines for this request have left"))?;
+        }
         self.pipeline
             .status
-            .record_pick(PickRecord::new(&kept.request, &kept.matched, &route), &kept.request);
+            .record_pick(PickRecord::new(&kept.request, &kept.matched, &routed.0), &kept.request);
         let (mut kept, mut left, mut failed) = (Some(kept), MAX_ATTEMPTS - 1, Vec::new());
         loop {
             let may_leave = left > 0 && engines.len() > 1;
-            let (failure, engine) = match self.attempt(&mut kept, &route, may_leave, lease).await {
+            let (failure, engine) = match self.attempt(&mut kept, routed, may_leave, lease).await {
                 Ok(response) => {
                     self.pipeline.status.count_served(if failed.is_empty() { "pick" } else { "fallback" });
                     return Ok(response);
@@ -157,31 +173,45 @@ impl Router {
             tracing::warn!(endpoint, worker = engine.worker, is_body_kept, error = %failure, "forwarding failed");
             failed.push(engine.address.clone());
             left = left.min(failure.max_retries());
-            let next_route = kept.as_ref().filter(|_| left > 0).and_then(|kept| {
-                engines = Pipeline::candidates(&kept.request, self.fleet().all()).ok()?.engines;
-                engines.retain(|engine| !failed.contains(&engine.address));
-                kept.matched.choose(&engines).ok()
-            });
-            let Some(next_route) = next_route else {
+            let Some(next) =
+                self.route_again(kept.as_mut().filter(|_| left > 0), &failed, &mut engines).await
+            else {
                 self.pipeline.status.count_refusal("engine_failed");
                 return Ok(failure.into_response());
             };
-            (route, left) = (next_route, left - 1);
+            (routed, left) = (next, left - 1);
         }
+    }
+
+    /// Chooses among the engines that have not failed, and leaves these in `engines`.
+    async fn route_again(
+        &self,
+        kept: Option<&mut KeptRequest>,
+        failed: &[EngineAddress],
+        engines: &mut Vec<Arc<Backend>>,
+    ) -> Option<(Route, Reservations)> {
+        let KeptRequest { request, matched, .. } = kept?;
+        *engines = Pipeline::candidates(request, self.fleet().all()).ok()?.engines;
+        engines.retain(|engine| !failed.contains(&engine.address));
+        self.pipeline
+            .route(request, matched, engines, RouteOptions { is_retry: true, ..RouteOptions::default() })
+            .await
+            .ok()
     }
 
     /// Sends the request along one route. An error has the engine that failed. Drops the request if memory is scarce.
     async fn attempt(
         &self,
         kept: &mut Option<KeptRequest>,
-        route: &Route,
+        (route, reservations): (Route, Reservations),
         may_leave: bool,
         lease: &Lease,
     ) -> Result<Response, (Failure, Arc<Backend>)> {
         let KeptRequest { request, matched, call } =
             kept.as_mut().expect("a request is retried only if it is kept");
+        let route = &route;
         let sends_rank = route.decode.is_none() || self.options.proxy.is_none();
-        let mut flight = self.pipeline.dispatch(request, matched, route, sends_rank);
+        let mut flight = self.pipeline.dispatch(request, matched, route, reservations, sends_rank);
         let explanation = self.explanation(request, matched, route);
         let body = self.pipeline.body_for(request, matched, route);
         let changed = body.as_ref().and_then(RequestBody::changed_text);
@@ -218,7 +248,7 @@ impl Router {
     }
 
     /// Returns the headers that explain the choice, if the options allow them.
-    fn explanation(&self, request: &ClientRequest, matched: &MatchedPrompt, route: &Route) -> HeaderList {
+    fn explanation(&self, request: &ClientRequest, matched: &PreparedPrompt, route: &Route) -> HeaderList {
         if !self.options.gateway.explain_headers {
             return Vec::new();
         }

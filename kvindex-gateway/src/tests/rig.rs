@@ -58,7 +58,7 @@ impl Rig {
     pub(super) async fn start(front: Front, options: GatewayOptions) -> Self {
         let index_port = ReservedPort::new().unwrap();
         let index = App::start(Config::defaults(), listen(index_port.address()).unwrap()).await.unwrap();
-        let config = ClientConfig::new(index.local_addr().to_string()).speculative_ttl(10 * STEP_TIMEOUT);
+        let config = ClientConfig::new(index.local_addr().to_string());
         let client =
             Client::connect(config.routing_timeout(STEP_TIMEOUT).admin_timeout(STEP_TIMEOUT)).unwrap();
         let (address, budget, fleet) = start_front(front, &client, options).await;

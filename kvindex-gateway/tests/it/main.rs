@@ -92,7 +92,7 @@ async fn streamed_chat_uses_a_pair_of_the_same_group() {
     let held = stage.wait_cached(&worker, &tokens, whole_blocks(&tokens)).await.unwrap();
     stage.wait_cached(other, &tokens, whole_blocks(&tokens)).await.unwrap();
     let again = stage.post("/v1/chat/completions", &chat).await.unwrap();
-    assert_eq!(again.header("x-kvindex-worker"), worker);
+    assert_eq!(again.header("x-kvindex-worker"), other, "a split does not pay for a cached prompt");
     assert_eq!(again.header("x-kvindex-matched-tokens"), held.to_string());
     assert_eq!(cached(&again.events().unwrap().last().unwrap()["usage"]), held);
 }
@@ -119,7 +119,7 @@ async fn repeated_prompt_returns_to_its_data_parallel_rank() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_prompts_share_an_engine_before_its_first_event() {
-    // The prompt takes about two seconds, so all three requests are routed before any event.
+    // The prompt takes about two seconds, so both requests are routed before any event.
     let options = EngineOptions { prefill: Duration::from_millis(5), ..EngineOptions::default() };
     let stage = Testbed::start(&ONE_AND_TWO, options).await.unwrap();
     let chat = stage.chat(&story("Hans"), false);
@@ -129,24 +129,23 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
         Answer::Known(answer) => answer.workers.iter().filter(|row| row.matched_tokens > 0).count(),
         unknown => panic!("{unknown:?}"),
     };
-    // Sends the request once the router has sent the prompt to this many engines.
-    let after = async |engines| {
-        while stage.router_client.stats().speculative_prompts < engines {
+    // Sends the request once the router has this many in flight.
+    let after = async |requests| {
+        while stage.router_client.stats().open_reservations < requests {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert_eq!(holders(&stage.client).await, 0, "no engine has announced the prompt yet");
         stage.post("/v1/chat/completions", &chat).await.unwrap()
     };
-    let all = async { tokio::join!(after(0), after(1), after(2)) };
-    let (first, second, third) =
-        tokio::time::timeout(Duration::from_secs(60), all).await.expect("both engines get the prompt");
+    let all = async { tokio::join!(after(0), after(1)) };
+    let (first, second) =
+        tokio::time::timeout(Duration::from_secs(60), all).await.expect("both are answered");
     let routed = |reply: &Reply| {
         (reply.header("x-kvindex-worker").to_owned(), reply.header("x-kvindex-matched-tokens") != "0")
     };
-    // Waiting behind the first request costs as much as computing the prompt at the other engine.
-    let (one, other) = (routed(&first), routed(&second));
-    assert!(!one.1 && !other.1 && one.0 != other.0, "{one:?} {other:?}");
-    assert_eq!(routed(&third), (one.0, true), "the router counts prompts that it routed");
+    let (engine, was_cached) = routed(&first);
+    assert!(!was_cached);
+    assert_eq!(routed(&second), (engine, true), "a prompt in flight counts as cached");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -41,8 +41,9 @@ impl Arrived {
         u64::try_from(self.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Returns half of the time until the caller's deadline, so that an answer without the pool still arrives in time.
-    pub(super) fn pool_wait_limit(self) -> Option<Duration> {
+    /// Returns half of the time until the caller's deadline, for a pool or another node. An answer without them
+    /// then still arrives in time.
+    pub(super) fn remote_wait_limit(self) -> Option<Duration> {
         Some(self.timeout?.saturating_sub(self.elapsed()) / 2)
     }
 

@@ -213,7 +213,7 @@ impl Api {
         let mut pool = None;
         if let Some(lookup) = lookup {
             let workers = explained.workers.iter().map(|(worker, _)| &worker.matched).collect();
-            pool = Some(Box::pin(lookup.run(workers, arrived.pool_wait_limit())).await);
+            pool = Some(Box::pin(lookup.run(workers, arrived.remote_wait_limit())).await);
         }
         Ok(convert::explain_response(explained, pool.as_ref(), decode_us))
     }
@@ -456,7 +456,7 @@ impl Api {
 /// Adds the pool's part to an answer. Waiting for the master needs no query slot.
 async fn with_pool(answer: MatchAnswer, lookup: PoolLookup, arrived: Arrived) -> MatchAnswer {
     let workers = answer.found.rows().collect();
-    let pool = lookup.run(workers, arrived.pool_wait_limit()).await;
+    let pool = lookup.run(workers, arrived.remote_wait_limit()).await;
     MatchAnswer { pool: Some(Box::new(pool)), ..answer }
 }
 

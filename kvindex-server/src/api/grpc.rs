@@ -10,6 +10,7 @@ use futures_core::Stream;
 use kvindex_proto::servers::v1::cluster_service_server::{ClusterService, ClusterServiceServer};
 use kvindex_proto::servers::v1::ingest_service_server::{IngestService, IngestServiceServer};
 use kvindex_proto::servers::v1::query_service_server::{QueryService, QueryServiceServer};
+use kvindex_proto::servers::v1::schedule_service_server::{ScheduleService, ScheduleServiceServer};
 use kvindex_proto::{Encoded, v1};
 use tokio_stream::StreamExt;
 use tonic::codegen::{BoxFuture, Service};
@@ -34,6 +35,7 @@ struct Grpc {
 /// All gRPC services of the native API.
 pub(super) struct GrpcServices {
     query: QueryServiceServer<Grpc>,
+    schedule: ScheduleServiceServer<Grpc>,
     ingest: IngestServiceServer<Grpc>,
     cluster: ClusterServiceServer<Grpc>,
 }
@@ -43,6 +45,7 @@ impl GrpcServices {
         let (grpc, limit) = (|| Grpc { api: Arc::clone(api) }, api.limits.body_bytes);
         Self {
             query: QueryServiceServer::new(grpc()).max_decoding_message_size(limit),
+            schedule: ScheduleServiceServer::new(grpc()).max_decoding_message_size(limit),
             ingest: IngestServiceServer::new(grpc()).max_decoding_message_size(limit),
             cluster: ClusterServiceServer::new(grpc()).max_decoding_message_size(limit),
         }
@@ -56,6 +59,7 @@ impl GrpcServices {
         match request.uri().path() {
             path if path.starts_with("/kvindex.v1.QueryService/") => self.query.clone().call(request),
             path if path.starts_with("/kvindex.v1.IngestService/") => self.ingest.clone().call(request),
+            path if path.starts_with("/kvindex.v1.ScheduleService/") => self.schedule.clone().call(request),
             _ => self.cluster.clone().call(request),
         }
     }
@@ -169,6 +173,33 @@ impl QueryService for Grpc {
         let (caller, _) = caller_and_arrival(&request)?;
         let changes = self.api.watch(&caller, request.into_inner())?;
         Ok(Reply::new(Box::pin(changes.map(|change| change.map_err(Status::from)))))
+    }
+}
+
+#[tonic::async_trait]
+impl ScheduleService for Grpc {
+    async fn schedule(
+        &self,
+        request: Request<v1::ScheduleRequest>,
+    ) -> Result<Reply<v1::ScheduleResponse>, Status> {
+        let (caller, arrived) = caller_and_arrival(&request)?;
+        Ok(Reply::new(self.api.schedule(&caller, request.get_ref(), arrived).await?))
+    }
+
+    async fn report_progress(
+        &self,
+        request: Request<v1::ReportProgressRequest>,
+    ) -> Result<Reply<v1::ReportProgressResponse>, Status> {
+        let (caller, _) = caller_and_arrival(&request)?;
+        Ok(Reply::new(self.api.report_progress(&caller, request.get_ref()).await?))
+    }
+
+    async fn schedule_status(
+        &self,
+        request: Request<v1::ScheduleStatusRequest>,
+    ) -> Result<Reply<v1::ScheduleStatusResponse>, Status> {
+        let (caller, arrived) = caller_and_arrival(&request)?;
+        Ok(Reply::new(self.api.schedule_status(&caller, request.get_ref(), arrived).await?))
     }
 }
 

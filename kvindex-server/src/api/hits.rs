@@ -29,8 +29,20 @@ pub(super) fn query_context(request: &v1::MatchRequest) -> Option<QueryContext> 
 }
 
 /// Limits the length of a request, so that one wrong estimate cannot outweigh all other requests.
-fn capped(tokens: u64) -> u64 {
+pub(super) fn capped(tokens: u64) -> u64 {
     tokens.min(MAX_PROMPT_TOKENS as u64)
+}
+
+/// Checks the reason why a request has no query.
+pub(super) fn check_reason(reason: &str) -> Result<(), ApiError> {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
+    if reason.len() > MAX_REASON_BYTES || !reason.bytes().all(is_allowed) {
+        let rule = format!(
+            "must be one word of at most {MAX_REASON_BYTES} lower-case letters, digits and underscores"
+        );
+        return Err(ApiError::invalid("unmatched", rule));
+    }
+    Ok(())
 }
 
 /// Checks a report. Returns its request if that had no query, and `None` if it has a sample.
@@ -43,13 +55,7 @@ fn unmatched_request(report: &v1::ReportRouteRequest) -> Result<Option<Unmatched
             return Err(ApiError::invalid("sample_id", "give either the sample_id of a match, or unmatched"));
         }
     }
-    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
-    if reason.len() > MAX_REASON_BYTES || !reason.bytes().all(is_allowed) {
-        let rule = format!(
-            "must be one word of at most {MAX_REASON_BYTES} lower-case letters, digits and underscores"
-        );
-        return Err(ApiError::invalid("unmatched", rule));
-    }
+    check_reason(reason)?;
     let Some(prompt_tokens) = report.prompt_tokens.map(capped) else {
         return Err(ApiError::invalid("prompt_tokens", "is required with unmatched; an estimate is enough"));
     };
@@ -58,7 +64,7 @@ fn unmatched_request(report: &v1::ReportRouteRequest) -> Result<Option<Unmatched
 
 impl Api {
     /// Returns this node's id; 0 before it is a member.
-    fn node_id(&self) -> u64 {
+    pub(super) fn node_id(&self) -> u64 {
         self.cluster.replica().map_or(0, |replica| replica.identity().node.0)
     }
 
@@ -145,7 +151,10 @@ impl Api {
             }
         }
         Ok(v1::HitsResponse {
-            models: models.into_iter().map(model_hits).collect(),
+            models: models
+                .into_iter()
+                .map(|model| model_hits(&self.node.hits().cached_blocks(&model.tenant, &model.model), model))
+                .collect(),
             minutes,
             period_ms: Timeline::period_ms(window_ms),
             missing_nodes,
@@ -153,7 +162,10 @@ impl Api {
     }
 }
 
-fn model_hits(ModelTimeline { tenant, model, timeline }: ModelTimeline) -> v1::ModelHits {
+fn model_hits(
+    cached_blocks: &[usize],
+    ModelTimeline { tenant, model, timeline }: ModelTimeline,
+) -> v1::ModelHits {
     let total = timeline.total();
     let bin = |bin: Bin| v1::TokenBin {
         name: bin.name().into(),
@@ -184,7 +196,10 @@ fn model_hits(ModelTimeline { tenant, model, timeline }: ModelTimeline) -> v1::M
         tenant,
         model,
         summary: hits::summary(&total),
-        findings: hits::findings(&total).into_iter().map(finding).collect(),
+        findings: hits::with_uneven_caches(hits::findings(&total), cached_blocks)
+            .into_iter()
+            .map(finding)
+            .collect(),
         hit_rate: total.hit_rate(),
         prompt_tokens: total.prompt_tokens(),
         bins: Bin::ALL.map(bin).into(),

@@ -37,6 +37,8 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
         .route("/v1/hot", get(hot_prefixes))
         .route("/v1/hits", get(hits))
         .route("/v1/report_route", post(report_route))
+        .route("/v1/schedule", post(schedule).get(schedule_status))
+        .route("/v1/report_progress", post(report_progress))
         .route("/v1/publish", post(publish))
         .route("/v1/watch", get(watch))
         .route("/v1/cluster", get(cluster_status))
@@ -191,6 +193,61 @@ pub(super) async fn report_route(
     JsonBody(request): JsonBody<v1::ReportRouteRequest>,
 ) -> JsonResult<v1::ReportRouteResponse> {
     api.report_route(&caller, request).await.map(Json)
+}
+
+/// Chooses and reserves the engines for a request. Waits while the request is held.
+#[utoipa::path(post, path = "/v1/schedule", request_body = v1::ScheduleRequest, responses(
+    (status = 401, description = "The token is missing, unknown or expired", body = ErrorBody),
+    (status = 403, description = "The token lacks a right or a tenant", body = ErrorBody),
+    (status = 429, description = "Over a rate limit or overloaded; see the retry-after header", body = ErrorBody),
+    (status = 200, description = "The engines, and the reservation to report", body = v1::ScheduleResponse),
+    (status = 400, description = "Invalid request", body = ErrorBody),
+    (status = 404, description = "Unknown model", body = ErrorBody),
+    (status = 409, description = "The request's id is in use", body = ErrorBody),
+    (status = 412, description = "No candidate can serve the request", body = ErrorBody),
+    (status = 413, description = "Over a limit", body = ErrorBody)))]
+pub(super) async fn schedule(
+    State(api): State<Arc<Api>>,
+    Extension(caller): Extension<Caller>,
+    Extension(arrived): Extension<Arrived>,
+    JsonQuery(request): JsonQuery<v1::ScheduleRequest>,
+) -> JsonResult<v1::ScheduleResponse> {
+    api.schedule(&caller, &request, arrived).await.map(Json)
+}
+
+/// Reports the state of scheduled requests, and renews their reservations.
+#[utoipa::path(post, path = "/v1/report_progress", request_body = v1::ReportProgressRequest, responses(
+    (status = 401, description = "The token is missing, unknown or expired", body = ErrorBody),
+    (status = 403, description = "The token lacks a right or a tenant", body = ErrorBody),
+    (status = 429, description = "Over a rate limit or overloaded; see the retry-after header", body = ErrorBody),
+    (status = 200, description = "Received", body = v1::ReportProgressResponse),
+    (status = 400, description = "Invalid report", body = ErrorBody),
+    (status = 413, description = "Over a limit", body = ErrorBody)))]
+pub(super) async fn report_progress(
+    State(api): State<Arc<Api>>,
+    Extension(caller): Extension<Caller>,
+    JsonBody(request): JsonBody<v1::ReportProgressRequest>,
+) -> JsonResult<v1::ReportProgressResponse> {
+    api.report_progress(&caller, &request).await.map(Json)
+}
+
+/// Returns the queue, the engines' load and the last decisions of each model.
+#[utoipa::path(get, path = "/v1/schedule", params(
+    ("model" = Option<String>, Query, description = "Only this model"),
+    ("tenant" = Option<String>, Query, description = "Only this tenant")),
+    responses(
+    (status = 401, description = "The token is missing, unknown or expired", body = ErrorBody),
+    (status = 403, description = "The token lacks a right or a tenant", body = ErrorBody),
+    (status = 429, description = "Over a rate limit or overloaded; see the retry-after header", body = ErrorBody),
+    (status = 200, description = "By tenant and model", body = v1::ScheduleStatusResponse)))]
+pub(super) async fn schedule_status(
+    State(api): State<Arc<Api>>,
+    Extension(caller): Extension<Caller>,
+    Extension(arrived): Extension<Arrived>,
+    request: Result<Query<v1::ScheduleStatusRequest>, axum::extract::rejection::QueryRejection>,
+) -> JsonResult<v1::ScheduleStatusResponse> {
+    let Query(request) = request.map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.body_text()))?;
+    api.schedule_status(&caller, &request, arrived).await.map(Json)
 }
 
 /// Returns the most frequently queried prefixes.

@@ -4,7 +4,7 @@
 use kvindex_core::limits::{MAX_BLOCKS_PER_EVENT, MAX_DP_RANKS};
 use kvindex_proto::v1;
 
-use super::convert::MAX_ITEMS;
+use super::convert::{MAX_ITEMS, MAX_REPORTS};
 use super::error::{ApiError, ApiErrorKind};
 use crate::config::ApiLimits;
 
@@ -79,6 +79,16 @@ static MATCH: MessageShape = MessageShape {
         entries(5, "labels", Limit::Candidates),
     ],
 };
+
+static SCHEDULE: MessageShape = MessageShape {
+    fields: &[
+        singular(1, "prompt", &PROMPT),
+        repeated::<v1::ScheduleCandidate>(2, "candidates", Limit::Candidates, &LEAF),
+    ],
+};
+
+static PROGRESS: MessageShape =
+    MessageShape { fields: &[repeated::<v1::Progress>(1, "requests", Limit::Fixed(MAX_REPORTS), &LEAF)] };
 
 static BATCH: MessageShape =
     MessageShape { fields: &[repeated::<v1::MatchRequest>(1, "requests", Limit::Batch, &MATCH)] };
@@ -158,6 +168,8 @@ impl MessageLimits {
             "match_batch" => (&BATCH, limits.body_bytes),
             "match_stream" => (&STREAMED, limits.body_bytes),
             "explain" => (&EXPLAIN, limits.body_bytes),
+            "schedule" => (&SCHEDULE, limits.body_bytes),
+            "report_progress" => (&PROGRESS, small),
             "publish" => (&PUBLISH, limits.body_bytes),
             "watch" => (&WATCH, small),
             "llmd_get_pod_scores" => (&POD_SCORES, limits.body_bytes),

@@ -18,6 +18,7 @@ mod message_limits;
 mod observe;
 mod openapi;
 mod routes;
+mod schedule;
 mod stream;
 mod tokenize;
 mod trace;
@@ -34,6 +35,7 @@ use tokio::sync::watch;
 
 use crate::access::{Access, AdmissionQueue, Caller};
 use crate::cluster::Cluster;
+use crate::cluster::schedule::scheduled_here;
 use crate::config::{ApiLimits, Config, DialectsConfig};
 use crate::engines::Engines;
 use crate::node::{Node, metrics};
@@ -160,6 +162,7 @@ impl Api {
             self.pools.registry(),
             self.node.hits().metrics(),
             crate::cluster::metrics::registry(&self.cluster),
+            crate::schedule::registry(&self.cluster.schedulers.all(), &scheduled_here(&self.cluster)),
         ];
         self.node.render_metrics(&others)
     }

@@ -162,7 +162,8 @@ impl Method {
         }
         match self.name {
             "match" | "match_batch" | "match_stream" | "explain" | "tokenize" | "list_workers"
-            | "hot_prefixes" | "hits" | "report_route" | "watch" => Some(Right::Read),
+            | "hot_prefixes" | "hits" | "report_route" | "watch" | "schedule" | "report_progress"
+            | "schedule_status" => Some(Right::Read),
             "publish" => Some(Right::Publish),
             "metrics" => Some(Right::Metrics),
             "register" | "unregister" | "clear" | "drain" | "cluster_status" | "remove_node"
@@ -195,7 +196,15 @@ impl Method {
     pub(super) fn is_query(self) -> bool {
         matches!(
             self.name,
-            "match" | "match_batch" | "explain" | "tokenize" | "list_workers" | "hot_prefixes" | "hits"
+            "match"
+                | "match_batch"
+                | "explain"
+                | "tokenize"
+                | "list_workers"
+                | "hot_prefixes"
+                | "hits"
+                | "schedule"
+                | "schedule_status"
         ) || self.dialect.is_some_and(|call| call.is_query)
     }
 
@@ -231,6 +240,9 @@ fn name(method: &str, path: &str) -> &'static str {
             "QueryService/ReportRoute" => "report_route",
             "QueryService/Tokenize" => "tokenize",
             "QueryService/Watch" => "watch",
+            "ScheduleService/Schedule" => "schedule",
+            "ScheduleService/ReportProgress" => "report_progress",
+            "ScheduleService/ScheduleStatus" => "schedule_status",
             "IngestService/Register" => "register",
             "IngestService/Unregister" => "unregister",
             "IngestService/Clear" => "clear",
@@ -251,6 +263,9 @@ fn name(method: &str, path: &str) -> &'static str {
         ("GET", "/v1/hot") => "hot_prefixes",
         ("GET", "/v1/hits") => "hits",
         ("POST", "/v1/report_route") => "report_route",
+        ("POST", "/v1/schedule") => "schedule",
+        ("POST", "/v1/report_progress") => "report_progress",
+        ("GET", "/v1/schedule") => "schedule_status",
         ("GET", "/v1/watch") => "watch",
         ("POST", "/v1/workers") => "register",
         ("POST", "/v1/tokenize") => "tokenize",

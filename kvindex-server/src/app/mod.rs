@@ -16,7 +16,7 @@ use crate::cluster::{Cluster, JoinError};
 use crate::compat::{self, Tokenizers, tokenizer::TokenizerError};
 use crate::config::{Config, LiveConfig};
 use crate::discovery::{self, StaticWorkers};
-use crate::engines::{EngineKeyError, Engines, Poller};
+use crate::engines::{EngineKeyError, Engines, Poller, read_loads};
 use crate::node::{Metrics, Node};
 use crate::tasks::{TaskFailure, Tasks};
 use cluster::ClusterRuntime;
@@ -139,6 +139,10 @@ impl App {
             "engine poller",
             Poller::new(Arc::clone(&engines), Arc::clone(&node), Arc::clone(&cluster)).run(),
         );
+        tasks
+            .spawn("engine loads", read_loads(Arc::clone(&engines), Arc::clone(&node), Arc::clone(&cluster)));
+        let scheduling = Arc::clone(&cluster);
+        tasks.spawn("schedulers", async move { scheduling.schedulers.run().await });
         let calls = compat::calls(&config.dialects);
         let api = Arc::new(Api::new(
             &config,

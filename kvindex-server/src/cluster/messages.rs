@@ -10,6 +10,7 @@ use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId, Version
 use super::directory::{DirectoryChange, KnownNode};
 use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::WorkerChange;
+use crate::schedule::{ModelKey, SchedulerCall, SchedulerReply};
 
 /// First byte of a node message.
 const NODE_MESSAGE_TAG: u8 = 0;
@@ -84,6 +85,8 @@ pub(crate) enum MemberRequest {
     Report(RouteReport),
     /// Asks for the receiver's hit statistics of some tenants' models.
     Hits { models: Vec<(String, String)>, window_ms: u64 },
+    /// Passes on a call for a model that the receiver schedules.
+    Schedule(ModelKey, SchedulerCall),
 }
 
 /// Reply to a [`NodeRequest`].
@@ -108,6 +111,7 @@ pub(crate) enum NodeResponse {
     /// Reply to a greeting from a node that was removed from this cluster.
     Removed,
     Hits(Vec<ModelTimeline>),
+    Schedule(SchedulerReply),
 }
 
 impl NodeResponse {

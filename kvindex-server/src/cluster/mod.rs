@@ -19,6 +19,7 @@ pub(crate) mod metrics;
 mod proposer;
 mod rejoin;
 mod requests;
+pub(crate) mod schedule;
 mod service;
 mod settings;
 mod state_machine;
@@ -65,6 +66,7 @@ use kvindex_core::replication::{
 };
 
 use crate::node::Node;
+use crate::schedule::Schedulers;
 use assignment::StreamAssignment;
 use messages::{MemberRequest, NodeRequest, NodeResponse};
 
@@ -155,6 +157,7 @@ pub struct Cluster {
     /// Held during an eviction round; contains the last one that was logged.
     evicting: tokio::sync::Mutex<eviction::LastEvictionLog>,
     assignment: StreamAssignment,
+    pub(crate) schedulers: Schedulers,
 }
 
 /// Interval of the check whether this node has failed.
@@ -190,6 +193,7 @@ impl Cluster {
         let (joined, _) = watch::channel(false);
         Arc::new(Self {
             assignment: StreamAssignment::new(streams, settings.standby),
+            schedulers: Schedulers::new(Arc::clone(&node)),
             settings,
             node,
             storage,

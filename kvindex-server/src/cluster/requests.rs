@@ -33,6 +33,9 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
             cluster.node.hits().report_route(report);
             NodeResponse::Done
         }
+        MemberRequest::Schedule(model, call) => {
+            NodeResponse::Schedule(cluster.schedulers.call(&model, call).await)
+        }
         MemberRequest::Hits { models, window_ms } => {
             NodeResponse::Hits(cluster.node.hits().timelines(&models, window_ms))
         }

@@ -1,6 +1,7 @@
 //! The node's HTTP calls to engines: it completes definitions that have only an address, and keeps up to date what
 //! each engine serves.
 
+mod load;
 mod poller;
 mod problems;
 
@@ -13,6 +14,7 @@ use std::sync::Arc;
 use crate::tasks::Tasks;
 use crate::workers::{FieldError, WorkerDefinition};
 use kvindex_net::FileWatcher;
+pub(crate) use load::read_loads;
 pub(crate) use poller::Poller;
 
 /// The file with the engines' API key cannot be used.

@@ -168,6 +168,22 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     all
 }
 
+/// Replaces the advice to add cache memory if existing caches are hardly used. `cached_blocks` has an entry for each.
+pub(crate) fn with_uneven_caches(mut findings: Vec<HitFinding>, cached_blocks: &[usize]) -> Vec<HitFinding> {
+    let fullest = cached_blocks.iter().copied().max().unwrap_or(0);
+    let unused = cached_blocks.iter().filter(|blocks| 4 * **blocks < fullest).count();
+    if let Some(finding) = findings.iter_mut().find(|it| it.cause == Bin::Evicted.name() && unused > 0) {
+        finding.cause = "uneven_caches";
+        finding.message += &format!(
+            " {unused} of {} caches hold less than a quarter of the fullest one.",
+            cached_blocks.len()
+        );
+        finding.remedy =
+            "Unless those workers are new, spread conversations over all of them, as the call Schedule does.";
+    }
+    findings
+}
+
 /// Compares the hit rate with the engines' own counters.
 fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
     let (own, theirs) = counts.hit_rate().zip(counts.engines.hit_rate())?;
@@ -261,4 +277,19 @@ fn alarms(counts: &HitCounts) -> Vec<HitFinding> {
         );
     }
     all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn evictions_beside_empty_caches_are_blamed_on_the_router() {
+        let mut counts = HitCounts { samples: 100.0, block_size: 16, ..HitCounts::default() };
+        counts.bins[Bin::Evicted as usize] = 1000.0;
+        let causes =
+            |blocks| Vec::from_iter(with_uneven_caches(findings(&counts), blocks).iter().map(|it| it.cause));
+        assert_eq!(causes(&[900, 1000, 400]), ["evicted"]);
+        assert_eq!(causes(&[900, 1000, 0]), ["uneven_caches"]);
+    }
 }

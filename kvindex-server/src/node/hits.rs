@@ -115,6 +115,20 @@ impl NodeHits<'_> {
         models.iter().filter_map(|(tenant, model)| self.node.hits.get(tenant, model)).map(timeline).collect()
     }
 
+    /// Returns the number of blocks in each cache of a model. Leaves out drained workers and decode workers.
+    pub(crate) fn cached_blocks(self, tenant: &str, model: &str) -> Vec<usize> {
+        let (index, mut blocks) = (self.node.index(), Vec::new());
+        for RegisteredWorker { definition, drained, .. } in self.node.workers_of_model(tenant, model) {
+            if !drained && definition.spec.role.as_deref() != Some("decode") {
+                let streams =
+                    index.worker_streams(&definition.spec.id).map(|it| it.streams).unwrap_or_default();
+                blocks
+                    .extend(streams.iter().map(|(_, _, held)| *held).chain(streams.is_empty().then_some(0)));
+            }
+        }
+        blocks
+    }
+
     /// Returns the counters of all models.
     pub(crate) fn metrics(self) -> Registry {
         let [bins, checks, computed, recomputed] = <[Family<Vec<(&str, String)>, Counter>; 4]>::default();

@@ -9,6 +9,7 @@ mod feed;
 mod groups;
 mod hits;
 mod lengths;
+mod matches;
 pub(crate) mod metrics;
 mod publish;
 mod query;
@@ -38,6 +39,7 @@ pub(crate) use engines::CUT_OFF_AFTER;
 pub(crate) use engines::is_cut_off;
 pub use feed::{FeedEvent, FeedKind, Watcher};
 pub use groups::GroupBest;
+pub(crate) use matches::{EngineMatches, engine_id};
 pub use metrics::Metrics;
 pub use publish::{PublishError, Published, PushedBatch, PushedContent};
 pub(crate) use query::effective_query;
@@ -253,6 +255,18 @@ impl Node {
     #[must_use]
     pub fn registered_workers(&self) -> Vec<RegisteredWorker> {
         self.registry.read().all().cloned().collect()
+    }
+
+    /// Returns the workers of a model, by id. O(workers).
+    pub(crate) fn workers_of_model(&self, tenant: &str, model: &str) -> Vec<RegisteredWorker> {
+        let has_model =
+            |it: &&RegisteredWorker| it.definition.spec.model == model && it.definition.spec.tenant == tenant;
+        self.registry.read().all().filter(has_model).cloned().collect()
+    }
+
+    /// Returns a number that changes with every change of a worker.
+    pub(crate) fn registry_version(&self) -> u64 {
+        self.registry.read().version
     }
 
     /// Returns true if the worker is registered.

@@ -98,6 +98,8 @@ pub(super) struct Registry {
     /// The drained workers, for the same reason.
     drained: hashbrown::HashSet<WorkerId>,
     pub(super) block_sizes: BlockSizes,
+    /// Number of changes.
+    pub(super) version: u64,
 }
 
 impl Registry {
@@ -117,6 +119,7 @@ impl Registry {
 
     /// Returns the removed entry.
     pub(super) fn remove(&mut self, worker: &WorkerId) -> Option<RegisteredWorker> {
+        self.version += 1;
         let known = self.workers.remove(worker)?;
         self.drained.remove(worker);
         self.block_sizes.remove(&known.definition);

@@ -72,8 +72,17 @@ impl PoolAnswer {
 
     /// Returns the tokens that a worker need not compute; `None` if that is unknown or it does not use the pool.
     pub(crate) fn reachable_tokens(&self, worker: &WorkerMatch) -> Option<usize> {
-        Some(self.content.as_ref()?.end_from(self.pool.start_of(worker)?).max(worker.local_tokens()))
+        self.reachable_from(role_of(worker), worker.local_tokens())
     }
+
+    /// The same for a worker with this role that has `local_tokens` itself.
+    pub(crate) fn reachable_from(&self, role: &str, local_tokens: usize) -> Option<usize> {
+        Some(self.content.as_ref()?.end_from(self.pool.start_of(role, local_tokens)?).max(local_tokens))
+    }
+}
+
+fn role_of(worker: &WorkerMatch) -> &str {
+    worker.worker.role.as_deref().unwrap_or("aggregate")
 }
 
 impl PoolLookup {
@@ -90,7 +99,11 @@ impl PoolLookup {
         let Self { pool, began, input } = self;
         // Leaves time for the timer's delay, the index and the response.
         let timeout = (pool.config.timeout * 7 / 10).min(wait_limit.unwrap_or(Duration::MAX));
-        let starts = workers.into_iter().filter_map(|worker| pool.start_of(worker)).chain([0]).collect();
+        let starts = workers
+            .into_iter()
+            .filter_map(|worker| pool.start_of(role_of(worker), worker.local_tokens()))
+            .chain([0])
+            .collect();
         let lookup = async {
             let (master, digests) = input?;
             let content =
@@ -111,14 +124,14 @@ impl PoolLookup {
 
 impl Pool {
     /// Returns the token at which a worker's engine starts its own lookup; `None` if it does not use the pool.
-    fn start_of(&self, worker: &WorkerMatch) -> Option<usize> {
-        let (roles, role) = (&self.config.roles, worker.worker.role.as_deref().unwrap_or("aggregate"));
-        (roles.is_empty() || roles.iter().any(|listed| listed == role)).then(|| {
+    fn start_of(&self, role: &str, local_tokens: usize) -> Option<usize> {
+        let roles = &self.config.roles;
+        (roles.is_empty() || roles.iter().any(|listed| listed == role)).then_some(
             match self.config.hash_profile {
                 HashProfile::Vllm(_) => 0,
-                HashProfile::Sglang(_) => worker.local_tokens(),
-            }
-        })
+                HashProfile::Sglang(_) => local_tokens,
+            },
+        )
     }
 
     /// Finds the consecutive blocks at each of the tokens `starts`.

@@ -77,6 +77,10 @@ impl Pools {
         Self(pools)
     }
 
+    pub(crate) fn has_pool(&self, tenant: &str, model: &str) -> bool {
+        self.states().any(|(pool, _)| pool.tenant == tenant && pool.model == model)
+    }
+
     /// Computes the engine's hashes of the prompt, if its model has a pool. O(tokens).
     pub(crate) fn prepare(&self, query: &Query<'_>) -> Option<PoolLookup> {
         let pool = self

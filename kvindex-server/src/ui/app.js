@@ -5,6 +5,7 @@ import { byId, el, setText, time, updateChildren } from "./draw.js";
 import { explainHotPrefix, initExplain } from "./explain.js";
 import { drawCluster, drawHotPrefixes, drawNotices, drawPools, drawTiles, drawWorkers, streamsOf } from "./fleet.js";
 import { drawHits, hitAlarms } from "./hits.js";
+import { drawSchedule } from "./schedule.js";
 
 // Pause between two polls. Listing workers costs the node a few microseconds per stream. The pause grows with their number,
 // so that an open page uses well below 1 % of a core.
@@ -13,7 +14,7 @@ const POLL_PAUSE_PER_STREAM_MS = 2;
 const POLL_PAUSE_AFTER_ERROR_MS = 10_000;
 
 // Last responses.
-const data = { streams: [], workers: [], pools: [], hot: undefined, hits: undefined, cluster: undefined, clusterError: "" };
+const data = { streams: [], workers: [], pools: [], hot: undefined, hits: undefined, schedule: undefined, cluster: undefined, clusterError: "" };
 let timer;
 let polling = false;
 let updatedAt = 0;
@@ -52,6 +53,7 @@ async function update() {
     load("v1/workers", (response) => ([data.workers, data.pools, data.streams] = [response.workers, response.pools, streamsOf(response.workers, now)]), report("Workers unavailable")),
     load("v1/hot?limit=10", (response) => (data.hot = response), report("Hot prefixes unavailable")),
     load(`v1/hits?minutes=${byId("hit-minutes").value}`, (response) => (data.hits = response), report("Hit rate unavailable")),
+    load("v1/schedule", (response) => (data.schedule = response), report("Scheduler unavailable")),
     load("v1/cluster?probe=true", (response) => ([data.cluster, data.clusterError] = [response, ""]), onClusterError),
   ]);
   const unauthorized = errors.find((error) => error.status === 401);
@@ -78,6 +80,7 @@ function draw(readiness, problems) {
   drawTiles(data.workers, data.streams, data.hot);
   drawWorkers(data.streams, byId("filter").value);
   drawPools(data.pools);
+  drawSchedule(data.schedule);
   drawHits(data.hits);
   drawHotPrefixes(data.hot, explainHotPrefix);
   drawCluster(data.cluster, data.clusterError);

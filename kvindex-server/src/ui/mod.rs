@@ -31,13 +31,14 @@ pub const PAGE_STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, type and content of every file.
-static FILES: [(&str, &str, &str); 9] = [
+static FILES: [(&str, &str, &str); 10] = [
     ("/ui", "text/html; charset=utf-8", include_str!("index.html")),
     ("/ui/style.css", "text/css; charset=utf-8", PAGE_STYLE),
     ("/ui/app.js", SCRIPT, include_str!("app.js")),
     ("/ui/calls.js", SCRIPT, include_str!("calls.js")),
     ("/ui/draw.js", SCRIPT, include_str!("draw.js")),
     ("/ui/fleet.js", SCRIPT, include_str!("fleet.js")),
+    ("/ui/schedule.js", SCRIPT, include_str!("schedule.js")),
     ("/ui/hits.js", SCRIPT, include_str!("hits.js")),
     ("/ui/explain.js", SCRIPT, include_str!("explain.js")),
     ("/ui/icon.svg", "image/svg+xml", include_str!("icon.svg")),

@@ -6,7 +6,7 @@ use tonic::Code;
 
 use crate::api_server::{Server, prompt, stored, tokens};
 
-const ROUTES: [(&str, &str); 22] = [
+const ROUTES: [(&str, &str); 25] = [
     ("post", "/v1/match"),
     ("post", "/v1/match_batch"),
     ("post", "/v1/explain"),
@@ -14,6 +14,9 @@ const ROUTES: [(&str, &str); 22] = [
     ("get", "/v1/hot"),
     ("get", "/v1/hits"),
     ("post", "/v1/report_route"),
+    ("post", "/v1/schedule"),
+    ("get", "/v1/schedule"),
+    ("post", "/v1/report_progress"),
     ("post", "/v1/workers"),
     ("delete", "/v1/workers/{worker_id}"),
     ("post", "/v1/tokenize"),

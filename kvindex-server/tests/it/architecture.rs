@@ -62,6 +62,7 @@ fn no_crate_has_two_types_with_one_name() {
         "crates/engines",
         "crates/ingest",
         "crates/net",
+        "crates/scheduler",
     ] {
         let mut types = BTreeMap::new();
         read_types(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder).join("src"), &mut types);

@@ -1,7 +1,8 @@
 """Client for kvindex: queries which engine has how much of a prompt in its KV cache.
 
-There are two kinds of calls:
+There are three kinds of calls:
 
+- `schedule` chooses the engine for a request, by caches and by the load of all routers. Start here. It never raises.
 - Routing calls (`match_tokens`, `match_hashes`, `match`, `match_batch`) *fail open*: they end within a deadline (20 ms
   by default) and return an `Answer`, which is `Unknown` if no node answers in time or the query is rejected. They
   never raise, because a user's request must not fail when the index is down.
@@ -16,6 +17,7 @@ from ._aio import AsyncClient
 from ._answer import Answer, CallError, Known, Unknown
 from ._client import Client
 from ._question import prompt_of_hashes, prompt_of_tokens, question
+from ._schedule import Reservation
 from ._settings import Settings
 
 __all__ = [
@@ -24,6 +26,7 @@ __all__ = [
     "CallError",
     "Client",
     "Known",
+    "Reservation",
     "Settings",
     "Unknown",
     "prompt_of_hashes",

@@ -15,6 +15,7 @@ from ._answer import Answer, CallError, Known, Unknown, call_error, closed, of_r
 from ._question import Tokens, best_and_lengths, prompt_of_hashes, prompt_of_tokens
 from ._reports import RouteReports
 from ._retries import Retries
+from ._schedule import Candidates, Reporter, Reservation, ScheduleCall
 from ._settings import Settings, Token
 from .v1 import cluster_pb2, ingest_pb2, query_pb2
 
@@ -29,11 +30,21 @@ class AsyncClient(RouteReports):
         self._token = Token(self.settings)
         self._closed = False
         self._retries = Retries()
+        self._reporter = Reporter(self.settings, self._token)
         target, options, credentials = self.settings.target(), self.settings.options(), self.settings.credentials()
         if credentials is None:
             self._channel = grpc.aio.insecure_channel(target, options)
         else:
             self._channel = grpc.aio.secure_channel(target, credentials, options)
+
+    async def schedule(self, prompt: query_pb2.Prompt, candidates: Candidates = (), **more: Any) -> Reservation:
+        """Chooses and reserves an engine. Waits while the request is held, and never raises. `more`: fields of
+        `ScheduleRequest`, such as `conversation` and `streamed`."""
+        with ScheduleCall(self._reporter, self.settings.routing_timeout) as call:
+            call.begin(prompt, candidates, more)
+            while not call.receive(await self._call(_calls.SCHEDULE, call.request, call.timeout)):
+                pass
+        return call.reservation
 
     async def match_tokens(self, model: str, tokens: Tokens, **more: Any) -> Answer:
         """Returns the length of the cached prefix of these tokens: in `workers` for the best 16, and in `lengths` for
@@ -145,6 +156,7 @@ class AsyncClient(RouteReports):
     async def close(self) -> None:
         """Closes the connections. Running and later calls fail; routing calls return `Unknown`."""
         self._closed = True
+        self._reporter.close()
         await self._channel.close(None)
 
     async def __aenter__(self) -> AsyncClient:

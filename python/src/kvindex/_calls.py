@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Callable
 
-from .v1 import cluster_pb2, ingest_pb2, query_pb2
+from .v1 import cluster_pb2, ingest_pb2, query_pb2, schedule_pb2
 
 _QUERY = "/kvindex.v1.QueryService/"
+_SCHEDULE = "/kvindex.v1.ScheduleService/"
 _INGEST = "/kvindex.v1.IngestService/"
 _CLUSTER = "/kvindex.v1.ClusterService/"
 
@@ -74,4 +75,14 @@ CLUSTER_STATUS = Call(
     _CLUSTER + "ClusterStatus",
     cluster_pb2.ClusterStatusRequest.SerializeToString,
     cluster_pb2.ClusterStatusResponse.FromString,
+)
+SCHEDULE = Call(
+    _SCHEDULE + "Schedule",
+    schedule_pb2.ScheduleRequest.SerializeToString,
+    schedule_pb2.ScheduleResponse.FromString,
+)
+REPORT_PROGRESS = Call(
+    _SCHEDULE + "ReportProgress",
+    schedule_pb2.ReportProgressRequest.SerializeToString,
+    schedule_pb2.ReportProgressResponse.FromString,
 )

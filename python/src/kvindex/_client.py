@@ -13,6 +13,7 @@ from ._answer import Answer, CallError, Known, Unknown, call_error, closed, of_r
 from ._question import Tokens, best_and_lengths, prompt_of_hashes, prompt_of_tokens
 from ._reports import RouteReports
 from ._retries import Retries
+from ._schedule import Candidates, Reporter, Reservation, ScheduleCall
 from ._settings import Settings, Token
 from .v1 import cluster_pb2, ingest_pb2, query_pb2
 
@@ -27,11 +28,17 @@ class Client(RouteReports):
         self._token = Token(self.settings)
         self._closed = False
         self._retries = Retries()
-        target, options, credentials = self.settings.target(), self.settings.options(), self.settings.credentials()
-        if credentials is None:
-            self._channel = grpc.insecure_channel(target, options)
-        else:
-            self._channel = grpc.secure_channel(target, credentials, options)
+        self._reporter = Reporter(self.settings, self._token)
+        self._channel = self.settings.channel()
+
+    def schedule(self, prompt: query_pb2.Prompt, candidates: Candidates = (), **more: Any) -> Reservation:
+        """Chooses and reserves an engine. Waits while the request is held, and never raises. `more`: fields of
+        `ScheduleRequest`, such as `conversation` and `streamed`."""
+        with ScheduleCall(self._reporter, self.settings.routing_timeout) as call:
+            call.begin(prompt, candidates, more)
+            while not call.receive(self._call(_calls.SCHEDULE, call.request, call.timeout)):
+                pass
+        return call.reservation
 
     def match_tokens(self, model: str, tokens: Tokens, **more: Any) -> Answer:
         """Returns the length of the cached prefix of these tokens: in `workers` for the best 16, and in `lengths` for
@@ -136,6 +143,7 @@ class Client(RouteReports):
     def close(self) -> None:
         """Closes the connections. Running and later calls fail; routing calls return `Unknown`."""
         self._closed = True
+        self._reporter.close()
         self._channel.close()
 
     def __enter__(self) -> Client:

@@ -86,6 +86,13 @@ class Settings:
             options.append(("grpc.ssl_target_name_override", self.server_name))
         return options
 
+    def channel(self) -> grpc.Channel:
+        """Returns a new synchronous channel to the nodes."""
+        credentials = self.credentials()
+        if credentials is None:
+            return grpc.insecure_channel(self.target(), self.options())
+        return grpc.secure_channel(self.target(), credentials, self.options())
+
     def credentials(self) -> Optional[grpc.ChannelCredentials]:
         """Returns the TLS credentials, or None without TLS."""
         if self.ca is None:

@@ -75,7 +75,7 @@ class Router(Front):
     def __init__(self, node, *flags):
         port = next(ports)
         self.address, self.admin = f"127.0.0.1:{port}", f"127.0.0.1:{next(ports)}"
-        flags = [*flags, "--index", node.address, "--listen", self.address, "--admin-listen", self.admin]
+        flags = [*flags, "--server", node.address, "--listen", self.address, "--admin-listen", self.admin]
         self.process = processes.start(f"router-{port}", KVINDEX, "router", "serve", "--explain-headers", *flags)
 
 

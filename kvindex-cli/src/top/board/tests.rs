@@ -37,7 +37,14 @@ fn sample(at: Instant, streams: &[(&str, u64, Option<u64>)], applied: Option<u64
     let page =
         "kvindex_api_call_seconds_bucket{le=\"+Inf\",method=\"match\"} 0\nprocess_cpu_seconds_total 1.0\n";
     let workers = streams.iter().map(worker).collect();
-    Sample { at, workers, cluster: Ok(cluster), page: Ok(MetricsPage::parse(page)), hot: None }
+    Sample {
+        schedule: Vec::new(),
+        at,
+        workers,
+        cluster: Ok(cluster),
+        page: Ok(MetricsPage::parse(page)),
+        hot: None,
+    }
 }
 
 #[test]

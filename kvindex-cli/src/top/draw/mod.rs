@@ -7,7 +7,7 @@ use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Borders, Cell, Clear, Paragraph, Row, Table};
 use ratatui::{Frame, Terminal};
 
-use super::board::{Dashboard, HotRow, NodeLine, ShardRow, WorkerRow};
+use super::board::{Dashboard, HotRow, NodeLine, ScheduleRow, ShardRow, WorkerRow};
 use super::format::{bytes, count, milliseconds, rate};
 use super::keys;
 use super::view::View;
@@ -31,23 +31,26 @@ pub(super) fn screen(frame: &mut Frame<'_>, board: &Dashboard, view: &mut View, 
     let error = error.or(board.warning.as_deref());
     let rows = view.rows(board).len();
     let notes = u16::try_from(board.notes.len() + usize::from(error.is_some())).unwrap_or(u16::MAX);
-    let third = (frame.area().height / 3).max(3);
+    let sections = if board.schedule.is_empty() { 3 } else { 5 };
+    let most = (frame.area().height / sections).max(3);
     // Two more lines for the title and the headings.
     let height = |shown: bool, rows: usize| match rows {
-        1.. if shown => u16::try_from(rows.min(SECTION_ROWS) + 2).map_or(third, |rows| rows.min(third)),
+        1.. if shown => u16::try_from(rows.min(SECTION_ROWS) + 2).map_or(most, |rows| rows.min(most)),
         _ => 0,
     };
     let shards = height(view.shows_shards, board.shards.len());
     let hot = height(view.shows_hot, board.hot.len());
+    let schedule = height(view.shows_workers, board.schedule.len());
     let parts = Layout::vertical([
         Constraint::Length(3),
         Constraint::Length(notes.min(4)),
         Constraint::Fill(1),
+        Constraint::Length(schedule),
         Constraint::Length(shards),
         Constraint::Length(hot),
         Constraint::Length(1),
     ]);
-    let [header, notes_area, middle, below, bottom, footer] = parts.areas(frame.area());
+    let [header, notes_area, middle, loads, below, bottom, footer] = parts.areas(frame.area());
     frame.render_widget(Paragraph::new(node_lines(&board.node)), header);
     frame.render_widget(Paragraph::new(note_lines(board, error)), notes_area);
     if view.shows_workers {
@@ -57,6 +60,9 @@ pub(super) fn screen(frame: &mut Frame<'_>, board: &Dashboard, view: &mut View, 
         if let Some(row) = chosen.and_then(|at| view.rows(board).get(at).copied()) {
             frame.render_widget(Paragraph::new(Line::styled(details_of(row), DIM)), details);
         }
+    }
+    if schedule > 0 {
+        schedule_table(frame, loads, &board.schedule);
     }
     if shards > 0 {
         shard_table(frame, below, &board.shards);
@@ -79,7 +85,7 @@ pub(super) fn as_text(board: &Dashboard, view: &View, width: usize) -> anyhow::R
         + board.notes.len()
         + view.rows(board).len()
         + 3
-        + (board.shards.len().max(board.hot.len()) + 4) * 3;
+        + (board.shards.len().max(board.hot.len()).max(board.schedule.len()) + 4) * 5;
     let (width, height) = (u16::try_from(width)?.max(MIN_TEXT_WIDTH), u16::try_from(lines.min(20_000))?);
     let mut terminal = Terminal::new(TestBackend::new(width, height))?;
     terminal.draw(|frame| screen(frame, board, &mut view, None))?;
@@ -192,6 +198,25 @@ fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View
         .block(section(title))
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
     frame.render_stateful_widget(table, area, &mut view.cursor);
+}
+
+fn schedule_table(frame: &mut Frame<'_>, area: Rect, rows: &[ScheduleRow]) {
+    let names = ["worker", "rank", "in flight", "held", "backlog", "first token", "last request"];
+    let widths = [Constraint::Fill(1)].into_iter().chain([4, 9, 5, 9, 11, 17].map(Constraint::Length));
+    let row = |ScheduleRow { engine, last_reason }: &ScheduleRow| {
+        Row::new([
+            Cell::from(printable::name(&engine.worker_id).into_owned()),
+            right(engine.dp_rank.to_string()),
+            right(count(engine.requests)),
+            right(count(engine.held_requests)),
+            right(count(engine.backlog_tokens)),
+            right(milliseconds(engine.first_token_ms)),
+            Cell::from(printable::name(last_reason.as_deref().unwrap_or("-")).replace('_', " ")),
+        ])
+    };
+    let table = Table::new(rows.iter().take(SECTION_ROWS).map(row), widths)
+        .header(heading(&names, &["worker", "last request"]));
+    frame.render_widget(table.block(section(" scheduler: longest backlog first, in tokens ".into())), area);
 }
 
 fn worker_row(row: &WorkerRow, [id_width, model_width]: [usize; 2], wide: bool) -> Row<'static> {

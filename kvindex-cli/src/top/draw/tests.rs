@@ -35,6 +35,7 @@ fn board(workers: usize) -> Dashboard {
         ..NodeLine::default()
     };
     Dashboard {
+        schedule: Vec::new(),
         warning: None,
         node,
         workers: (0..workers).map(row).collect(),

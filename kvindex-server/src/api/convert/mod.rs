@@ -6,6 +6,7 @@ mod descriptions;
 mod events;
 mod fields;
 mod query;
+mod schedule;
 
 pub(crate) use answer::{
     MatchAnswer, block_hashing, explain_response, hot_response, pool, watch_event, worker,
@@ -14,3 +15,4 @@ pub(crate) use definition::raw_worker;
 pub(crate) use descriptions::DescriptionCache;
 pub(crate) use events::publication;
 pub(crate) use query::{MAX_ITEMS, ValidatedQuery};
+pub(super) use schedule::{MAX_REPORTS, MatchedFleet, ValidatedSchedule, report};

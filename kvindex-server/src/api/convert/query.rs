@@ -85,6 +85,15 @@ impl<'a> ValidatedQuery<'a> {
         Ok(validated)
     }
 
+    /// Returns a query about all workers.
+    pub(crate) fn from_prompt(
+        prompt: &'a v1::Prompt,
+        limits: &ApiLimits,
+        caller: &'a Caller,
+    ) -> Result<Self, ApiError> {
+        Self::new(Some(prompt), &[], const { &BTreeMap::new() }, limits, caller)
+    }
+
     fn new(
         prompt: Option<&'a v1::Prompt>,
         candidates: &'a [String],

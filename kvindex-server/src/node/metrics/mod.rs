@@ -127,7 +127,7 @@ impl Default for Metrics {
 }
 
 /// Escapes a name that callers choose. `prometheus_client` does not, and one quote would make the whole page invalid.
-pub(super) fn escape_label(name: &str) -> String {
+pub(crate) fn escape_label(name: &str) -> String {
     name.replace('\\', r"\\").replace('"', r#"\""#)
 }
 

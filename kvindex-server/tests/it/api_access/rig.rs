@@ -4,6 +4,7 @@ use kvindex_proto::v1;
 use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
 use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
+use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
 use kvindex_server::config::Config;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -115,12 +116,12 @@ impl Guarded {
             "list_workers" => ("GET", query("/v1/workers")),
             "hot_prefixes" => ("GET", query("/v1/hot")),
             "hits" => ("GET", query("/v1/hits")),
+            "schedule_status" => ("GET", query("/v1/schedule")),
             "cluster_status" => ("GET", query("/v1/cluster")),
             "register" => ("POST", "/v1/workers".into()),
             "unregister" => ("DELETE", format!("/v1/workers/{}", request["worker_id"].as_str().unwrap())),
-            "match" | "match_batch" | "explain" | "publish" | "report_route" => {
-                ("POST", format!("/v1/{name}"))
-            }
+            "match" | "match_batch" | "explain" | "publish" | "report_route" | "schedule"
+            | "report_progress" => ("POST", format!("/v1/{name}")),
             _ => ("POST", format!("/v1/cluster/{name}")),
         };
         let body = if method == "POST" { request.to_string() } else { String::new() };
@@ -206,6 +207,7 @@ async fn grpc(channel: Channel, token: &str, name: &str, request: Value) -> Answ
     let bearer = Bearer(token.to_owned());
     let mut query = query(channel.clone(), token);
     let mut ingest = IngestServiceClient::with_interceptor(channel.clone(), bearer.clone());
+    let mut scheduler = ScheduleServiceClient::with_interceptor(channel.clone(), bearer.clone());
     let mut cluster = ClusterServiceClient::with_interceptor(channel, bearer);
     match name {
         "match" => reply(query.r#match(read::<v1::MatchRequest>(request)).await),
@@ -215,6 +217,13 @@ async fn grpc(channel: Channel, token: &str, name: &str, request: Value) -> Answ
         "hot_prefixes" => reply(query.hot_prefixes(read::<v1::HotPrefixesRequest>(request)).await),
         "hits" => reply(query.hits(read::<v1::HitsRequest>(request)).await),
         "report_route" => reply(query.report_route(read::<v1::ReportRouteRequest>(request)).await),
+        "schedule" => reply(scheduler.schedule(read::<v1::ScheduleRequest>(request)).await),
+        "report_progress" => {
+            reply(scheduler.report_progress(read::<v1::ReportProgressRequest>(request)).await)
+        }
+        "schedule_status" => {
+            reply(scheduler.schedule_status(read::<v1::ScheduleStatusRequest>(request)).await)
+        }
         "register" => reply(ingest.register(read::<v1::RegisterRequest>(request)).await),
         "unregister" => reply(ingest.unregister(read::<v1::UnregisterRequest>(request)).await),
         "publish" => reply(ingest.publish(read::<v1::PublishRequest>(request)).await),
@@ -252,6 +261,9 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
         ("report_route", json!({"sample_id": 1, "worker_id": "a/w"})),
         ("register", json!({"worker_id": "a/w", "model": "llama", "tenant": "a"})),
         ("publish", json!({"worker_id": "a/w", "generation": 1, "seq": 0})),
+        ("schedule", json!({"prompt": prompt})),
+        ("report_progress", json!({})),
+        ("schedule_status", json!({})),
         ("unregister", json!({"worker_id": "a/w"})),
         ("cluster_status", json!({})),
         ("remove_node", json!({"node_id": 9})),

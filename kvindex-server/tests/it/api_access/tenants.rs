@@ -224,3 +224,25 @@ async fn queries_default_to_the_tokens_only_tenant() {
         assert_eq!(listed["workers"].as_array().unwrap().len(), 1);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tenants_see_and_end_only_their_own_reservations() {
+    for way in WAYS {
+        let node = node(true).await;
+        let request = json!({"prompt": prompt(&json!({})), "candidates": [{"name": "a/w", "role": "aggregate"}], "lease_ms": 600_000});
+        let own = node.call(way, "a", "schedule", request.clone()).await.unwrap();
+        assert_ne!(own["engine"]["cached_tokens"], 0, "{own}");
+        assert_eq!(node.call(way, "b", "schedule_status", json!({})).await.unwrap()["models"], json!([]));
+        let other = node.call(way, "b", "schedule", request).await.unwrap();
+        assert_eq!((&other["engine"]["cached_tokens"], &other["blind"]), (&json!(0), &json!("not_indexed")));
+        let end = json!({"requests": [{"reservation": own["reservation"], "state": "ended"}]});
+        for (reporter, requests) in [("b", 1), ("a", 0)] {
+            assert_eq!(
+                node.call(way, reporter, "report_progress", end.clone()).await.is_ok(),
+                reporter == "a"
+            );
+            let status = node.call(way, "a", "schedule_status", json!({})).await.unwrap();
+            assert_eq!(status["models"][0]["engines"][0]["requests"], requests, "{status}");
+        }
+    }
+}

@@ -50,7 +50,7 @@ async fn each_call_needs_its_own_right() {
         for (call, request) in every_call() {
             let needs = match call {
                 "match" | "match_batch" | "explain" | "list_workers" | "hot_prefixes" | "hits"
-                | "report_route" => "reader",
+                | "report_route" | "schedule" | "report_progress" | "schedule_status" => "reader",
                 "publish" => "publisher",
                 _ => "admin",
             };

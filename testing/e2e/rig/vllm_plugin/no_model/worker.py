@@ -13,7 +13,7 @@ from vllm.v1.worker.worker_base import CompilationTimes, WorkerBase
 # " the" in the model's vocabulary. A response is then tokenized as it was sampled, so that the next turn can hit it.
 WORD = 260
 # Leaves a client time to abort a response.
-STEP_SECONDS = 0.001
+STEP_SECONDS = float(os.environ.get("NO_MODEL_STEP_SECONDS", 0.001))
 
 
 class NoModelWorker(WorkerBase):

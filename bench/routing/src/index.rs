@@ -1,0 +1,45 @@
+//! An exact index that learns the engines' events late.
+
+use std::collections::VecDeque;
+
+use crate::engine::EngineEvent;
+
+/// Seconds from the end of a step until the index has its events.
+pub const EVENT_LAG_S: f64 = 0.02;
+
+#[derive(Default)]
+pub(crate) struct LaggingIndex {
+    /// For each block, a bit for each engine that has it.
+    holders: Vec<u64>,
+    in_transit: VecDeque<(f64, usize, EngineEvent)>,
+}
+
+impl LaggingIndex {
+    pub(crate) fn new(blocks: usize) -> Self {
+        Self { holders: vec![0; blocks], ..Self::default() }
+    }
+
+    pub(crate) fn publish(&mut self, now: f64, engine: usize, event: EngineEvent) {
+        self.in_transit.push_back((now + EVENT_LAG_S, engine, event));
+    }
+
+    pub(crate) fn advance(&mut self, now: f64) {
+        let due = self.in_transit.partition_point(|(at, ..)| *at <= now);
+        for (_, engine, event) in self.in_transit.drain(..due) {
+            match event {
+                EngineEvent::Stored { blocks, .. } => {
+                    blocks.iter().for_each(|it| self.holders[*it as usize] |= 1 << engine);
+                }
+                EngineEvent::Removed(blocks) => {
+                    blocks.iter().for_each(|it| self.holders[*it as usize] &= !(1 << engine));
+                }
+                EngineEvent::FirstToken { .. } | EngineEvent::Finished(_) => {}
+            }
+        }
+    }
+
+    /// Returns the number of leading blocks that an engine has. Engines evict a prompt from its end, so it has no holes.
+    pub(crate) fn prefix(&self, engine: usize, blocks: &[u64]) -> usize {
+        blocks.partition_point(|block| self.holders[*block as usize] & 1 << engine != 0)
+    }
+}

@@ -1,0 +1,51 @@
+//! What the simulation needs from a router.
+
+use crate::engine::{Engine, EngineEvent};
+use crate::index::LaggingIndex;
+
+/// The state of the fleet at one moment.
+pub(crate) struct World<'a> {
+    pub(crate) now: f64,
+    pub(crate) index: LaggingIndex,
+    /// Routers may read only their metrics.
+    pub(crate) engines: Vec<Engine<'a>>,
+}
+
+/// All replicas of a router. Requests and engines are numbers.
+pub(crate) trait Router {
+    fn arrive(&mut self, world: &World<'_>, replica: usize, request: usize);
+
+    /// Shows a replica the first token or the end of one of its requests.
+    fn respond(&mut self, now: f64, replica: usize, engine: usize, event: &EngineEvent);
+
+    /// Called before each change of the world, and at [`next_time`](Self::next_time).
+    fn advance(&mut self, world: &World<'_>);
+
+    fn next_time(&self) -> f64 {
+        f64::INFINITY
+    }
+
+    /// Returns the requests that were routed since the last call, with their engines.
+    fn take_routed(&mut self) -> Vec<(usize, usize)>;
+}
+
+/// Fires at the multiples of an interval.
+pub(crate) struct Timer {
+    interval: f64,
+    pub(crate) next: f64,
+}
+
+impl Timer {
+    pub(crate) fn new(interval: f64) -> Self {
+        Self { interval, next: 0.0 }
+    }
+
+    /// Returns true if it has fired since the last call.
+    pub(crate) fn has_fired(&mut self, now: f64) -> bool {
+        let has_fired = now >= self.next;
+        if has_fired {
+            self.next += (((now - self.next) / self.interval).floor() + 1.0) * self.interval;
+        }
+        has_fired
+    }
+}

@@ -1,0 +1,268 @@
+//! Reader for traces in Mooncake's published format: one JSON object per line with the prompt's length and one hash per
+//! 512 tokens. The traces do not contain the prompts. In place of `timestamp`, a line may have `session` and `delay`: the
+//! milliseconds since the previous answer of that session.
+
+use foldhash::{HashMap, HashSet};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read};
+use std::path::Path;
+
+use anyhow::Context;
+use flate2::read::MultiGzDecoder;
+use serde::Deserialize;
+
+/// Tokens per hash in the published traces.
+pub const BLOCK_TOKENS: u64 = 512;
+/// Sessions are repeated this often with other content, so that high loads do not run out of them.
+pub(crate) const SESSION_COPIES: usize = 4;
+
+/// A request of the trace.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Request {
+    /// Index in the trace.
+    pub number: usize,
+    /// Arrival in seconds of the trace. In a session: the pause before the request.
+    pub at_s: f64,
+    /// Length of the prompt in tokens.
+    pub tokens: u64,
+    /// Length of the answer in tokens.
+    pub output: u64,
+    /// The prompt's full blocks, as small numbers that stand for their prefixes. Engines never cache the last, partial one.
+    pub blocks: Vec<u64>,
+    /// Its session, in a trace for a closed loop.
+    pub session: Option<u64>,
+    /// The key that a gateway would derive from the prompt's beginning.
+    pub conversation: u64,
+    /// Whether an earlier request has the same key.
+    pub has_history: bool,
+}
+
+impl Request {
+    /// Returns the number of blocks of prompt and answer, including partial ones.
+    pub fn all_blocks(&self) -> usize {
+        usize::try_from((self.tokens + self.output).div_ceil(BLOCK_TOKENS)).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the number of blocks of the prompt, including a partial one.
+    pub fn prompt_blocks(&self) -> usize {
+        usize::try_from(self.tokens.div_ceil(BLOCK_TOKENS)).unwrap_or(usize::MAX)
+    }
+
+    pub(crate) fn common_blocks(&self, other: &Self) -> usize {
+        self.blocks.iter().zip(&other.blocks).take_while(|(one, other)| one == other).count()
+    }
+
+    /// Returns the prompt tokens that need no computation if `held` blocks are cached. The last token is always
+    /// computed, because it yields the first token of the answer.
+    pub fn saved_by(&self, held: usize) -> u64 {
+        let most = self.tokens.saturating_sub(1) / BLOCK_TOKENS;
+        (held as u64).min(most) * BLOCK_TOKENS
+    }
+}
+
+#[derive(Deserialize)]
+struct Line {
+    #[serde(alias = "delay")]
+    timestamp: f64,
+    session: Option<u64>,
+    input_length: u64,
+    output_length: u64,
+    hash_ids: Vec<u64>,
+}
+
+/// Reads a trace, optionally gzipped.
+///
+/// # Errors
+/// Returns an error if the file cannot be read, is empty, or has an invalid line.
+pub fn read(path: &Path) -> anyhow::Result<Vec<Request>> {
+    let named = || format!("trace {}", path.display());
+    let mut head = [0u8; 2];
+    let is_gzip = File::open(path).with_context(named)?.read_exact(&mut head).is_ok() && head == [0x1f, 0x8b];
+    let file = File::open(path).with_context(named)?;
+    let bytes: Box<dyn Read> = if is_gzip { Box::new(MultiGzDecoder::new(file)) } else { Box::new(file) };
+    let mut requests = parse(BufReader::new(bytes)).with_context(named)?;
+    anyhow::ensure!(!requests.is_empty(), "trace {}: the file has no requests", path.display());
+    number_blocks(&mut requests);
+    find_conversations(&mut requests);
+    if requests[0].session.is_some() {
+        copy_sessions(&mut requests);
+    }
+    Ok(requests)
+}
+
+/// Returns the name of a trace in tables.
+pub fn name(path: &Path) -> String {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.trim_end_matches(".gz").trim_end_matches(".jsonl").to_owned()
+}
+
+/// Returns a number above all blocks. A block's number is above its parent's.
+pub(crate) fn block_count(requests: &[Request]) -> usize {
+    requests.iter().filter_map(|request| request.blocks.last()).max().map_or(0, |last| *last as usize + 1)
+}
+
+fn parse(lines: impl BufRead) -> anyhow::Result<Vec<Request>> {
+    let mut requests: Vec<Request> = Vec::new();
+    for (index, line) in lines.lines().enumerate() {
+        let line = line.with_context(|| format!("line {}", index + 1))?;
+        if line.trim().is_empty() {
+            continue;
+        }
+        let request = request(&line, requests.len()).with_context(|| format!("line {}", index + 1))?;
+        let before = requests.last().map_or(0.0, |last| last.at_s);
+        anyhow::ensure!(
+            request.session.is_some() || request.at_s >= before,
+            "line {}: timestamp {} ms is before the line above it; sort the trace by timestamp",
+            index + 1,
+            request.at_s * 1e3
+        );
+        requests.push(request);
+    }
+    Ok(requests)
+}
+
+fn request(line: &str, number: usize) -> anyhow::Result<Request> {
+    const FORM: &str =
+        "expected timestamp (ms), input_length, output_length and hash_ids (one for 512 tokens)";
+    let mut line: Line = serde_json::from_str(line).context(FORM)?;
+    anyhow::ensure!(line.timestamp >= 0.0, "timestamp {} is negative", line.timestamp);
+    anyhow::ensure!(line.input_length > 0, "input_length is 0");
+    let hashes = line.hash_ids.len() as u64;
+    let full = line.input_length / BLOCK_TOKENS;
+    anyhow::ensure!(
+        hashes >= full,
+        "hash_ids has {hashes} entries, and input_length {} has {full} full blocks of {BLOCK_TOKENS} tokens",
+        line.input_length
+    );
+    line.hash_ids.truncate(usize::try_from(full)?);
+    Ok(Request {
+        number,
+        at_s: line.timestamp / 1e3,
+        tokens: line.input_length,
+        output: line.output_length,
+        blocks: line.hash_ids,
+        session: line.session,
+        ..Request::default()
+    })
+}
+
+/// Gives each distinct prefix a number, counted from 0.
+fn number_blocks(requests: &mut [Request]) {
+    let mut numbers = HashMap::default();
+    for request in requests {
+        let mut parent = None;
+        for block in &mut request.blocks {
+            let next = numbers.len() as u64;
+            *block = *numbers.entry((parent, *block)).or_insert(next);
+            parent = Some(*block);
+        }
+    }
+}
+
+/// A conversation's key is the first block of the prompt that only few requests share; earlier blocks belong to the
+/// system prompt. A prompt without such a block is its own conversation.
+fn find_conversations(requests: &mut [Request]) {
+    /// A block that more than one in `SHARED` requests have belongs to a system prompt.
+    const SHARED: usize = 100;
+    let mut counts = vec![0; block_count(requests)];
+    requests.iter().flat_map(|request| &request.blocks).for_each(|block| counts[*block as usize] += 1);
+    let (most, mut seen) = ((requests.len() / SHARED).max(1), HashSet::default());
+    for request in requests {
+        let own = request.blocks.iter().copied().find(|block| counts[*block as usize] <= most);
+        request.conversation = own.unwrap_or((counts.len() + request.number) as u64);
+        request.has_history = !seen.insert(request.conversation);
+    }
+}
+
+/// Appends copies of all sessions. Only blocks that several sessions have stay the same.
+fn copy_sessions(requests: &mut Vec<Request>) {
+    let (count, blocks) = (requests.len(), block_count(requests));
+    let (mut first_session, mut is_shared) = (vec![None; blocks], vec![false; blocks]);
+    for request in &*requests {
+        for block in request.blocks.iter().map(|block| *block as usize) {
+            is_shared[block] |= *first_session[block].get_or_insert(request.session) != request.session;
+        }
+    }
+    for number in count..count * SESSION_COPIES {
+        let (mut request, copy) =
+            (Request { number, ..requests[number % count].clone() }, (number / count) as u64);
+        let own = request.blocks.iter_mut().filter(|block| !is_shared[**block as usize]);
+        own.for_each(|block| *block += copy * blocks as u64);
+        request.session = request.session.map(|session| session ^ copy << 48);
+        request.conversation ^= copy << 48;
+        requests.push(request);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn full_blocks_are_read_and_errors_reported() {
+        let good = r#"{"timestamp": 1500, "input_length": 1030, "output_length": 7, "hash_ids": [4, 5, 6]}"#;
+        let read = parse(good.as_bytes()).unwrap();
+        assert_eq!(
+            read,
+            [Request {
+                number: 0,
+                at_s: 1.5,
+                tokens: 1030,
+                output: 7,
+                blocks: vec![4, 5],
+                ..Request::default()
+            }]
+        );
+        for (bad, expected) in [
+            (
+                r#"{"timestamp": 0, "input_length": 1030, "output_length": 7, "hash_ids": [4]}"#,
+                "2 full blocks",
+            ),
+            (
+                r#"{"timestamp": 0, "input_length": 0, "output_length": 7, "hash_ids": []}"#,
+                "input_length is 0",
+            ),
+            (r#"{"timestamp": 0, "input_length": 5, "hash_ids": []}"#, "expected timestamp"),
+            (&format!("{good}\n{}", good.replace("1500", "1499")), "line 2: timestamp"),
+        ] {
+            let error = format!("{:#}", parse(bad.as_bytes()).unwrap_err());
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn fully_cached_prompt_still_computes_its_last_block() {
+        let request = Request {
+            number: 0,
+            at_s: 0.0,
+            tokens: 1024,
+            output: 1,
+            blocks: vec![1, 2],
+            ..Request::default()
+        };
+        assert_eq!(request.saved_by(2), 512);
+        let longer = Request { tokens: 1025, ..request.clone() };
+        assert_eq!(longer.saved_by(2), 1024);
+    }
+
+    #[test]
+    fn sessions_are_distinguished_after_the_system_prompt() {
+        let request = |number, blocks: &[u64]| Request {
+            number,
+            at_s: 0.0,
+            tokens: blocks.len() as u64 * BLOCK_TOKENS,
+            output: 0,
+            blocks: blocks.to_vec(),
+            ..Request::default()
+        };
+        let mut requests: Vec<Request> = (0..300).map(|n| request(n, &[0, 1000 + n as u64 / 2])).collect();
+        requests.push(request(300, &[0]));
+        find_conversations(&mut requests);
+        let sessions = Vec::from_iter(requests.iter().map(|request| request.conversation));
+        assert_eq!(sessions[0], sessions[1]);
+        assert_ne!(sessions[1], sessions[2]);
+        assert_eq!(sessions.iter().collect::<HashSet<_>>().len(), 151);
+    }
+}

@@ -1,0 +1,192 @@
+//! `Schedule` against real nodes: several callers, holding, and nodes that freeze or stop.
+
+use kvindex_client::{CallError, Client, ClientConfig, PromptTokens, Reservation, v1};
+use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
+use tonic::Code;
+
+use crate::link::{Link, Way};
+use crate::node::{self, BLOCK, PATIENT, client_of, store, tokens, worker};
+use crate::several::SOON;
+
+type Scheduled = Result<(v1::ScheduleResponse, Reservation), CallError>;
+
+/// A prompt that keeps its engine busy for longer than a test.
+fn long(text: u32) -> v1::ScheduleRequest {
+    let prompt = PromptTokens::new("llama", &[text; 32]);
+    v1::ScheduleRequest {
+        total_tokens: 500_000,
+        streamed: true,
+        max_hold_ms: Some(300_000),
+        ..(&prompt).into()
+    }
+}
+
+async fn until_status(
+    client: &Client,
+    is_expected: impl Fn(&v1::ModelSchedule) -> bool,
+) -> v1::ModelSchedule {
+    let deadline = Instant::now() + SOON;
+    loop {
+        match client.schedule_status(v1::ScheduleStatusRequest::default()).await.unwrap().models.pop() {
+            Some(model) if is_expected(&model) => return model,
+            other => assert!(Instant::now() < deadline, "{other:#?}"),
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Returns once the request is held.
+async fn hold(client: &Client, text: u32) -> JoinHandle<Scheduled> {
+    let caller = client.clone();
+    let call = tokio::spawn(async move { caller.schedule(long(text)).await });
+    until_status(client, |model| model.held_requests == 1).await;
+    call
+}
+
+fn requests(model: &v1::ModelSchedule) -> Vec<u64> {
+    model.engines.iter().map(|engine| engine.requests).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn callers_share_matches_prompts_in_flight_and_statistics() {
+    let (node, one) = node::start().await;
+    let other = client_of(&node.local_addr().to_string());
+    store(&one, "a", 1).await;
+    store(&one, "b", 4).await;
+    let prompt = PromptTokens::new("llama", &tokens(100 * BLOCK));
+    let mut open = Vec::new();
+    for (client, scope, expected) in [(&one, 0, ("b", 64)), (&other, 0, ("b", 1600)), (&other, 7, ("a", 16))]
+    {
+        let (choice, reservation) =
+            client.schedule(v1::ScheduleRequest { scope, ..(&prompt).into() }).await.unwrap();
+        let engine = choice.engine.unwrap();
+        assert_eq!((engine.worker_id.as_str(), engine.cached_tokens), expected);
+        open.push(reservation);
+    }
+    open[0].first_token();
+    let status = until_status(&one, |model| model.engines[1].first_token_ms.is_some()).await;
+    assert_eq!((requests(&status), status.decisions.len()), (vec![1, 2], 3));
+    open.clear();
+    until_status(&one, |model| requests(model) == [0, 0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn candidates_are_workers_addresses_or_unknown_engines() {
+    let (_node, client) = node::start().await;
+    store(&client, "drained", 4).await;
+    client
+        .register(v1::RegisterRequest { address: Some("127.0.0.1:1".into()), ..worker("b") })
+        .await
+        .unwrap();
+    client.drain("drained").await.unwrap();
+    for (names, expected) in
+        [(&[][..], "b"), (&["drained", "127.0.0.1:1"], "b"), (&["drained"], "drained"), (&["x"], "x")]
+    {
+        let candidates =
+            names.iter().map(|name| v1::ScheduleCandidate { name: (*name).into(), ..Default::default() });
+        let request = v1::ScheduleRequest {
+            candidates: candidates.collect(),
+            ..(&PromptTokens::new("llama", &tokens(64))).into()
+        };
+        assert_eq!(client.schedule(request).await.unwrap().0.engine.unwrap().worker_id, expected);
+    }
+    let prefill =
+        v1::ScheduleCandidate { name: "b".into(), role: Some("prefill".into()), ..Default::default() };
+    for (request, expected, field) in [
+        ((&PromptTokens::new("other", &[1])).into(), Code::NotFound, "prompt.model"),
+        (v1::ScheduleRequest { policy: "best".into(), ..long(1) }, Code::InvalidArgument, "policy"),
+        (v1::ScheduleRequest { fallbacks: 17, ..long(1) }, Code::InvalidArgument, "fallbacks"),
+        (
+            v1::ScheduleRequest { candidates: vec![prefill], ..long(1) },
+            Code::FailedPrecondition,
+            "candidates",
+        ),
+    ] {
+        let error = client.schedule(request).await.unwrap_err();
+        assert!(
+            matches!(&error, CallError::Refused { code, message } if *code == expected && message.starts_with(field)),
+            "{error:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hold_ends_when_the_caller_leaves_the_engine_is_free_or_the_node_freezes() {
+    let (node, direct) = node::start().await;
+    store(&direct, "a", 1).await;
+    let link = Link::to(node.local_addr()).await;
+    let client = client_of(&link.address.to_string());
+    let (_, mut first) = client.schedule(long(1)).await.unwrap();
+
+    hold(&client, 2).await.abort();
+    until_status(&direct, |model| model.held_requests == 0).await;
+
+    let held = hold(&client, 3).await;
+    first.first_token();
+    let _second = held.await.unwrap().unwrap();
+
+    let held = hold(&client, 4).await;
+    link.set(Way::Held);
+    let error = held.await.unwrap().unwrap_err();
+    assert!(
+        matches!(error, CallError::TimedOut { after } if after == Duration::from_millis(500)),
+        "{error:?}"
+    );
+    // The reports no longer arrive, so the leases end.
+    link.set_and_wait(Way::Cut).await;
+    until_status(&direct, |model| model.held_requests == 0 && requests(model) == [0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_shrinks_as_the_index_receives_blocks() {
+    let (_node, client) = node::start().await;
+    store(&client, "a", 1).await;
+    let prompt = PromptTokens::new("llama", &tokens(64));
+    let _open = client
+        .schedule(v1::ScheduleRequest { prompt: Some(prompt.message().clone()), ..long(0) })
+        .await
+        .unwrap();
+    until_status(&client, |model| model.engines[0].backlog_tokens == 500_000 - 16).await;
+    let stored = v1::PublishEvent {
+        r#type: "stored".into(),
+        block_hashes: vec![100, 101, 102],
+        token_ids: tokens(48),
+        block_size: BLOCK,
+        ..Default::default()
+    };
+    client
+        .publish(v1::PublishRequest {
+            worker_id: "a".into(),
+            generation: 1,
+            seq: 1,
+            events: vec![stored],
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    until_status(&client, |model| model.engines[0].backlog_tokens == 500_000 - 48).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn next_node_learns_the_open_requests() {
+    let (data, peers, mut nodes) = (tempfile::tempdir().unwrap(), crate::clustered::peers(), Vec::new());
+    for number in 0..3 {
+        nodes.push(crate::clustered::start(&data, &peers, number).await);
+    }
+    let config = ClientConfig::of(nodes.iter().map(|node| node.local_addr().to_string()));
+    let client = Client::connect(config.routing_timeout(PATIENT).admin_timeout(PATIENT)).unwrap();
+    let (deadline, mut open) = (Instant::now() + SOON, Vec::new());
+    while open.len() < 9 {
+        assert!(Instant::now() < deadline, "the cluster does not form");
+        // Both calls fail until it has.
+        let _ = client.register(worker("a")).await;
+        open.extend(client.schedule(&PromptTokens::new("llama", &tokens(64))).await);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let before = until_status(&client, |model| requests(model) == [9]).await.node_id;
+    let position =
+        nodes.iter().position(|node| node.cluster().replica().unwrap().identity().node.0 == before);
+    nodes.remove(position.unwrap()).shutdown().await.unwrap();
+    until_status(&client, |model| model.node_id != before && requests(model) == [9]).await;
+}

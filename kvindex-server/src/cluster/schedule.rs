@@ -1,0 +1,108 @@
+//! Takes a call to the node that schedules its model: the leader of the shard that the model's name hashes to.
+//!
+//! Nothing but speed depends on there being one such node. So a node that does not reach it schedules by itself.
+
+use futures_util::future::join_all;
+use kvindex_core::replication::{NodeId, ShardId};
+use std::sync::Arc;
+use std::time::Duration;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::Cluster;
+use super::messages::{MemberRequest, NodeResponse};
+use crate::schedule::{ModelKey, ModelScheduler, SchedulerCall, SchedulerReply};
+
+/// Time limit of a forwarded call, besides its wait. With the longest wait, it is below a client's 500 ms.
+const FORWARD_TIMEOUT: Duration = Duration::from_millis(200);
+/// Time limit of a report to all nodes, of which one is probably gone.
+const BROADCAST_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The node that schedules a model, as far as this node knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SchedulingNode {
+    This,
+    Other(NodeId),
+    Unknown,
+}
+
+fn scheduling_node(cluster: &Cluster, key: &ModelKey) -> SchedulingNode {
+    let Some(replica) = cluster.replica().filter(|_| !cluster.settings.is_alone()) else {
+        return SchedulingNode::This;
+    };
+    let (me, hash) =
+        (replica.identity(), xxh3_64_with_seed(key.model.as_bytes(), xxh3_64(key.tenant.as_bytes())));
+    match replica.shard_status(ShardId((hash % u64::from(me.shards)) as u16)).and_then(|shard| shard.leader) {
+        Some(leader) if leader == me.node => SchedulingNode::This,
+        Some(leader) => SchedulingNode::Other(leader),
+        None => SchedulingNode::Unknown,
+    }
+}
+
+/// Returns the schedulers of the models that no other node is known to schedule.
+pub(crate) fn scheduled_here(cluster: &Cluster) -> Vec<Arc<ModelScheduler>> {
+    let mut models = cluster.schedulers.all();
+    models.retain(|model| !matches!(scheduling_node(cluster, &model.key), SchedulingNode::Other(_)));
+    models
+}
+
+/// Returns the reply of the model's scheduler, and its node unless that is this one. Another node gets at most
+/// `wait_limit`, so that this one can still answer in time.
+pub(crate) async fn call_scheduler(
+    cluster: &Cluster,
+    key: &ModelKey,
+    call: SchedulerCall,
+    wait_limit: Option<Duration>,
+) -> (SchedulerReply, Option<NodeId>) {
+    match scheduling_node(cluster, key) {
+        SchedulingNode::This => return (cluster.schedulers.call(key, call).await, None),
+        SchedulingNode::Other(node) => {
+            match Box::pin(forward(cluster, node, key, call.clone(), wait_limit)).await {
+                Ok(reply) => return (reply, Some(node)),
+                Err(error) => tracing::debug!(%node, error, "scheduler not reached; scheduling on this node"),
+            }
+        }
+        SchedulingNode::Unknown => {}
+    }
+    (Box::pin(stand_in(cluster, key, call)).await, None)
+}
+
+/// Handles a call in place of the model's node. Other nodes do the same meanwhile, and one of them will take over.
+async fn stand_in(cluster: &Cluster, key: &ModelKey, mut call: SchedulerCall) -> SchedulerReply {
+    match &mut call {
+        SchedulerCall::Submit(submission) => {
+            submission.request.max_hold = 0.0;
+            cluster.schedulers.of(key).inspect(|model| model.count_unforwarded());
+        }
+        // Any node may have made the reservation. If it missed the end, it would hold requests until the lease ends.
+        SchedulerCall::Report(_) => {
+            let (me, directory) =
+                (cluster.replica().map(|replica| replica.identity().node), cluster.directory());
+            let others =
+                Vec::from_iter(directory.nodes().map(|(node, _)| node).filter(|node| Some(*node) != me));
+            join_all(
+                others
+                    .into_iter()
+                    .map(|node| forward(cluster, node, key, call.clone(), Some(BROADCAST_TIMEOUT))),
+            )
+            .await;
+        }
+        SchedulerCall::Status => {}
+    }
+    cluster.schedulers.call(key, call).await
+}
+
+async fn forward(
+    cluster: &Cluster,
+    node: NodeId,
+    key: &ModelKey,
+    call: SchedulerCall,
+    wait_limit: Option<Duration>,
+) -> Result<SchedulerReply, String> {
+    let address = cluster.directory().get(node).ok_or("its address is unknown")?.address.peer.clone();
+    let wait = if let SchedulerCall::Submit(submission) = &call { submission.wait } else { Duration::ZERO };
+    let timeout = wait + FORWARD_TIMEOUT.min(wait_limit.unwrap_or(Duration::MAX));
+    match cluster.call_member(&address, MemberRequest::Schedule(key.clone(), call), timeout).await? {
+        NodeResponse::Schedule(reply) => Ok(reply),
+        other => Err(other.into_reason()),
+    }
+}

@@ -1,0 +1,95 @@
+//! The requests in flight of the models that this node schedules. They are in memory and outside the log: callers
+//! report their open requests every second, so the next node to schedule a model soon knows them all.
+//!
+//! The node that receives a call matches the prompt (`api/schedule.rs`). `cluster/schedule.rs` takes the result to the
+//! model's node, where `model.rs` passes it to `kvindex-scheduler`.
+
+mod fleet;
+mod messages;
+mod metrics;
+mod model;
+mod progress;
+mod reservations;
+mod statistics;
+
+use parking_lot::RwLock;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::node::Node;
+pub(crate) use fleet::{FleetEngine, ModelFleet};
+pub(crate) use messages::{
+    ModelKey, PromptBlocks, Report, RequestState, SchedulerCall, SchedulerReply, Submission,
+};
+pub(crate) use metrics::registry;
+pub(crate) use model::ModelScheduler;
+
+/// Time between two checks of deadlines and of the prefills' progress.
+const TICK: Duration = Duration::from_millis(50);
+
+/// A scheduler for each model that has recently had a call at this node.
+#[derive(Debug)]
+pub(crate) struct Schedulers {
+    node: Arc<Node>,
+    models: RwLock<BTreeMap<ModelKey, Arc<ModelScheduler>>>,
+}
+
+impl Schedulers {
+    pub(crate) fn new(node: Arc<Node>) -> Self {
+        Self { node, models: RwLock::default() }
+    }
+
+    /// Returns a model's scheduler; `None` if the model has no worker.
+    pub(crate) fn of(&self, key: &ModelKey) -> Option<Arc<ModelScheduler>> {
+        if let Some(known) = self.models.read().get(key) {
+            return Some(Arc::clone(known));
+        }
+        let create = || Arc::new(ModelScheduler::new(Arc::clone(&self.node), key.clone()));
+        self.has_workers(key)
+            .then(|| Arc::clone(self.models.write().entry(key.clone()).or_insert_with(create)))
+    }
+
+    fn has_workers(&self, key: &ModelKey) -> bool {
+        !self.node.block_sizes(&key.tenant, &key.model).is_empty()
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<ModelScheduler>> {
+        self.models.read().values().cloned().collect()
+    }
+
+    /// Handles a call on this node.
+    pub(crate) async fn call(&self, key: &ModelKey, call: SchedulerCall) -> SchedulerReply {
+        // A look at the status must not create a scheduler.
+        let model =
+            if call == SchedulerCall::Status { self.models.read().get(key).cloned() } else { self.of(key) };
+        match (model, call) {
+            (None, _) => SchedulerReply::NoEngine,
+            (Some(model), SchedulerCall::Submit(submission)) => model.submit(*submission).await,
+            (Some(model), SchedulerCall::Report(reports)) => {
+                model.report(&reports);
+                SchedulerReply::Done
+            }
+            (Some(model), SchedulerCall::Status) => {
+                SchedulerReply::Status(model.is_active().then(|| model.status()))
+            }
+        }
+    }
+
+    /// Lets time pass for all models, and drops those without workers. Never returns.
+    pub(crate) async fn run(&self) {
+        loop {
+            tokio::time::sleep(TICK).await;
+            for model in self.all() {
+                if self.has_workers(&model.key) {
+                    model.tick().await;
+                } else {
+                    self.models.write().remove(&model.key);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod reservations_test;

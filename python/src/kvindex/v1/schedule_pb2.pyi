@@ -1,0 +1,237 @@
+from kvindex.v1 import query_pb2 as _query_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class ScheduleRequest(_message.Message):
+    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "max_hold_ms", "wait_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "skip_hits")
+    PROMPT_FIELD_NUMBER: _ClassVar[int]
+    CANDIDATES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    CONVERSATION_FIELD_NUMBER: _ClassVar[int]
+    STREAMED_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    MAX_HOLD_MS_FIELD_NUMBER: _ClassVar[int]
+    WAIT_MS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_MS_FIELD_NUMBER: _ClassVar[int]
+    POLICY_FIELD_NUMBER: _ClassVar[int]
+    FALLBACKS_FIELD_NUMBER: _ClassVar[int]
+    ALWAYS_SPLIT_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_FIELD_NUMBER: _ClassVar[int]
+    UNMATCHED_FIELD_NUMBER: _ClassVar[int]
+    SKIP_HITS_FIELD_NUMBER: _ClassVar[int]
+    prompt: _query_pb2.Prompt
+    candidates: _containers.RepeatedCompositeFieldContainer[ScheduleCandidate]
+    total_tokens: int
+    conversation: str
+    streamed: bool
+    request_id: int
+    max_hold_ms: int
+    wait_ms: int
+    lease_ms: int
+    policy: str
+    fallbacks: int
+    always_split: bool
+    scope: int
+    previous: PreviousTurn
+    unmatched: str
+    skip_hits: bool
+    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[ScheduleCandidate, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., max_hold_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[str] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., skip_hits: bool = ...) -> None: ...
+
+class ScheduleCandidate(_message.Message):
+    __slots__ = ("name", "dp_rank", "role", "pd_group")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    PD_GROUP_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    dp_rank: int
+    role: str
+    pd_group: str
+    def __init__(self, name: _Optional[str] = ..., dp_rank: _Optional[int] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ...) -> None: ...
+
+class PreviousTurn(_message.Message):
+    __slots__ = ("worker_id", "dp_rank", "tokens")
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    worker_id: str
+    dp_rank: int
+    tokens: int
+    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., tokens: _Optional[int] = ...) -> None: ...
+
+class ScheduleResponse(_message.Message):
+    __slots__ = ("engine", "decode", "fallbacks", "reason", "best_match_tokens", "held_ms", "blind", "reservation", "freshness")
+    ENGINE_FIELD_NUMBER: _ClassVar[int]
+    DECODE_FIELD_NUMBER: _ClassVar[int]
+    FALLBACKS_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    BEST_MATCH_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    HELD_MS_FIELD_NUMBER: _ClassVar[int]
+    BLIND_FIELD_NUMBER: _ClassVar[int]
+    RESERVATION_FIELD_NUMBER: _ClassVar[int]
+    FRESHNESS_FIELD_NUMBER: _ClassVar[int]
+    engine: ScheduledEngine
+    decode: ScheduledEngine
+    fallbacks: _containers.RepeatedCompositeFieldContainer[ScheduledEngine]
+    reason: str
+    best_match_tokens: int
+    held_ms: int
+    blind: str
+    reservation: Reservation
+    freshness: _query_pb2.Freshness
+    def __init__(self, engine: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., decode: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., fallbacks: _Optional[_Iterable[_Union[ScheduledEngine, _Mapping]]] = ..., reason: _Optional[str] = ..., best_match_tokens: _Optional[int] = ..., held_ms: _Optional[int] = ..., blind: _Optional[str] = ..., reservation: _Optional[_Union[Reservation, _Mapping]] = ..., freshness: _Optional[_Union[_query_pb2.Freshness, _Mapping]] = ...) -> None: ...
+
+class ScheduledEngine(_message.Message):
+    __slots__ = ("worker_id", "dp_rank", "address", "cached_tokens", "backlog_tokens", "device_tokens", "block_size", "state")
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    BACKLOG_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    DEVICE_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_SIZE_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    worker_id: str
+    dp_rank: int
+    address: str
+    cached_tokens: int
+    backlog_tokens: int
+    device_tokens: int
+    block_size: int
+    state: str
+    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[str] = ...) -> None: ...
+
+class Reservation(_message.Message):
+    __slots__ = ("request_id", "model", "tenant", "worker_id", "dp_rank", "decode_worker_id", "decode_dp_rank", "prompt_tokens", "cached_tokens", "conversation", "lease_ms", "sample_id", "unmatched")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    DECODE_WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    DECODE_DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    CONVERSATION_FIELD_NUMBER: _ClassVar[int]
+    LEASE_MS_FIELD_NUMBER: _ClassVar[int]
+    SAMPLE_ID_FIELD_NUMBER: _ClassVar[int]
+    UNMATCHED_FIELD_NUMBER: _ClassVar[int]
+    request_id: int
+    model: str
+    tenant: str
+    worker_id: str
+    dp_rank: int
+    decode_worker_id: str
+    decode_dp_rank: int
+    prompt_tokens: int
+    cached_tokens: int
+    conversation: int
+    lease_ms: int
+    sample_id: int
+    unmatched: str
+    def __init__(self, request_id: _Optional[int] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., decode_worker_id: _Optional[str] = ..., decode_dp_rank: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., conversation: _Optional[int] = ..., lease_ms: _Optional[int] = ..., sample_id: _Optional[int] = ..., unmatched: _Optional[str] = ...) -> None: ...
+
+class ReportProgressRequest(_message.Message):
+    __slots__ = ("requests",)
+    REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    requests: _containers.RepeatedCompositeFieldContainer[Progress]
+    def __init__(self, requests: _Optional[_Iterable[_Union[Progress, _Mapping]]] = ...) -> None: ...
+
+class Progress(_message.Message):
+    __slots__ = ("reservation", "state", "first_token_ms", "token_ms", "cached_tokens")
+    RESERVATION_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    FIRST_TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
+    CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    reservation: Reservation
+    state: str
+    first_token_ms: float
+    token_ms: float
+    cached_tokens: int
+    def __init__(self, reservation: _Optional[_Union[Reservation, _Mapping]] = ..., state: _Optional[str] = ..., first_token_ms: _Optional[float] = ..., token_ms: _Optional[float] = ..., cached_tokens: _Optional[int] = ...) -> None: ...
+
+class ReportProgressResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ScheduleStatusRequest(_message.Message):
+    __slots__ = ("model", "tenant")
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    model: str
+    tenant: str
+    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ...) -> None: ...
+
+class ScheduleStatusResponse(_message.Message):
+    __slots__ = ("models",)
+    MODELS_FIELD_NUMBER: _ClassVar[int]
+    models: _containers.RepeatedCompositeFieldContainer[ModelSchedule]
+    def __init__(self, models: _Optional[_Iterable[_Union[ModelSchedule, _Mapping]]] = ...) -> None: ...
+
+class ModelSchedule(_message.Message):
+    __slots__ = ("tenant", "model", "node_id", "held_requests", "held_tokens", "engines", "decisions")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    HELD_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    HELD_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    ENGINES_FIELD_NUMBER: _ClassVar[int]
+    DECISIONS_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    model: str
+    node_id: int
+    held_requests: int
+    held_tokens: int
+    engines: _containers.RepeatedCompositeFieldContainer[EngineSchedule]
+    decisions: _containers.RepeatedCompositeFieldContainer[ScheduleDecision]
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., node_id: _Optional[int] = ..., held_requests: _Optional[int] = ..., held_tokens: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[EngineSchedule, _Mapping]]] = ..., decisions: _Optional[_Iterable[_Union[ScheduleDecision, _Mapping]]] = ...) -> None: ...
+
+class EngineSchedule(_message.Message):
+    __slots__ = ("worker_id", "dp_rank", "requests", "held_requests", "backlog_tokens", "context_tokens", "other_requests", "slowness", "first_token_ms")
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    HELD_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    BACKLOG_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    CONTEXT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    OTHER_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    SLOWNESS_FIELD_NUMBER: _ClassVar[int]
+    FIRST_TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
+    worker_id: str
+    dp_rank: int
+    requests: int
+    held_requests: int
+    backlog_tokens: int
+    context_tokens: int
+    other_requests: int
+    slowness: float
+    first_token_ms: float
+    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., requests: _Optional[int] = ..., held_requests: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ..., other_requests: _Optional[int] = ..., slowness: _Optional[float] = ..., first_token_ms: _Optional[float] = ...) -> None: ...
+
+class ScheduleDecision(_message.Message):
+    __slots__ = ("age_ms", "worker_id", "dp_rank", "reason", "prompt_tokens", "cached_tokens", "best_match_tokens", "backlog_tokens", "held_ms")
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    BEST_MATCH_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    BACKLOG_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    HELD_MS_FIELD_NUMBER: _ClassVar[int]
+    age_ms: int
+    worker_id: str
+    dp_rank: int
+    reason: str
+    prompt_tokens: int
+    cached_tokens: int
+    best_match_tokens: int
+    backlog_tokens: int
+    held_ms: int
+    def __init__(self, age_ms: _Optional[int] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., reason: _Optional[str] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., best_match_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., held_ms: _Optional[int] = ...) -> None: ...
