@@ -114,6 +114,13 @@ class WithANode(unittest.TestCase):
             self.assertEqual((first.engine.worker_id, first.engine.cached_tokens), ("b", 3 * BLOCK))
             asyncio.run(asyncio.wait_for(follow(first), 60))
 
+    def test_announced_request_counts_as_backlog(self) -> None:
+        deadline = time.monotonic() + 60
+        with self.client.announce("llama", "a", 500_000):
+            while self.client.schedule(prompt_of_tokens("llama", [1]), ["a"], max_hold_ms=0).engine.backlog_tokens < 1e5:
+                self.assertLess(time.monotonic(), deadline)
+                time.sleep(0.05)
+
     def test_schedule_never_raises(self) -> None:
         self.assertEqual(self.client.schedule(prompt_of_tokens("other", [1])).unknown.code, "not_found")
         self.assertFalse(self.client.schedule(prompt_of_tokens("llama", [1]), no_such_field=1))

@@ -145,6 +145,9 @@ def test_workers_reach_the_pool_as_their_engines_do(engine, config, blocks, expe
     salted = match(node, "m", TOKENS, cache_salt="s")["pool"]
     assert salted["matched_tokens"] == 0 if engine == "vllm" else salted["state"] == "unknown"
     assert match(node, "m", TOKENS, tenant="other")["pool"] is None
+    scheduled = node.call("/v1/schedule", {"prompt": {"model": "m", "token_ids": TOKENS}, "fallbacks": 3})
+    cached = {it["worker_id"]: it["cached_tokens"] for it in [scheduled["engine"], *scheduled["fallbacks"]]}
+    assert [cached[worker] for worker in "123"] == expected[:3]
 
 
 def test_keys_that_cannot_be_computed_are_unknown():

@@ -73,6 +73,8 @@ def test_long_prompt_waits_for_that_of_another_replica(node, first, second):
     engine.release.set()
     assert running.getresponse().status == 200
     assert int(held.getresponse().headers["x-kvindex-held-ms"]) > 0
+    # The alert for slow queries must not see the time of a held call.
+    assert node.metric('api_calls_total{method="schedule",transport="grpc",code="ok"}') == 2
 
 
 def test_plain_http_call_waits_until_other_clients_turn_holding_off(node):

@@ -526,7 +526,7 @@ spec:
             description: "Callers exceed their rate limits, or send more queries than the nodes can answer in time."
             runbook_url: https://runbooks.example/kvindex#kvindexcallsrefused
         - alert: KvindexMatchSlow
-          expr: 'histogram_quantile(0.99, sum by (namespace, job, instance, le) (rate(kvindex_api_call_seconds_bucket{method="match"}[5m]))) > 0.01'
+          expr: 'histogram_quantile(0.99, sum by (namespace, job, instance, le) (rate(kvindex_api_call_seconds_bucket{method=~"match|schedule"}[5m]))) > 0.01'
           for: 10m
           labels:
             severity: warning

@@ -1,5 +1,5 @@
-# Pickers for an InferencePool that exists already, such as that of llm-d or KServe. Use it together with their values
-# file, and point the pool at the pickers: docs/how-to/use-with-other-stacks.md.
+# Pickers for an InferencePool that exists already, such as that of llm-d. For KServe, add a selector. Use it together
+# with their values file: docs/how-to/use-with-other-stacks.md.
 picker:
   enabled: true
   inferencePool:

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Methods that answer queries. Queries on streams are not counted as calls.
-const METHODS: [&str; 2] = ["match", "match_batch"];
+const METHODS: [&str; 3] = ["match", "match_batch", "schedule"];
 
 /// Values of a metrics page.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -20,6 +20,7 @@ use super::Api;
 use super::arrived::Arrived;
 use super::error::{ApiError, ApiErrorKind};
 use super::message_limits::MessageLimits;
+use super::schedule::call_name;
 use super::wire_scanner::ScannedBody;
 use crate::access::Caller;
 use crate::config::ApiLimits;
@@ -183,7 +184,10 @@ impl ScheduleService for Grpc {
         request: Request<v1::ScheduleRequest>,
     ) -> Result<Reply<v1::ScheduleResponse>, Status> {
         let (caller, arrived) = caller_and_arrival(&request)?;
-        Ok(Reply::new(self.api.schedule(&caller, request.get_ref(), arrived).await?))
+        let mut reply = Reply::new(self.api.schedule(&caller, request.get_ref(), arrived).await?);
+        let name = call_name(reply.get_ref());
+        reply.extensions_mut().insert(name);
+        Ok(reply)
     }
 
     async fn report_progress(

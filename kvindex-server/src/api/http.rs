@@ -18,6 +18,7 @@ use super::arrived::Arrived;
 use super::body::{JsonBody, JsonEvents, JsonQuery};
 use super::error::{ApiError, ApiErrorKind, ErrorBody};
 use super::openapi;
+use super::schedule::call_name;
 use crate::access::{Caller, Right};
 
 type JsonResult<T> = Result<Json<T>, ApiError>;
@@ -211,8 +212,9 @@ pub(super) async fn schedule(
     Extension(caller): Extension<Caller>,
     Extension(arrived): Extension<Arrived>,
     JsonQuery(request): JsonQuery<v1::ScheduleRequest>,
-) -> JsonResult<v1::ScheduleResponse> {
-    api.schedule(&caller, &request, arrived).await.map(Json)
+) -> Result<impl IntoResponse, ApiError> {
+    let response = api.schedule(&caller, &request, arrived).await?;
+    Ok((Extension(call_name(&response)), Json(response)))
 }
 
 /// Reports the state of scheduled requests, and renews their reservations.

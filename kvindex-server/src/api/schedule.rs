@@ -14,6 +14,7 @@ use super::convert::{self, MAX_REPORTS, MatchedFleet, ValidatedQuery, ValidatedS
 use super::cost::Cost;
 use super::error::{ApiError, ApiErrorKind};
 use super::hits::{capped, check_reason};
+use super::observe::CallName;
 use crate::access::{Caller, Right};
 use crate::cluster::schedule::call_scheduler;
 use crate::hits::QueryContext;
@@ -228,6 +229,11 @@ impl ScheduleCall<'_> {
         };
         Ok(MatchedFleet { fleet, matches, pool })
     }
+}
+
+/// Returns the call's name in metrics. A held call has its own, because its time says nothing about the node.
+pub(super) fn call_name(response: &v1::ScheduleResponse) -> CallName {
+    CallName(if response.engine.is_none() || response.held_ms > 0 { "schedule_held" } else { "schedule" })
 }
 
 fn refused(reply: &SchedulerReply) -> ApiError {

@@ -13,7 +13,7 @@ from ._answer import Answer, CallError, Known, Unknown, call_error, closed, of_r
 from ._question import Tokens, best_and_lengths, prompt_of_hashes, prompt_of_tokens
 from ._reports import RouteReports
 from ._retries import Retries
-from ._schedule import Candidates, Reporter, Reservation, ScheduleCall
+from ._schedule import Candidates, Reporter, Reservation, ScheduleCall, announce
 from ._settings import Settings, Token
 from .v1 import cluster_pb2, ingest_pb2, query_pb2
 
@@ -39,6 +39,11 @@ class Client(RouteReports):
             while not call.receive(self._call(_calls.SCHEDULE, call.request, call.timeout)):
                 pass
         return call.reservation
+
+    def announce(self, model: str, worker_id: str, prompt_tokens: int, **more: Any) -> Reservation:
+        """Tells the scheduler about a request whose engine the caller has chosen. Does not wait. `more`: fields of
+        the message `Reservation`."""
+        return announce(self._reporter, model=model, worker_id=worker_id, prompt_tokens=prompt_tokens, **more)
 
     def match_tokens(self, model: str, tokens: Tokens, **more: Any) -> Answer:
         """Returns the length of the cached prefix of these tokens: in `workers` for the best 16, and in `lengths` for

@@ -78,7 +78,7 @@ class Reporter:
 class Reservation:
     """A scheduled request. It counts as load until the end of its `with` block, or until `end`, `cancel` or `fail`.
 
-    False if no node has chosen an engine: choose one yourself then. No method waits.
+    False if no node has chosen an engine: choose one yourself then, and `announce` it. No method waits.
     """
 
     def __init__(self, reporter: Reporter) -> None:
@@ -141,7 +141,18 @@ class Reservation:
         if record is not None:
             self._record = record if is_open else None
             progress = schedule_pb2.Progress(reservation=record, state=state, first_token_ms=first_token_ms, **more)
-            self._reporter.report(progress, is_open, is_news=state != "sent")
+            self._reporter.report(progress, is_open, is_news=state != "sent" or not self)
+
+
+def _new_lease() -> dict[str, Any]:
+    return {"request_id": secrets.randbits(64) or 1, "lease_ms": _LEASE_MS}
+
+
+def announce(reporter: Reporter, **fields: Any) -> Reservation:
+    reservation = Reservation(reporter)
+    reservation._record = schedule_pb2.Reservation(**_new_lease(), **fields)
+    reservation._report("sent", is_open=True)
+    return reservation
 
 
 class ScheduleCall:
@@ -152,7 +163,7 @@ class ScheduleCall:
 
     def begin(self, prompt: query_pb2.Prompt, candidates: Candidates, more: dict[str, Any]) -> None:
         named = [schedule_pb2.ScheduleCandidate(name=it) if isinstance(it, str) else it for it in candidates]
-        own: dict[str, Any] = {"request_id": secrets.randbits(64) or 1, "lease_ms": _LEASE_MS}
+        own = _new_lease()
         self._max_hold_ms = more.setdefault("max_hold_ms", _DEFAULT_MAX_HOLD_MS)
         self.request = schedule_pb2.ScheduleRequest(prompt=prompt, candidates=named, wait_ms=0, **own, **more)
         self.reservation._record = schedule_pb2.Reservation(model=prompt.model, tenant=prompt.tenant, **own)
