@@ -187,6 +187,13 @@ def test_explanations_have_reasons_and_clock_times(page, fleet, screenshot):
     screenshot("ui-explain", "#explain", 900)
 
 
+def test_a_scheduled_request_is_shown_with_its_reason(page, fleet, screenshot):
+    fleet[0].call("/v1/schedule", {"prompt": {"model": "simulated", "token_ids": [7] * 500}, "skip_hits": True})
+    panel = "return document.getElementById('schedule').innerText"
+    until("the page shows the decision", lambda: "least loaded" in page.run(panel))
+    screenshot("ui-schedule", "#schedule", 600)
+
+
 def test_colors_follow_the_system_unless_the_switch_overrides_them(page, screenshot):
     light = page.run(BACKGROUND)
     screenshot("ui-light", "html", 1500)

@@ -273,14 +273,14 @@ impl<'a> ValidatedSchedule<'a> {
             (described.worker_id, described.dp_rank) =
                 (engine.stream.worker.to_string(), engine.stream.dp_rank.0);
             described.address.clone_from(&engine.address);
+            described.cached_tokens = known.cached(&engine.candidate).all.into();
         } else if let Some(named) =
             self.message.candidates.iter().find(|it| EngineId::new(&it.name, it.dp_rank()) == id)
         {
             (described.worker_id, described.dp_rank) = (named.name.clone(), named.dp_rank());
         }
         if let Some(matched) = known.matches.engines.get(&id) {
-            (described.cached_tokens, described.device_tokens) =
-                (matched.cached.all.into(), matched.cached.device.into());
+            described.device_tokens = matched.cached.device.into();
             (described.block_size, described.state) = (matched.block_size, matched.state.name().into());
         }
         described
