@@ -158,7 +158,9 @@ mod tests {
             shlex::split(&line.replace("$1", "1").replace("\"$@\";", "workers |").replace(" 2>", " >"))?;
         let is_program = |at: &usize| {
             let before = words[..*at].last();
+            let is_assignment = words[*at].contains('=');
             words[*at].rsplit('/').next() == Some("kvindex")
+                && !is_assignment
                 && before.is_none_or(|word| {
                     ["$", "--", "|", "&&"].contains(&word.as_str()) || word.starts_with("KVINDEX_")
                 })
