@@ -20,6 +20,7 @@ GRPC = tools.Tool("grpc", wheels=("grpcio", "protobuf"))
 GRPC.install()
 sys.path += [str(GRPC.folder), str(ROOT / "python/src")]
 from kvindex import Client, prompt_of_tokens, question  # noqa: E402
+from kvindex.v1.schedule_pb2 import CandidateSet  # noqa: E402
 
 ENGINES, IN_FLIGHT, CALLS, CALLERS, ROUNDS = 1000, 10_000, 2000, 2, 3
 SYSTEM_PROMPT = list(range(2048))
@@ -46,6 +47,8 @@ def main(node):
     workers = [f"engine-{number}" for number in range(ENGINES)]
     for worker in workers:
         node.add_worker(worker, "m", SYSTEM_PROMPT)
+    # As a gateway names them.
+    named = [CandidateSet(names=workers, dp_rank=0, role="aggregate")]
 
     def match(tokens, lengths):
         return bool(client.match(question(prompt(tokens), top_k=16, lengths=lengths)))
@@ -65,7 +68,7 @@ def main(node):
     print("| tokens | Match, best 16 | Match, with all lengths | Schedule | Schedule, 1,000 named candidates |")
     print("|---:|---:|---:|---:|---:|")
     for tokens, (best, lengths) in matches.items():
-        costs = [microseconds(node, schedule, tokens, candidates) for candidates in ((), workers)]
+        costs = [microseconds(node, schedule, tokens, candidates) for candidates in ((), named)]
         cells = " | ".join(f"{cost:.0f} µs ({cost / lengths:.1f} ×)" for cost in costs)
         print(f"| {tokens:,} | {best:.0f} µs | {lengths:.0f} µs | {cells} |", flush=True)
     (model,) = node.call("/v1/schedule")["models"]

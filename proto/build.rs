@@ -22,7 +22,7 @@ const ENCODED: &str = ".kvindex.v1.MatchResponse";
 /// Messages sent by clients. Unknown JSON fields are rejected, so that a mistyped name is not silently ignored.
 const REQUESTS: [&str; 31] = [
     "ScheduleRequest",
-    "ScheduleCandidate",
+    "CandidateSet",
     "PreviousTurn",
     "Reservation",
     "Progress",

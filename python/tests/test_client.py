@@ -17,7 +17,11 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import grpc
+
 from kvindex import AsyncClient, CallError, Client, Known, Settings, Unknown, prompt_of_tokens, question, v1
+from kvindex._schedule import Reporter
+from kvindex.v1.schedule_pb2 import Progress
 
 BLOCK = 16
 #: Time limit for anything on a busy machine, in seconds.
@@ -120,6 +124,18 @@ class WithANode(unittest.TestCase):
             while self.client.schedule(prompt_of_tokens("llama", [1]), ["a"], max_hold_ms=0).engine.backlog_tokens < 1e5:
                 self.assertLess(time.monotonic(), deadline)
                 time.sleep(0.05)
+
+    def test_end_of_a_request_is_sent_again_after_an_error(self) -> None:
+        settings, deadline = mock.MagicMock(), time.monotonic() + SOON
+        send = settings.channel().__enter__().unary_unary()
+        send.side_effect = [grpc.RpcError(), None]
+        reporter = Reporter(settings, mock.Mock())
+        self.addCleanup(reporter.close)
+        reporter.report(Progress(state="ended"), is_open=False)
+        while send.call_count < 2:
+            self.assertLess(time.monotonic(), deadline)
+            time.sleep(0.01)
+        self.assertEqual(send.call_args.args[0].requests[0].state, "ended")
 
     def test_schedule_never_raises(self) -> None:
         self.assertEqual(self.client.schedule(prompt_of_tokens("other", [1])).unknown.code, "not_found")

@@ -10,14 +10,12 @@ use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::address::canonical;
+use super::log_throttle::LogThrottle;
 use super::metrics::NetMetrics;
-
-/// Minimum interval between two log lines of one kind, so that clients cannot fill the log.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum connections of an address per free connection. An address without competition gets nine tenths of the limit.
 const MAX_HELD_PER_FREE: usize = 9;
@@ -161,26 +159,12 @@ fn remedy(error: &io::Error) -> &'static str {
     }
 }
 
-/// Limits the rate of a log line.
-#[derive(Debug, Default)]
-struct LogThrottle(Mutex<Option<Instant>>);
-
-impl LogThrottle {
-    fn is_due(&self) -> bool {
-        let mut last = self.0.lock();
-        let is_due = last.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
-        if is_due {
-            *last = Some(Instant::now());
-        }
-        is_due
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use socket2::SockRef;
+    use std::time::Instant;
 
     fn admitted(limiter: &ConnectionLimiter, from: &str, tries: usize) -> Vec<ConnectionPermit> {
         (0..tries).filter_map(|_| limiter.admit(from.parse().unwrap())).collect()

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use crate::assignment::Placement;
 use crate::conversations::context_left;
 use crate::cost::{is_long, work};
 use crate::prefix::Prefix;
@@ -51,7 +52,7 @@ pub(crate) struct Engine {
     pub(crate) planned: f64,
     /// Tokens of the conversations that were last here, weighted by their age.
     pub(crate) context: f64,
-    /// Sum of the tokens of `requests`, a shared prefix once.
+    /// Sum of the tokens of `requests`, each without the prefix that it shared with a running one on arrival.
     pub(crate) running_tokens: u64,
     /// `None` means 1.
     pub(crate) slowness: Option<f64>,
@@ -107,6 +108,10 @@ struct Prefill {
     cached: Cached,
     /// Length of the match that shows the prefill's end.
     complete_at: u32,
+    /// Length of the longest match that the index can show.
+    visible_tokens: u32,
+    /// Whether another engine decodes, so that the request leaves this one with its prefill.
+    is_split: bool,
     total_work: f64,
     /// Whether its end will be seen, as a first token or in the index.
     is_observed: bool,
@@ -188,18 +193,28 @@ impl Engine {
         }
     }
 
-    pub(crate) fn begin_prefill(&mut self, now: f64, id: RequestId, request: &Request, cached: Cached) {
+    pub(crate) fn begin_prefill(&mut self, now: f64, id: RequestId, request: &Request, placement: Placement) {
         if self.prefills.len() >= MAX_PREFILLS {
             return;
         }
         if self.prefills.is_empty() {
             (self.began_at, self.advanced_at) = (now, now);
         }
-        let (tokens, total_work) = (request.tokens, work(request.tokens, cached));
+        let (tokens, cached) = (request.tokens, placement.cached);
+        let total_work = work(tokens, cached);
         let complete_at = whole_blocks(tokens, &request.prefix);
         let is_observed =
             request.is_streamed || !request.prefix.is_empty() && request.known_tokens >= complete_at;
-        self.prefills.push(Prefill { id, tokens, cached, complete_at, total_work, is_observed });
+        self.prefills.push(Prefill {
+            id,
+            tokens,
+            cached,
+            complete_at,
+            visible_tokens: whole_blocks(request.known_tokens, &request.prefix),
+            is_split: placement.decode.is_some(),
+            total_work,
+            is_observed,
+        });
         self.backlog += total_work;
     }
 
@@ -217,7 +232,12 @@ impl Engine {
         };
         let (has_advanced, is_complete) = (tokens > prefill.cached.device, tokens >= prefill.complete_at);
         prefill.cached = prefill.cached.map(|before| before.max(tokens));
+        wants_more = tokens < prefill.visible_tokens;
         match (has_advanced, is_complete) {
+            (true, true) if prefill.is_split => {
+                self.end_prefill(now, id);
+                self.remove_request(now, id, true);
+            }
             (true, true) => self.end_prefill(now, id),
             (true, false) => {
                 self.advanced_at = now;

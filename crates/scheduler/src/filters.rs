@@ -1,4 +1,4 @@
-//! The policies other than the cost. Each narrows the candidates, and the cost chooses among the rest.
+//! Rules that narrow the candidates, among them the other policies. The cost chooses among the rest.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -10,6 +10,16 @@ use crate::request::{Candidate, RequestId, Role};
 const RECENT_PROMPTS: usize = 256;
 /// A group is skipped if it has this many times the tokens in flight that the least loaded one would have.
 const MAX_IMBALANCE: u64 = 2;
+
+/// Removes the decode engines whose group has no prefill engine, unless no other engine can decode.
+pub(crate) fn keep_complete_groups(candidates: &mut Vec<Candidate>) {
+    let prefills = candidates.iter().filter(|it| it.role == Role::Prefill);
+    let groups = BTreeSet::from_iter(prefills.map(|it| it.group.clone()));
+    let is_usable = |it: &Candidate| it.role != Role::Decode || groups.contains(&it.group);
+    if candidates.iter().any(|it| it.role != Role::Prefill && is_usable(it)) {
+        candidates.retain(is_usable);
+    }
+}
 
 /// Keeps one engine that can decode, and one prefill engine of its group. The request's id is the random number.
 pub(crate) fn keep_random(id: RequestId, candidates: &mut Vec<Candidate>) {

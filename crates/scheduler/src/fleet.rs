@@ -88,7 +88,7 @@ impl Fleet {
             engine.add_request(id, &request);
             engine.last_chosen = self.reservations;
         }
-        self.engine_mut(placement.prefill).begin_prefill(now, id, &request, placement.cached);
+        self.engine_mut(placement.prefill).begin_prefill(now, id, &request, placement);
         // Without a key, the cached part stands for the previous turn.
         let counted = if request.conversation.is_some() { 0 } else { placement.cached.all };
         let turn = Turn {

@@ -8,7 +8,7 @@ use crate::assignment::{Assignment, Placement, Reason};
 use crate::choice::Choice;
 use crate::cost::{is_long, work};
 use crate::engine::EngineLoad;
-use crate::filters::{LengthBuckets, keep_random};
+use crate::filters::{LengthBuckets, keep_complete_groups, keep_random};
 use crate::fleet::{Ending, Fleet};
 use crate::policy::Policy;
 use crate::request::{Candidate, EngineId, Request, RequestId, Role};
@@ -111,6 +111,9 @@ impl Scheduler {
             return Err(NoEngine);
         }
         self.finish(now, id, Ending::Cancelled);
+        if request.always_split {
+            keep_complete_groups(&mut candidates);
+        }
         match request.policy {
             Policy::Cost => {}
             Policy::Random => keep_random(id, &mut candidates),
@@ -127,10 +130,13 @@ impl Scheduler {
     }
 
     /// Gives a held request new matches. Call it a few times a second. Ignores candidates of which none can decode.
-    pub fn refresh(&mut self, id: RequestId, candidates: Vec<Candidate>) {
+    pub fn refresh(&mut self, id: RequestId, mut candidates: Vec<Candidate>) {
         if let Some(waiting) = self.queue.iter_mut().find(|waiting| waiting.id == id)
             && can_decode(&candidates)
         {
+            if waiting.request.always_split {
+                keep_complete_groups(&mut candidates);
+            }
             waiting.set_candidates(candidates);
             waiting.keep_best_candidates(&self.fleet);
         }

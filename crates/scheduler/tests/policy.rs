@@ -245,6 +245,35 @@ fn request_is_split_within_a_group_when_that_pays() {
 }
 
 #[test]
+fn request_that_must_be_split_avoids_a_group_without_a_prefill_engine() {
+    let all = in_groups(&[(Role::Decode, "a", 0), (Role::Prefill, "b", 0), (Role::Decode, "b", 0)]);
+    let request = |text, policy| Request { always_split: true, policy, ..prompt(text, 9000) };
+    let mut rig = Rig::default();
+    for (text, policy) in (0..30).zip(Policy::ALL.into_iter().cycle()) {
+        assert_eq!(rig.serve(request(text, policy), &all), 1, "{policy:?}");
+    }
+    assert_eq!(rig.serve(request(30, Policy::Cost), &all[..2]), 0, "there is no pair");
+    rig.send(request(31, Policy::Cost), &all);
+    assert_eq!(rig.submit(request(32, Policy::Cost), &all), None);
+    rig.scheduler.refresh(RequestId(rig.last), all);
+    assert_eq!(rig.after(0.0), []);
+}
+
+#[test]
+fn index_ends_all_prefills_of_a_long_queue_and_frees_the_prefill_engine() {
+    let (mut rig, pair) = (Rig::default(), in_groups(&[(Role::Prefill, "a", 0), (Role::Decode, "a", 0)]));
+    for text in 1..=200 {
+        rig.send(Request { is_streamed: false, ..prompt(text, 1000) }, &pair);
+    }
+    for id in (1..=200).map(RequestId) {
+        let wants_more =
+            [0, 496, 992].map(|tokens| rig.scheduler.record_cached(0.0, id, EngineId(0), tokens));
+        assert_eq!(wants_more, [true, true, false], "{id:?}");
+    }
+    assert_eq!([0, 1].map(|engine| rig.scheduler.load(EngineId(engine)).requests), [0, 200]);
+}
+
+#[test]
 fn blind_request_follows_its_conversation_or_its_hint() {
     let (mut rig, all) = (Rig::default(), engines(&[0; 3]));
     rig.serve(prompt(1, 8000), &all[1..]);

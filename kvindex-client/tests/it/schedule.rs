@@ -80,25 +80,31 @@ async fn candidates_are_workers_addresses_or_unknown_engines() {
         .await
         .unwrap();
     client.drain("drained").await.unwrap();
-    for (names, expected) in
-        [(&[][..], "b"), (&["drained", "127.0.0.1:1"], "b"), (&["drained"], "drained"), (&["x"], "x")]
-    {
-        let candidates =
-            names.iter().map(|name| v1::ScheduleCandidate { name: (*name).into(), ..Default::default() });
-        let request = v1::ScheduleRequest {
-            candidates: candidates.collect(),
-            ..(&PromptTokens::new("llama", &tokens(64))).into()
-        };
+    let set = |names: &[&str]| v1::CandidateSet {
+        names: names.iter().map(|name| (*name).into()).collect(),
+        ..Default::default()
+    };
+    for (candidates, expected) in [
+        (vec![], "b"),
+        (vec![set(&["drained", "127.0.0.1:1"])], "b"),
+        (vec![set(&["drained"])], "drained"),
+        (vec![set(&["drained"]), set(&["drained", "x"])], "x"),
+    ] {
+        let request = v1::ScheduleRequest { candidates, ..(&PromptTokens::new("llama", &tokens(64))).into() };
         assert_eq!(client.schedule(request).await.unwrap().0.engine.unwrap().worker_id, expected);
     }
-    let prefill =
-        v1::ScheduleCandidate { name: "b".into(), role: Some("prefill".into()), ..Default::default() };
+    let prefill = v1::CandidateSet { role: Some("prefill".into()), ..set(&["b"]) };
     for (request, expected, field) in [
         ((&PromptTokens::new("other", &[1])).into(), Code::NotFound, "prompt.model"),
         (v1::ScheduleRequest { policy: "best".into(), ..long(1) }, Code::InvalidArgument, "policy"),
         (v1::ScheduleRequest { fallbacks: 17, ..long(1) }, Code::InvalidArgument, "fallbacks"),
         (
-            v1::ScheduleRequest { candidates: vec![prefill], ..long(1) },
+            v1::ScheduleRequest { candidates: vec![set(&[])], ..long(1) },
+            Code::InvalidArgument,
+            "candidates[0]",
+        ),
+        (
+            v1::ScheduleRequest { candidates: vec![prefill, set(&["b"])], ..long(1) },
             Code::FailedPrecondition,
             "candidates",
         ),
@@ -108,6 +114,21 @@ async fn candidates_are_workers_addresses_or_unknown_engines() {
             matches!(&error, CallError::Refused { code, message } if *code == expected && message.starts_with(field)),
             "{error:?}"
         );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disconnected_engines_get_no_requests_unless_most_are_disconnected() {
+    let (_node, client) = node::start().await;
+    store(&client, "up", 1).await;
+    for (port, expected_fallbacks) in [(1, 0), (2, 2)] {
+        let streams =
+            vec![v1::StreamSource { endpoint: format!("tcp://127.0.0.1:{port}"), ..Default::default() }];
+        client.register(v1::RegisterRequest { streams, ..worker(&format!("down-{port}")) }).await.unwrap();
+        let request = v1::ScheduleRequest { fallbacks: 16, ..(&PromptTokens::new("llama", &[7; 32])).into() };
+        let (choice, _reservation) = client.schedule(request).await.unwrap();
+        assert_eq!(choice.fallbacks.len(), expected_fallbacks);
+        assert!(choice.engine.iter().chain(&choice.fallbacks).any(|engine| engine.worker_id == "up"));
     }
 }
 

@@ -10,8 +10,7 @@ use super::exchange::{Exchange, GatewayRequest};
 use crate::fleet::Backend;
 use crate::headers::{DECODE, HeaderList, LLMD_PREFILL, PREFILL, RANK};
 use crate::pipeline::{
-    CREDENTIAL_HEADERS, ClientRequest, InFlight, Pipeline, PreparedPrompt, RequestHead, Reservations, Route,
-    RouteOptions,
+    CREDENTIAL_HEADERS, ClientRequest, InFlight, Pipeline, RequestHead, Route, RouteOptions,
 };
 use crate::refusal::Refusal;
 use crate::status::PickRecord;
@@ -48,8 +47,14 @@ impl Picker {
             is_upgrade: sent.is_upgrade(),
         };
         let request = pipeline.read(head, || sent.body()).await?;
-        let mut matched = pipeline.prepare_prompt(&request, &self.candidates(sent, &request)?).await;
-        let (route, reservations) = self.route(sent, &request, &mut matched).await?;
+        let selection = self.candidates(sent, &request)?;
+        if self.is_sheddable(sent) && are_busy(&selection.engines) {
+            return Err(Refusal::new(429, "saturated", "all engines are busy; retry later"));
+        }
+        let mut matched = pipeline.prepare_prompt(&request, &selection).await;
+        let candidates = || Ok(self.candidates(sent, &request)?.engines);
+        let options = RouteOptions { has_fallbacks: self.options.fallbacks > 0, is_retry: false };
+        let (route, reservations) = pipeline.route(&request, &mut matched, candidates, options).await?;
         let destinations = self.destinations(&route);
         let record = PickRecord::new(&request, &matched, &route);
         let mut flight = pipeline.dispatch(&request, &matched, &route, reservations, route.decode.is_none());
@@ -70,25 +75,6 @@ impl Picker {
         Ok(OpenPick { destinations, flight, explanation })
     }
 
-    /// Chooses the engines, and does so again if one of them has left while the request was held.
-    async fn route(
-        &self,
-        sent: &GatewayRequest,
-        request: &ClientRequest,
-        prompt: &mut PreparedPrompt,
-    ) -> Result<(Route, Reservations), Refusal> {
-        let options = RouteOptions { has_fallbacks: self.options.fallbacks > 0, is_retry: false };
-        // Read again, because a pod may have left while the prompt was rendered.
-        let engines = self.candidates(sent, request)?.engines;
-        let (route, reservations) = self.pipeline.route(request, prompt, &engines, options).await?;
-        let engines = if route.held.is_zero() { engines } else { self.candidates(sent, request)?.engines };
-        if route.is_among(&engines) {
-            return Ok((route, reservations));
-        }
-        reservations.cancel();
-        self.pipeline.route(request, prompt, &engines, RouteOptions { is_retry: true, ..options }).await
-    }
-
     /// Returns the engines that the gateway allows, and that can serve the request.
     fn candidates(
         &self,
@@ -106,13 +92,12 @@ impl Picker {
         if has_engines && engines.is_empty() {
             return Err(Refusal::new(503, "empty_subset", "no engine of the gateway's subset is ready"));
         }
-        let candidates = Pipeline::candidates(request, engines)?;
+        Pipeline::candidates(request, engines)
+    }
+
+    fn is_sheddable(&self, sent: &GatewayRequest) -> bool {
         let objective = OBJECTIVE.iter().find_map(|name| sent.header(name));
-        let is_sheddable = self.options.sheddable.iter().any(|name| Some(name.as_str()) == objective);
-        if is_sheddable && are_busy(&candidates.engines) {
-            return Err(Refusal::new(429, "saturated", "all engines are busy; retry later"));
-        }
-        Ok(candidates)
+        self.options.sheddable.iter().any(|name| Some(name.as_str()) == objective)
     }
 
     /// Returns the engine that gets the request, followed by the next best ones. A pair has no fallbacks.

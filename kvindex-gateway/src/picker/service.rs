@@ -20,7 +20,7 @@ use super::exchange::{Exchange, ExchangeEvent};
 use super::messages::{self, MessageReader};
 use super::pick::OpenPick;
 use super::wire::ProcessingRequest;
-use crate::budget::Lease;
+use crate::budget::{Lease, Wait};
 use crate::refusal::Refusal;
 
 /// Name of the gRPC service.
@@ -125,6 +125,7 @@ impl GatewayStream {
     }
 
     async fn pick_endpoint(&mut self) -> Result<OpenPick, Refusal> {
+        self.lease.wait_for(Wait::Engine);
         // A pick parses a copy of the body.
         let held_bytes = 2 * self.exchange.held_bytes();
         let keep_reading = async {

@@ -21,6 +21,7 @@ mod unknown_prefixes;
 
 use kvindex_client::Client;
 use kvindex_engines::EngineAddress;
+use kvindex_net::LogThrottle;
 use kvindex_scheduler::{DEFAULT_MAX_HOLD, Policy};
 use quick_cache::sync::Cache;
 use std::sync::Arc;
@@ -96,6 +97,7 @@ pub(crate) struct Pipeline {
     unknown_prefixes: UnknownPrefixes,
     /// Workers that have returned `cached_tokens`.
     reporting_workers: Cache<String, ()>,
+    refused_calls: LogThrottle,
 }
 
 impl Pipeline {
@@ -118,6 +120,7 @@ impl Pipeline {
             stored_responses: StoredResponses::default(),
             unknown_prefixes: UnknownPrefixes::default(),
             reporting_workers: Cache::new(MAX_REPORTING_WORKERS),
+            refused_calls: LogThrottle::default(),
             fleet,
         })
     }

@@ -4,6 +4,7 @@ use kvindex_client::{CallError, Reservation, v1};
 use kvindex_core::EngineKind;
 use kvindex_scheduler::{Cached, Candidate, EngineId, Placement, Reason, Request, Role, Target};
 use prost::Message;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,8 @@ pub(crate) struct Route {
     pub(crate) best_match: u64,
     pub(crate) reason: Reason,
     pub(crate) held: Duration,
+    /// Whether more than one engine could serve the request.
+    pub(crate) has_alternatives: bool,
 }
 
 /// A chosen engine.
@@ -75,8 +78,7 @@ impl Route {
         self.decode.as_ref().unwrap_or(&self.prefill)
     }
 
-    /// Returns false if one of its engines has left while the request was held.
-    pub(crate) fn is_among(&self, engines: &[Arc<Backend>]) -> bool {
+    fn is_among(&self, engines: &[Arc<Backend>]) -> bool {
         self.targets().all(|target| engines.iter().any(|engine| engine.address == target.engine.address))
     }
 
@@ -98,8 +100,25 @@ struct Routing<'a> {
 
 impl Pipeline {
     /// Chooses and reserves engines, and waits while the request is held. Corrects the prompt's outcome if the index
-    /// has not helped. O(ranks).
+    /// has not helped. `candidates` returns the engines that can serve the request at that moment. O(ranks).
     pub(crate) async fn route(
+        &self,
+        request: &ClientRequest,
+        prompt: &mut PreparedPrompt,
+        candidates: impl Fn() -> Result<Vec<Arc<Backend>>, Refusal>,
+        options: RouteOptions,
+    ) -> Result<(Route, Reservations), Refusal> {
+        let (route, reservations) = self.route_among(request, prompt, &candidates()?, options).await?;
+        // An engine may have left while the request was held.
+        let engines = candidates();
+        if engines.as_ref().is_ok_and(|engines| route.is_among(engines)) {
+            return Ok((route, reservations));
+        }
+        reservations.cancel();
+        self.route_among(request, prompt, &engines?, RouteOptions { is_retry: true, ..options }).await
+    }
+
+    async fn route_among(
         &self,
         request: &ClientRequest,
         prompt: &mut PreparedPrompt,
@@ -135,6 +154,10 @@ impl Routing<'_> {
         self.prompt.outcome == Outcome::Blind("new_credential")
     }
 
+    fn has_alternatives(&self) -> bool {
+        self.ranks.windows(2).any(|pair| !Arc::ptr_eq(pair[0].engine, pair[1].engine))
+    }
+
     fn local_request(&self) -> Request {
         let has_sglang = self.ranks.iter().any(|rank| rank.engine.model.kind == EngineKind::Sglang);
         Request {
@@ -158,16 +181,10 @@ impl Routing<'_> {
         let budgets = [&pipeline.budget, &pipeline.rendering.budget];
         let may_hold =
             !self.options.is_retry && budgets.iter().all(|it| it.held_bytes() <= it.max_bytes() / 4);
-        let candidate = |rank: &RankRef<'_>| v1::ScheduleCandidate {
-            name: rank.name.into(),
-            dp_rank: Some(rank.dp_rank),
-            role: Some(rank.engine.role.name().into()),
-            pd_group: rank.engine.group.as_deref().map(str::to_owned),
-        };
         let previous = prompt.affinity.as_ref().and_then(|affinity| affinity.last_rank(&self.ranks));
         Some(v1::ScheduleRequest {
             prompt: Some(query.clone()),
-            candidates: self.ranks.iter().map(candidate).collect(),
+            candidates: self.candidate_sets(),
             total_tokens: if prompt.outcome == Outcome::Matched { 0 } else { prompt.tokens },
             conversation: prompt.affinity.as_ref().map(|it| it.conversation.to_string()).unwrap_or_default(),
             streamed: local.is_streamed,
@@ -187,6 +204,21 @@ impl Routing<'_> {
         })
     }
 
+    fn candidate_sets(&self) -> Vec<v1::CandidateSet> {
+        let mut sets = BTreeMap::<_, Vec<_>>::new();
+        for RankRef { engine, name, dp_rank, .. } in &self.ranks {
+            sets.entry((*dp_rank, engine.role.name(), engine.group.as_deref()))
+                .or_default()
+                .push((*name).to_owned());
+        }
+        Vec::from_iter(sets.into_iter().map(|((dp_rank, role, group), names)| v1::CandidateSet {
+            names,
+            dp_rank: Some(dp_rank),
+            role: Some(role.into()),
+            pd_group: group.map(str::to_owned),
+        }))
+    }
+
     /// An error is the reason for [`Outcome::Blind`].
     async fn choose_at_node(
         &mut self,
@@ -197,6 +229,10 @@ impl Routing<'_> {
             match lease.run(self.pipeline.client.schedule(message)).await.map_err(|_| "displaced")? {
                 Ok(scheduled) => scheduled,
                 Err(CallError::Refused { code: tonic::Code::NotFound, .. }) => return Err("not_indexed"),
+                Err(error @ CallError::Refused { .. }) if self.pipeline.refused_calls.is_due() => {
+                    tracing::warn!(%error, "a node refused to schedule the request; choosing locally");
+                    return Err("index_unavailable");
+                }
                 Err(error) => {
                     tracing::debug!(%error, "no node has scheduled the request; choosing locally");
                     return Err("index_unavailable");
@@ -246,6 +282,7 @@ impl Routing<'_> {
             best_match: assignment.best_match.into(),
             reason: assignment.reason,
             held: Duration::ZERO,
+            has_alternatives: self.has_alternatives(),
         })
     }
 
@@ -274,6 +311,7 @@ impl Routing<'_> {
                 .find(|it| it.name() == response.reason)
                 .unwrap_or(Reason::LeastLoaded),
             held: Duration::from_millis(response.held_ms.into()),
+            has_alternatives: self.has_alternatives(),
         })
     }
 

@@ -145,23 +145,14 @@ impl Router {
 
     /// Sends a request to the best engine, and to others while that fails.
     async fn forward_with_retries(&self, mut kept: KeptRequest, lease: &Lease) -> Result<Response, Refusal> {
-        let mut engines = Pipeline::candidates(&kept.request, self.fleet().all())?.engines;
         lease.wait_for(Wait::Engine);
-        let mut routed =
-            self.pipeline.route(&kept.request, &mut kept.matched, &engines, RouteOptions::default()).await?;
-        if !routed.0.held.is_zero()
-            && !routed.0.is_among(&Pipeline::candidates(&kept.request, self.fleet().all())?.engines)
-        {
-            routed.1.cancel();
-            let again = self.route_again(Some(&mut kept), &[], &mut engines).await;
-            routed = again.ok_or_else(|| Refusal::no_endpoints("the engines for this request have left"))?;
-        }
+        let mut routed = self.route(&mut kept, &[]).await?;
         self.pipeline
             .status
             .record_pick(PickRecord::new(&kept.request, &kept.matched, &routed.0), &kept.request);
         let (mut kept, mut left, mut failed) = (Some(kept), MAX_ATTEMPTS - 1, Vec::new());
         loop {
-            let may_leave = left > 0 && engines.len() > 1;
+            let may_leave = left > 0 && routed.0.has_alternatives;
             let (failure, engine) = match self.attempt(&mut kept, routed, may_leave, lease).await {
                 Ok(response) => {
                     self.pipeline.status.count_served(if failed.is_empty() { "pick" } else { "fallback" });
@@ -173,9 +164,11 @@ impl Router {
             tracing::warn!(endpoint, worker = engine.worker, is_body_kept, error = %failure, "forwarding failed");
             failed.push(engine.address.clone());
             left = left.min(failure.max_retries());
-            let Some(next) =
-                self.route_again(kept.as_mut().filter(|_| left > 0), &failed, &mut engines).await
-            else {
+            let next = match &mut kept {
+                Some(kept) if left > 0 => self.route(kept, &failed).await.ok(),
+                _ => None,
+            };
+            let Some(next) = next else {
                 self.pipeline.status.count_refusal("engine_failed");
                 return Ok(failure.into_response());
             };
@@ -183,20 +176,19 @@ impl Router {
         }
     }
 
-    /// Chooses among the engines that have not failed, and leaves these in `engines`.
-    async fn route_again(
+    /// Chooses among the engines that have not failed.
+    async fn route(
         &self,
-        kept: Option<&mut KeptRequest>,
+        kept: &mut KeptRequest,
         failed: &[EngineAddress],
-        engines: &mut Vec<Arc<Backend>>,
-    ) -> Option<(Route, Reservations)> {
-        let KeptRequest { request, matched, .. } = kept?;
-        *engines = Pipeline::candidates(request, self.fleet().all()).ok()?.engines;
-        engines.retain(|engine| !failed.contains(&engine.address));
-        self.pipeline
-            .route(request, matched, engines, RouteOptions { is_retry: true, ..RouteOptions::default() })
-            .await
-            .ok()
+    ) -> Result<(Route, Reservations), Refusal> {
+        let candidates = || {
+            let mut engines = Pipeline::candidates(&kept.request, self.fleet().all())?.engines;
+            engines.retain(|engine| !failed.contains(&engine.address));
+            Ok(engines)
+        };
+        let options = RouteOptions { is_retry: !failed.is_empty(), ..RouteOptions::default() };
+        self.pipeline.route(&kept.request, &mut kept.matched, candidates, options).await
     }
 
     /// Sends the request along one route. An error has the engine that failed. Drops the request if memory is scarce.

@@ -5,6 +5,7 @@ mod candidates;
 mod endings;
 mod ext_proc;
 mod floods;
+mod holding;
 mod index_loss;
 mod long_prompts;
 mod privacy;

@@ -80,10 +80,12 @@ static MATCH: MessageShape = MessageShape {
     ],
 };
 
+static CANDIDATE_SET: MessageShape = MessageShape { fields: &[strings(1, "names", Limit::Candidates)] };
+
 static SCHEDULE: MessageShape = MessageShape {
     fields: &[
         singular(1, "prompt", &PROMPT),
-        repeated::<v1::ScheduleCandidate>(2, "candidates", Limit::Candidates, &LEAF),
+        repeated::<v1::CandidateSet>(2, "candidates", Limit::Candidates, &CANDIDATE_SET),
     ],
 };
 

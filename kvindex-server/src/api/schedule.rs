@@ -207,7 +207,7 @@ impl ScheduleCall<'_> {
         let query = query.map(|query| query.with_top_k(Some(if uses_pool { POOL_ROWS } else { 0 })));
         let in_index = query.as_ref().map(|query| api.node.cost(query, PreparedQuery::new)).transpose()?;
         let mut cost = Cost::of(message.prompt.as_ref(), &[], uses_pool, in_index.unwrap_or_default());
-        cost.work += CANDIDATE_WORK * message.candidates.len().max(fleet.engines.len());
+        cost.work += CANDIDATE_WORK * self.validated.name_count.max(fleet.engines.len());
         if is_first {
             api.charge_cost(caller, &self.key.tenant, cost)?;
         }

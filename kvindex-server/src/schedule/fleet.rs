@@ -3,10 +3,12 @@
 use hashbrown::HashMap;
 use kvindex_core::{DpRank, EngineKind, StreamId};
 use kvindex_scheduler::{Candidate, EngineId, Role};
+use smallvec::SmallVec;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::messages::ModelKey;
 use crate::node::{EngineReport, Node, RegisteredWorker, engine_id};
@@ -24,6 +26,7 @@ pub(crate) struct FleetEngine {
     pub(crate) stream: StreamId,
     pub(crate) address: Option<String>,
     pub(crate) is_drained: bool,
+    is_connected: bool,
     report: Option<Arc<EngineReport>>,
 }
 
@@ -40,8 +43,8 @@ pub(crate) struct ModelFleet {
     /// By worker id and rank.
     pub(crate) engines: Vec<FleetEngine>,
     by_id: HashMap<EngineId, usize>,
-    /// By worker id, and by address.
-    by_name: HashMap<String, Vec<usize>>,
+    /// By the hash of the worker id, and of the address. A call may look up every engine, so an entry has no pointers.
+    by_name: HashMap<u64, SmallVec<[usize; 2]>>,
     pub(crate) block_size: u32,
     /// The smallest capacity that an engine has told.
     pub(super) cache_tokens: Option<u64>,
@@ -84,6 +87,7 @@ impl ModelFleet {
         let mut ranks =
             BTreeSet::from_iter(definition.streams.iter().map(|it| it.dp_rank).chain(indexed.map(|it| it.0)));
         ranks.extend(ranks.is_empty().then_some(DpRank(0)));
+        let is_connected = node.is_connected(definition);
         for dp_rank in ranks {
             let stream = StreamId { worker: spec.id.clone(), dp_rank };
             let (role, group) =
@@ -92,13 +96,14 @@ impl ModelFleet {
             let address = definition.rank_address(dp_rank).or_else(|| spec.address.clone());
             self.by_id.insert(candidate.engine, self.engines.len());
             for name in BTreeSet::from_iter(address.as_deref().into_iter().chain([spec.id.as_str()])) {
-                self.by_name.entry_ref(name).or_default().push(self.engines.len());
+                self.by_name.entry(xxh3_64(name.as_bytes())).or_default().push(self.engines.len());
             }
             self.engines.push(FleetEngine {
                 candidate,
                 stream,
                 address,
                 is_drained: *drained,
+                is_connected,
                 report: report.clone(),
             });
         }
@@ -112,8 +117,24 @@ impl ModelFleet {
         Some(&self.engines[*self.by_id.get(&id)?])
     }
 
-    /// Returns the ranks of the worker with this id, or behind this address.
-    pub(crate) fn named(&self, name: &str) -> impl Iterator<Item = &FleetEngine> + use<'_> {
-        self.by_name.get(name).into_iter().flatten().map(|position| &self.engines[*position])
+    /// Returns the engines for a caller that names none. A disconnected engine is probably down, and would look idle. If
+    /// most that can decode are disconnected, the fault is probably on this node's side.
+    pub(crate) fn usable(&self) -> impl Iterator<Item = &FleetEngine> {
+        let undrained = || self.engines.iter().filter(|engine| !engine.is_drained);
+        let decoding = undrained().filter(|engine| engine.candidate.role != Role::Prefill);
+        let are_most_disconnected =
+            decoding.map(|engine| if engine.is_connected { -1 } else { 1 }).sum::<i32>() > 0;
+        undrained().filter(move |engine| engine.is_connected || are_most_disconnected)
+    }
+
+    /// Returns one or all ranks of the worker with this id, or behind this address.
+    pub(crate) fn named(
+        &self,
+        name: &str,
+        dp_rank: Option<u32>,
+    ) -> impl Iterator<Item = &FleetEngine> + use<'_> {
+        let positions = self.by_name.get(&xxh3_64(name.as_bytes())).map_or(&[][..], SmallVec::as_slice);
+        let ranks = positions.iter().map(|position| &self.engines[*position]);
+        ranks.filter(move |engine| dp_rank.is_none_or(|rank| rank == engine.stream.dp_rank.0))
     }
 }

@@ -115,7 +115,7 @@ impl ModelScheduler {
     async fn check_prefills(&self) {
         let (fleet, index) = (self.fleet(), self.node.index());
         for _ in 0..self.with_lock(|all, _| all.prefills.len()).min(CHECKS_PER_TICK) {
-            let Some(prompt) = self.with_lock(|all, _| all.prefills.pop()) else { return };
+            let Some(prompt) = self.with_lock(|all, _| all.next_prefill()) else { return };
             let tokens = fleet
                 .get(prompt.engine)
                 .map_or(0, |engine| prompt.device_tokens(&index, &self.key, &engine.stream));

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use tokio::sync::watch;
 
 use super::messages::{PromptBlocks, Report, RequestState, SchedulerReply, Submission};
-use super::progress::FollowedPrefills;
+use super::progress::{FollowedPrefills, FollowedPrompt};
 use super::statistics::ScheduleStatistics;
 
 /// A held request is dropped if its caller does not ask again within this time.
@@ -114,6 +114,15 @@ impl Reservations {
                 self.statistics.record_decision(now, tokens, assignment);
             }
         }
+    }
+
+    /// Takes the prefill that was checked least recently. Its caller may have moved it to another engine.
+    pub(super) fn next_prefill(&mut self) -> Option<FollowedPrompt> {
+        let mut prompt = self.prefills.pop()?;
+        if let Some(placement) = self.scheduler.placement(prompt.id) {
+            prompt.engine = placement.prefill;
+        }
+        Some(prompt)
     }
 
     pub(super) fn report(&mut self, now: f64, report: &Report) {

@@ -99,3 +99,15 @@ fn requests_are_limited() {
     report(all, 0.0, 0, RequestState::Ended(Ending::Served));
     assert!(matches!(submit(all, 0.0, 9999), SchedulerReply::Assigned(..)));
 }
+
+#[test]
+fn prefill_is_followed_where_its_caller_has_sent_it() {
+    let all = &mut Reservations::default();
+    all.prefills.follow(
+        RequestId(1),
+        EngineId(0),
+        PromptBlocks { hashes: vec![1], block_size: 16, lora: None },
+    );
+    report(all, 0.0, 1, RequestState::Sent);
+    assert_eq!(all.next_prefill().map(|prompt| prompt.engine), Some(ENGINE));
+}

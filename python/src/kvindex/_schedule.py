@@ -15,8 +15,8 @@ from ._answer import CallError, Unknown, unknown
 from ._settings import Settings, Token
 from .v1 import query_pb2, schedule_pb2
 
-#: Worker ids, addresses, or messages with a rank or a role.
-Candidates = Iterable[Union[str, schedule_pb2.ScheduleCandidate]]
+#: Worker ids, addresses, or sets of them with a rank or a role.
+Candidates = Iterable[Union[str, schedule_pb2.CandidateSet]]
 
 #: A node answers for a held request at this interval. Without an answer within the timeout, it counts as frozen.
 _HEARTBEAT_MS, _TIMEOUT_S = 250, 0.5
@@ -71,7 +71,11 @@ class Reporter:
                 with contextlib.suppress(grpc.RpcError):
                     for start in range(0, len(due), _BATCH):
                         batch = schedule_pb2.ReportProgressRequest(requests=due[start : start + _BATCH])
-                        send(batch, timeout=_TIMEOUT_S, metadata=self._token.metadata())
+                        try:
+                            send(batch, timeout=_TIMEOUT_S, metadata=self._token.metadata())
+                        except grpc.RpcError:
+                            # The channel takes the next node.
+                            send(batch, timeout=_TIMEOUT_S, metadata=self._token.metadata())
                 time.sleep(_PAUSE_S)
 
 
@@ -148,6 +152,12 @@ def _new_lease() -> dict[str, Any]:
     return {"request_id": secrets.randbits(64) or 1, "lease_ms": _LEASE_MS}
 
 
+def _candidate_sets(candidates: Candidates) -> list[schedule_pb2.CandidateSet]:
+    given = list(candidates)
+    names, sets = [it for it in given if isinstance(it, str)], [it for it in given if not isinstance(it, str)]
+    return [*sets, schedule_pb2.CandidateSet(names=names)] if names else sets
+
+
 def announce(reporter: Reporter, **fields: Any) -> Reservation:
     reservation = Reservation(reporter)
     reservation._record = schedule_pb2.Reservation(**_new_lease(), **fields)
@@ -162,7 +172,7 @@ class ScheduleCall:
         self.reservation, self.timeout = Reservation(reporter), timeout
 
     def begin(self, prompt: query_pb2.Prompt, candidates: Candidates, more: dict[str, Any]) -> None:
-        named = [schedule_pb2.ScheduleCandidate(name=it) if isinstance(it, str) else it for it in candidates]
+        named = _candidate_sets(candidates)
         own = _new_lease()
         self._max_hold_ms = more.setdefault("max_hold_ms", _DEFAULT_MAX_HOLD_MS)
         self.request = schedule_pb2.ScheduleRequest(prompt=prompt, candidates=named, wait_ms=0, **own, **more)

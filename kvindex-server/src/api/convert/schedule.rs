@@ -8,10 +8,11 @@ use kvindex_scheduler::{
     Assignment, Cached, Candidate, DEFAULT_MAX_HOLD, Ending, EngineId, Hint, Placement, Policy, Prefix,
     Request, RequestId, Role, Target,
 };
+use std::sync::Arc;
 use std::time::Duration;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, ApiErrorKind};
 use crate::config::ApiLimits;
 use crate::node::{EngineMatches, TrustState};
 use crate::pool::PoolAnswer;
@@ -33,6 +34,8 @@ pub(crate) struct ValidatedSchedule<'a> {
     prompt: &'a v1::Prompt,
     id: RequestId,
     policy: Policy,
+    /// Number of names in all sets of candidates.
+    pub(crate) name_count: usize,
 }
 
 /// What a node knows about a call's engines.
@@ -58,6 +61,25 @@ fn capped(tokens: u64) -> u32 {
     tokens.min(MAX_PROMPT_TOKENS as u64) as u32
 }
 
+/// Returns the number of names.
+fn check_candidates(sets: &[v1::CandidateSet], limits: &ApiLimits) -> Result<usize, ApiError> {
+    let count = sets.iter().map(|set| set.names.len()).sum();
+    if count > limits.candidates {
+        let rule = format!("{count} names, the limit is {} (limits.max_candidates)", limits.candidates);
+        return Err(ApiError::for_field(ApiErrorKind::TooLarge, "candidates", rule));
+    }
+    let is_valid = |set: &v1::CandidateSet| {
+        !set.names.is_empty()
+            && set.names.iter().all(|name| (1..=MAX_NAME_BYTES).contains(&name.len()))
+            && set.pd_group().len() <= MAX_NAME_BYTES
+    };
+    if let Some(position) = sets.iter().position(|set| !is_valid(set)) {
+        let rule = format!("needs names of 1 to {MAX_NAME_BYTES} bytes; pd_group has the same limit");
+        return Err(ApiError::invalid(format!("candidates[{position}]"), rule));
+    }
+    Ok(count)
+}
+
 impl<'a> ValidatedSchedule<'a> {
     pub(crate) fn new(
         message: &'a v1::ScheduleRequest,
@@ -68,28 +90,15 @@ impl<'a> ValidatedSchedule<'a> {
         at_most("wait_ms", message.wait_ms.unwrap_or(0), MAX_WAIT_MS)?;
         at_most("lease_ms", message.lease_ms, MAX_LEASE_MS)?;
         at_most("fallbacks", message.fallbacks, MAX_FALLBACKS)?;
-        if message.candidates.len() > limits.candidates {
-            return Err(ApiError::over_limit(
-                "candidates",
-                "candidates",
-                message.candidates.len(),
-                limits.candidates,
-            ));
-        }
-        let is_invalid = |it: &v1::ScheduleCandidate| {
-            it.name.is_empty() || it.name.len().max(it.pd_group().len()) > MAX_NAME_BYTES
-        };
-        if let Some(position) = message.candidates.iter().position(is_invalid) {
-            let rule = format!("needs a name; name and pd_group may have up to {MAX_NAME_BYTES} bytes");
-            return Err(ApiError::invalid(format!("candidates[{position}]"), rule));
-        }
+        let name_count = check_candidates(&message.candidates, limits)?;
         let policy = if message.policy.is_empty() { Ok(Policy::Cost) } else { message.policy.parse() };
         let id = RequestId(if message.request_id == 0 {
             fastrand::u64(1..=MAX_EXACT)
         } else {
             message.request_id
         });
-        Ok(Self { message, prompt, id, policy: policy.map_err(|rule| ApiError::invalid("policy", rule))? })
+        let policy = policy.map_err(|rule| ApiError::invalid("policy", rule))?;
+        Ok(Self { message, prompt, id, policy, name_count })
     }
 
     fn adapter(&self) -> Option<&str> {
@@ -108,8 +117,7 @@ impl<'a> ValidatedSchedule<'a> {
     /// Returns the engines to choose from, with their matches.
     pub(crate) fn candidates(&self, known: &MatchedFleet<'_>) -> Vec<Candidate> {
         let mut all = if self.message.candidates.is_empty() {
-            let usable = known.fleet.engines.iter().filter(|engine| !engine.is_drained);
-            usable.map(|engine| (engine.candidate.clone(), Some(engine))).collect()
+            known.fleet.usable().map(|engine| (engine.candidate.clone(), Some(engine))).collect()
         } else {
             self.named_candidates(known.fleet)
         };
@@ -131,27 +139,35 @@ impl<'a> ValidatedSchedule<'a> {
     }
 
     fn named_candidates<'f>(&self, fleet: &'f ModelFleet) -> Vec<(Candidate, Option<&'f FleetEngine>)> {
-        let count = self.message.candidates.len();
-        let (mut all, mut seen) = (Vec::with_capacity(count), HashSet::with_capacity(count));
-        for named in &self.message.candidates {
-            let ranks = fleet
-                .named(&named.name)
-                .filter(|it| named.dp_rank.is_none_or(|rank| rank == it.stream.dp_rank.0));
-            let mut ranks = ranks.map(|engine| (engine.candidate.clone(), Some(engine))).peekable();
-            let unknown = ranks
-                .peek()
-                .is_none()
-                .then(|| (Candidate::new(EngineId::new(&named.name, named.dp_rank())), None));
-            for (mut candidate, engine) in
-                ranks.chain(unknown).filter(|(candidate, _)| seen.insert(candidate.engine))
-            {
-                candidate.role =
-                    named.role.as_deref().map_or(candidate.role, |label| Role::of_label(Some(label)));
-                candidate.group = named.pd_group.as_deref().map(Into::into).or(candidate.group);
-                all.push((candidate, engine));
+        let (mut all, mut seen) =
+            (Vec::with_capacity(self.name_count), HashSet::with_capacity(self.name_count));
+        for set in &self.message.candidates {
+            let role = set.role.as_deref().map(|label| Role::of_label(Some(label)));
+            let group = set.pd_group.as_deref().map(Arc::<str>::from);
+            let mut add = |own: &Candidate, engine| {
+                if seen.insert(own.engine) {
+                    let (role, group) =
+                        (role.unwrap_or(own.role), group.as_ref().or(own.group.as_ref()).cloned());
+                    all.push((Candidate { role, group, ..*own }, engine));
+                }
+            };
+            for name in &set.names {
+                let mut ranks = fleet.named(name, set.dp_rank).peekable();
+                if ranks.peek().is_none() {
+                    add(&Candidate::new(EngineId::new(name, set.dp_rank())), None);
+                }
+                ranks.for_each(|engine| add(&engine.candidate, Some(engine)));
             }
         }
         all
+    }
+
+    /// Returns the name and the rank of a candidate that is no worker.
+    fn name_of(&self, id: EngineId) -> Option<(String, u32)> {
+        self.message.candidates.iter().find_map(|set| {
+            let name = set.names.iter().find(|name| EngineId::new(name, set.dp_rank()) == id)?;
+            Some((name.clone(), set.dp_rank()))
+        })
     }
 
     /// Returns why the index cannot help with these candidates.
@@ -274,10 +290,8 @@ impl<'a> ValidatedSchedule<'a> {
                 (engine.stream.worker.to_string(), engine.stream.dp_rank.0);
             described.address.clone_from(&engine.address);
             described.cached_tokens = known.cached(&engine.candidate).all.into();
-        } else if let Some(named) =
-            self.message.candidates.iter().find(|it| EngineId::new(&it.name, it.dp_rank()) == id)
-        {
-            (described.worker_id, described.dp_rank) = (named.name.clone(), named.dp_rank());
+        } else if let Some(named) = self.name_of(id) {
+            (described.worker_id, described.dp_rank) = named;
         }
         if let Some(matched) = known.matches.engines.get(&id) {
             described.device_tokens = matched.cached.device.into();

@@ -224,6 +224,12 @@ async fn size_limit_errors_name_the_field_and_limit() {
         ("explain", json!({"prompt": prompt(101)}), "token_ids", "limit is 100"),
         ("match_batch", json!({"requests": vec![json!({"prompt": prompt(1)}); 3]}), "requests", "limit is 2"),
         ("match", json!({"prompt": prompt(1), "candidates": ["a", "b", "c"]}), "candidates", "limit is 2"),
+        (
+            "schedule",
+            json!({"prompt": prompt(1), "candidates": [{"names": ["a", "b"]}, {"names": ["c"]}]}),
+            "candidates",
+            "limit is 2",
+        ),
         ("explain", json!({"prompt": prompt(1), "labels": labels}), "labels", "limit is 2"),
         ("match", json!({"prompt": prompt(1), "role": long}), "role", "limit is"),
         ("match", json!({"prompt": with_items(vec![item(&long, 9)])}), "items[0].identifier", "limit is"),

@@ -22,8 +22,10 @@ const CHANGES: [(&str, &str); 10] = [
     ("POST", "/unregister"),
 ];
 
-const READS: [(&str, &str); 5] = [
+const READS: [(&str, &str); 7] = [
     ("POST", "/v1/match"),
+    ("POST", "/v1/schedule"),
+    ("POST", "/v1/report_progress"),
     ("POST", "/v1/report_route"),
     ("GET", "/v1/workers"),
     ("GET", "/v1/cluster"),

@@ -229,7 +229,7 @@ async fn queries_default_to_the_tokens_only_tenant() {
 async fn tenants_see_and_end_only_their_own_reservations() {
     for way in WAYS {
         let node = node(true).await;
-        let request = json!({"prompt": prompt(&json!({})), "candidates": [{"name": "a/w", "role": "aggregate"}], "lease_ms": 600_000});
+        let request = json!({"prompt": prompt(&json!({})), "candidates": [{"names": ["a/w"], "role": "aggregate"}], "lease_ms": 600_000});
         let own = node.call(way, "a", "schedule", request.clone()).await.unwrap();
         assert_ne!(own["engine"]["cached_tokens"], 0, "{own}");
         assert_eq!(node.call(way, "b", "schedule_status", json!({})).await.unwrap()["models"], json!([]));

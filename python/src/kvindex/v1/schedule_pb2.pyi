@@ -25,7 +25,7 @@ class ScheduleRequest(_message.Message):
     UNMATCHED_FIELD_NUMBER: _ClassVar[int]
     SKIP_HITS_FIELD_NUMBER: _ClassVar[int]
     prompt: _query_pb2.Prompt
-    candidates: _containers.RepeatedCompositeFieldContainer[ScheduleCandidate]
+    candidates: _containers.RepeatedCompositeFieldContainer[CandidateSet]
     total_tokens: int
     conversation: str
     streamed: bool
@@ -40,19 +40,19 @@ class ScheduleRequest(_message.Message):
     previous: PreviousTurn
     unmatched: str
     skip_hits: bool
-    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[ScheduleCandidate, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., max_hold_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[str] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., skip_hits: bool = ...) -> None: ...
+    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., max_hold_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[str] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., skip_hits: bool = ...) -> None: ...
 
-class ScheduleCandidate(_message.Message):
-    __slots__ = ("name", "dp_rank", "role", "pd_group")
-    NAME_FIELD_NUMBER: _ClassVar[int]
+class CandidateSet(_message.Message):
+    __slots__ = ("names", "dp_rank", "role", "pd_group")
+    NAMES_FIELD_NUMBER: _ClassVar[int]
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     PD_GROUP_FIELD_NUMBER: _ClassVar[int]
-    name: str
+    names: _containers.RepeatedScalarFieldContainer[str]
     dp_rank: int
     role: str
     pd_group: str
-    def __init__(self, name: _Optional[str] = ..., dp_rank: _Optional[int] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ...) -> None: ...
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., dp_rank: _Optional[int] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ...) -> None: ...
 
 class PreviousTurn(_message.Message):
     __slots__ = ("worker_id", "dp_rank", "tokens")
