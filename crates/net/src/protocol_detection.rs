@@ -25,7 +25,13 @@ const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Pause before an incomplete preface is checked again. Clients normally send it in one packet.
 const PEEK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Maximum time for a rejected client to read the error.
+/// An empty SETTINGS frame, with which a server begins.
+const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+
+/// Type of the frame that begins a request.
+const HEADERS: u8 = 1;
+
+/// Maximum time for a rejected client to begin a request, and again to read the error.
 const REJECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Waits for the first bytes and returns their protocol. The caller sets the timeout.
@@ -54,7 +60,11 @@ fn classify(head: &[u8]) -> Option<ClientProtocol> {
 /// Sends `reason` to a client in its protocol, and closes the connection.
 pub(crate) async fn reject_connection(mut stream: TcpStream, protocol: ClientProtocol, reason: &str) {
     let response = match protocol {
-        ClientProtocol::Http2 => goaway(reason),
+        ClientProtocol::Http2 => {
+            // Clients report the reason only for requests that they have already sent.
+            let _ = tokio::time::timeout(REJECT_TIMEOUT, first_request(&mut stream)).await;
+            goaway(reason)
+        }
         // A TLS client reports that the response is not TLS, which is the reason.
         ClientProtocol::Http1 | ClientProtocol::Tls => {
             let length = reason.len() + 1;
@@ -75,15 +85,26 @@ pub(crate) async fn reject_connection(mut stream: TcpStream, protocol: ClientPro
     let _ = tokio::time::timeout(REJECT_TIMEOUT, send_and_close).await;
 }
 
-/// Encodes an empty SETTINGS frame, which must come first, and GOAWAY with the error INADEQUATE_SECURITY (12).
+/// Begins HTTP/2, and discards frames until a request begins.
+async fn first_request(stream: &mut TcpStream) -> io::Result<()> {
+    stream.write_all(&SETTINGS).await?;
+    let (mut skipped, mut head) = (PREFACE.len() as u64, [0; 9]);
+    while head[3] != HEADERS {
+        tokio::io::copy(&mut (&mut *stream).take(skipped), &mut tokio::io::sink()).await?;
+        stream.read_exact(&mut head).await?;
+        skipped = u32::from_be_bytes([0, head[0], head[1], head[2]]).into();
+    }
+    Ok(())
+}
+
+/// Encodes GOAWAY with the error INADEQUATE_SECURITY (12).
 fn goaway(reason: &str) -> Vec<u8> {
-    let mut frames = vec![0, 0, 0, 4, 0, 0, 0, 0, 0];
     let length = u32::try_from(8 + reason.len()).unwrap_or(8);
-    frames.extend(&length.to_be_bytes()[1..]);
-    frames.extend([7, 0, 0, 0, 0, 0]);
-    frames.extend([0, 0, 0, 0, 0, 0, 0, 12]);
-    frames.extend(reason.as_bytes());
-    frames
+    let mut frame = length.to_be_bytes()[1..].to_vec();
+    frame.extend([7, 0, 0, 0, 0, 0]);
+    frame.extend([0, 0, 0, 0, 0, 0, 0, 12]);
+    frame.extend(reason.as_bytes());
+    frame
 }
 
 #[cfg(test)]

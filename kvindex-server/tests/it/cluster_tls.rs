@@ -52,15 +52,8 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
     // Without TLS and with a certificate of another CA, the node gets no reply and the cluster does not change.
     let address = rig.peer_address(0);
     let ask = GrpcTransport::default();
-    // If the connection closes before the call is sent, the error has no reason; retry.
-    for attempt in 1.. {
-        let error = ask.call(&address, Bytes::from_static(b"x"), PATIENCE).await.unwrap_err();
-        if error.to_string().contains("requires TLS: set tls.peer_cert") {
-            break;
-        }
-        let ended = ["connection closed", "connection was not ready"];
-        assert!(ended.iter().any(|end| error.to_string().contains(end)) && attempt < 20, "{error}");
-    }
+    let error = ask.call(&address, Bytes::from_static(b"x"), PATIENCE).await.unwrap_err();
+    assert!(error.to_string().contains("requires TLS: set tls.peer_cert"), "{error}");
     let foreign = Folder::of(&other.sign(&["peers.test"]), &ca);
     rig.tls = tls(&foreign, Some("peers.test"));
     rig.start(3).await;
