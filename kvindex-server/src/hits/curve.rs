@@ -206,11 +206,12 @@ impl CurveSums {
         let expected = self.today().at(affinity);
         let today = if self.reported >= 1.0 { self.hits / self.reported } else { expected };
         let hit_rate = |affinity| (today + range.at(affinity) - expected).clamp(0.0, 1.0);
-        // Routers skip the longest match to balance the load. Assume that the odds of this grow with the miss rate.
+        // Routers skip the longest match to balance the load. Assume that the odds of this grow with the miss rate. They
+        // fall with its square, because an engine is then busy less often, and for a shorter time.
         let mut routed = hit_rate(affinity);
         for _ in 0..3 {
             let load = (1.0 - routed).max(MIN_MISS_RATE) / (1.0 - today).max(MIN_MISS_RATE);
-            routed = hit_rate(affinity / (affinity + (1.0 - affinity) * load));
+            routed = hit_rate(affinity / (affinity + (1.0 - affinity) * load * load.min(1.0)));
         }
         routed
     }
