@@ -133,6 +133,19 @@ async fn disconnected_engines_get_no_requests_unless_most_are_disconnected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_prefill_engine_is_used_although_it_is_disconnected() {
+    let (_node, client) = node::start().await;
+    let source = v1::StreamSource { endpoint: "tcp://127.0.0.1:1".into(), ..Default::default() };
+    for (role, streams) in [("prefill", vec![source]), ("decode", vec![])] {
+        client
+            .register(v1::RegisterRequest { streams, role: Some(role.into()), ..worker(role) })
+            .await
+            .unwrap();
+    }
+    assert_eq!(client.schedule(long(1)).await.unwrap().0.engine.unwrap().worker_id, "prefill");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn hold_ends_when_the_caller_leaves_the_engine_is_free_or_the_node_freezes() {
     let (node, direct) = node::start().await;
     store(&direct, "a", 1).await;

@@ -78,10 +78,6 @@ impl Route {
         self.decode.as_ref().unwrap_or(&self.prefill)
     }
 
-    fn is_among(&self, engines: &[Arc<Backend>]) -> bool {
-        self.targets().all(|target| engines.iter().any(|engine| engine.address == target.engine.address))
-    }
-
     fn placement(&self) -> Placement {
         let id = |target: &RouteTarget| EngineId::new(&target.scheduled.worker_id, target.scheduled.dp_rank);
         let cached = Cached::on_device(self.prefill.scheduled.cached_tokens as u32);
@@ -108,10 +104,13 @@ impl Pipeline {
         candidates: impl Fn() -> Result<Vec<Arc<Backend>>, Refusal>,
         options: RouteOptions,
     ) -> Result<(Route, Reservations), Refusal> {
-        let (route, reservations) = self.route_among(request, prompt, &candidates()?, options).await?;
+        let (mut route, reservations) = self.route_among(request, prompt, &candidates()?, options).await?;
         // An engine may have left while the request was held.
         let engines = candidates();
-        if engines.as_ref().is_ok_and(|engines| route.is_among(engines)) {
+        let is_candidate =
+            |engine: &Arc<Backend>| engines.iter().flatten().any(|it| it.address == engine.address);
+        if route.targets().all(|target| is_candidate(&target.engine)) {
+            route.fallbacks.retain(is_candidate);
             return Ok((route, reservations));
         }
         reservations.cancel();

@@ -13,6 +13,7 @@ async fn drain_only(rig: &Rig, position: usize) {
     let (drained, other) = (&rig.engines[position], &rig.engines[1 - position]);
     rig.client.undrain(&other.address).await.unwrap();
     rig.client.drain(&drained.address).await.unwrap();
+    rig.fleet.refresh().await.unwrap();
     until("the front knows it", || rig.condition(drained) == "drained" && rig.condition(other) != "drained")
         .await;
 }

@@ -118,13 +118,16 @@ impl ModelFleet {
     }
 
     /// Returns the engines for a caller that names none. A disconnected engine is probably down, and would look idle. If
-    /// most that can decode are disconnected, the fault is probably on this node's side.
+    /// most engines of its role are disconnected, the fault is probably on this node's side.
     pub(crate) fn usable(&self) -> impl Iterator<Item = &FleetEngine> {
         let undrained = || self.engines.iter().filter(|engine| !engine.is_drained);
-        let decoding = undrained().filter(|engine| engine.candidate.role != Role::Prefill);
-        let are_most_disconnected =
-            decoding.map(|engine| if engine.is_connected { -1 } else { 1 }).sum::<i32>() > 0;
-        undrained().filter(move |engine| engine.is_connected || are_most_disconnected)
+        let are_most_disconnected = |role: &Role| {
+            let of_role = || undrained().filter(|engine| engine.candidate.role == *role);
+            2 * of_role().filter(|engine| engine.is_connected).count() < of_role().count()
+        };
+        let roles = [Role::Aggregate, Role::Prefill, Role::Decode].into_iter();
+        let exempt = Vec::from_iter(roles.filter(are_most_disconnected));
+        undrained().filter(move |engine| engine.is_connected || exempt.contains(&engine.candidate.role))
     }
 
     /// Returns one or all ranks of the worker with this id, or behind this address.
