@@ -61,6 +61,14 @@ class Gateway:
         """Returns the position of the echo engine that served a request."""
         return [engine.address for engine in self.engines].index(self.json(body, **options)["engine"])
 
+    def wait_at_node(self, field, total):
+        """Waits for a sum over the engines' load. The node learns it later than the client gets its response."""
+
+        def load():
+            return sum(engine[field] for engine in self.node.call("/v1/schedule")["models"][0]["engines"])
+
+        until(f"the node counts {total} {field}", lambda: load() == total)
+
     def refusal(self, body=CHAT, **options):
         """Returns the status and the reason of a request that the picker refuses."""
         response = self.send(body, **options)
@@ -106,11 +114,15 @@ def test_streamed_chat_goes_to_the_engine_with_the_prefix_and_is_not_buffered(no
 
 def test_a_prompt_returns_to_its_engine_until_the_queue_there_is_long():
     gateway, prompt = Gateway(), chat("new " + STORY)
-    assert gateway.served(prompt) == gateway.served(prompt) == gateway.served(prompt)
+    engines = set()
+    for _ in range(3):
+        engines.add(gateway.served(prompt))
+        gateway.wait_at_node("requests", 0)
+    assert len(engines) == 1
     assert gateway.served() == gateway.served({"input": STORY}, path="/v1/responses") == 1
     assert gateway.explain() == ("best_match", None)
     gateway.engines[1].waiting = 20
-    gateway.picker.wait("waiting_requests", 20)
+    gateway.wait_at_node("other_requests", 20)
     assert gateway.explain() == ("best_match_busy", None)
     assert gateway.served() == 0
     assert "best match busy" in web.call(gateway.picker.admin, "/")

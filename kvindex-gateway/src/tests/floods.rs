@@ -23,7 +23,7 @@ async fn expect_others_served(rig: &Rig, case: &str) {
     for bytes in [0, 300_000] {
         wait_until_idle();
         rig.budget.age(CLIENT_TIMEOUT / 4);
-        let reply = rig.post("Bearer key", &with(prompt("a"), "user", &"x".repeat(bytes))).await;
+        let reply = rig.post_beside_others(PATH, &[], &with(prompt("a"), "user", &"x".repeat(bytes))).await;
         assert_eq!(reply.status, 200, "{case}, {bytes} bytes");
         assert!(rig.budget.held_bytes() <= BUDGET, "{case}");
     }
@@ -159,7 +159,7 @@ async fn bodies_at_engines_may_exceed_the_budget() {
 async fn huge_prompt_is_matched_by_its_beginning() {
     let rig = Rig::start(Front::Router, gateway_options()).await;
     let request = serde_json::json!({"model": "m", "prompt": vec![1; MAX_QUERY_TOKENS + 1000]});
-    rig.post("Bearer key", &request).await;
+    rig.announce(&rig.engines[1], 1, &"\u{1}".repeat(MAX_QUERY_TOKENS)).await;
     let reply = rig.post("Bearer key", &request).await;
     assert_eq!(reply.header("x-kvindex-outcome-reason"), "first_tokens");
     assert!(reply.header("x-kvindex-matched-tokens").parse::<usize>().unwrap() >= MAX_QUERY_TOKENS);

@@ -104,8 +104,25 @@ impl Rig {
         self.post_to(PATH, &[("authorization", key)], body).await
     }
 
-    /// Like [`Rig::post`], with any path and headers.
+    /// Like [`Rig::post`], with any path and headers. A front reports the end of a request in the background. This waits
+    /// until the node knows it, so that the next choice does not race with the report.
     pub(super) async fn post_to(&self, path: &str, headers: &[(&str, &str)], body: &Value) -> Reply {
+        let reply = self.post_beside_others(path, headers, body).await;
+        let began = Instant::now();
+        while self.index.is_some() && self.load_at_node().await > 0 {
+            assert!(began.elapsed() < STEP_TIMEOUT, "the node does not learn that the request has ended");
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        reply
+    }
+
+    /// Like [`Rig::post_to`], for a test that keeps other requests open.
+    pub(super) async fn post_beside_others(
+        &self,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &Value,
+    ) -> Reply {
         let headers = [headers, &[("x-kvindex-explain", "1")]].concat();
         match self.front {
             Front::Picker => GatewayConnection::open(self.address).await.post(path, &headers, body).await,
@@ -113,6 +130,11 @@ impl Rig {
                 testbed::post(&format!("http://{}{path}", self.address), &headers, body).await.unwrap()
             }
         }
+    }
+
+    async fn load_at_node(&self) -> u64 {
+        let status = self.client.schedule_status(v1::ScheduleStatusRequest::default()).await.unwrap();
+        status.models.iter().flat_map(|model| &model.engines).map(|engine| engine.requests).sum()
     }
 
     /// Returns the condition of an engine, as the front sees it.
