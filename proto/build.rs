@@ -9,11 +9,10 @@ const JSON: &str = "#[derive(serde::Serialize, serde::Deserialize, utoipa::ToSch
 const PUBLIC: &str = ".kvindex.v1";
 
 /// All packages, with the modules that contain their messages.
-const PACKAGES: [(&str, &str); 4] = [
+const PACKAGES: [(&str, &str); 3] = [
     (".kvindex.v1", "crate::v1"),
     (".kvindex.peer.v1", "crate::peer::v1"),
     (".kv_indexer.v1", "crate::dialects::sglang"),
-    (".indexer.v1", "crate::dialects::llmd"),
 ];
 
 /// Response to `Match`. Servers encode it themselves.
@@ -66,7 +65,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "kvindex/v1/cluster.proto",
         "kvindex/peer/v1/peer.proto",
         "dialects/sglang.proto",
-        "dialects/llmd.proto",
     ];
     println!("cargo:rerun-if-changed=kvindex");
     println!("cargo:rerun-if-changed=dialects");

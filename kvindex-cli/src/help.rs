@@ -26,7 +26,7 @@ const EXAMPLES: [(&[&str], &str); 40] = [
         &["match"],
         "kvindex match --request chat.json\n  \
          kvindex match --model llama --tokens-file prompt.json --top 3 --output json\n  \
-         kvindex match --model llama --text-file prompt.txt --tokenizer tokenizer.json",
+         kvindex match --model llama --text-file prompt.txt",
     ),
     (
         &["explain"],

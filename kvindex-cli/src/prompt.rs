@@ -8,11 +8,9 @@ use kvindex_client::{CallError, Client, PromptHashes, PromptTokens};
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_PROMPT_TOKENS};
 use kvindex_engines::Api;
 use kvindex_server::config::PoolConfig;
-use kvindex_server::tokenizer::{MAX_TEXT_BYTES, TextTokenizer};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read};
-use std::path::PathBuf;
 use tokio::sync::OnceCell;
 use tonic::Code;
 
@@ -52,9 +50,6 @@ pub(crate) struct PromptArgs {
     #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(Api::ALL.map(Api::name)),
         conflicts_with_all = ["tokens", "tokens_file", "text", "text_file", "sequence_hashes", "engine_hashes"])]
     api: Option<String>,
-    /// The model's tokenizer.json, to tokenize text without an engine
-    #[arg(long, value_name = "PATH", env = "KVINDEX_TOKENIZER")]
-    tokenizer: Option<PathBuf>,
     /// Prompt as sequence hashes of its blocks, decimal or 0x…; requires --block-size
     #[arg(long, value_name = "HASHES", requires = "block_size")]
     sequence_hashes: Option<String>,
@@ -163,7 +158,6 @@ pub(crate) struct PromptConverter<'a> {
     args: &'a PromptArgs,
     /// The tenant's only model, once a prompt has needed it.
     only_model: OnceCell<String>,
-    tokenizer: Option<TextTokenizer>,
     client: &'a Client,
     server: &'a str,
 }
@@ -172,7 +166,7 @@ impl PromptArgs {
     /// Returns the prompt for a query. Prints a warning if it stands only for a part of the request.
     pub(crate) async fn message(&self, client: &Client, server: &ServerArgs) -> anyhow::Result<QueryPrompt> {
         let input = self.input()?;
-        let converted = self.converter(client, server)?.message(input).await?;
+        let converted = self.converter(client, server).message(input).await?;
         if let Some(reason) = &converted.estimate {
             eprintln!("warning: this is an estimate: {reason}");
         }
@@ -202,24 +196,8 @@ impl PromptArgs {
         Ok(kvindex_core::query::Tokens::LeBytes(&prompt.token_ids_le).to_vec())
     }
 
-    pub(crate) fn converter<'a>(
-        &'a self,
-        client: &'a Client,
-        server: &'a ServerArgs,
-    ) -> anyhow::Result<PromptConverter<'a>> {
-        let has_numbers = [&self.tokens, &self.tokens_file, &self.sequence_hashes, &self.engine_hashes]
-            .iter()
-            .any(|flag| flag.is_some());
-        let tokenizer =
-            self.tokenizer.as_deref().filter(|_| !has_numbers).map(TextTokenizer::open).transpose();
-        let tokenizer = tokenizer.map_err(|error| failure::usage(format!("--tokenizer: {error}")))?;
-        Ok(PromptConverter {
-            args: self,
-            only_model: OnceCell::new(),
-            tokenizer,
-            client,
-            server: &server.server,
-        })
+    pub(crate) fn converter<'a>(&'a self, client: &'a Client, server: &'a ServerArgs) -> PromptConverter<'a> {
+        PromptConverter { args: self, only_model: OnceCell::new(), client, server: &server.server }
     }
 
     async fn only_model(&self, client: &Client, server: &str) -> anyhow::Result<String> {
@@ -248,7 +226,7 @@ impl PromptArgs {
         } else if let Some(given) = &self.text {
             text("--text", given.clone())
         } else if let Some(path) = &self.text_file {
-            text("--text-file", read_text("--text-file", path, MAX_TEXT_BYTES as u64)?)
+            text("--text-file", read_text("--text-file", path, MAX_FILE_BYTES)?)
         } else if let Some(path) = &self.request {
             PromptInput::from_json(&read_text("--request", path, MAX_FILE_BYTES)?).context("--request")
         } else if let Some(path) = &self.tokens_file {
@@ -263,18 +241,14 @@ impl PromptConverter<'_> {
     pub(crate) async fn message(&self, input: PromptInput) -> anyhow::Result<QueryPrompt> {
         let (args, block_size) = (self.args, self.args.block_size.unwrap_or(0));
         let exact = |prompt: &v1::Prompt| QueryPrompt { prompt: prompt.clone(), estimate: None };
-        let QueryPrompt { prompt, estimate } = match (input, &self.tokenizer) {
-            (PromptInput::Tokens(ids), _) => exact(PromptTokens::new(self.model().await?, &ids).message()),
-            (PromptInput::Text(text), Some(local)) => {
-                let ids = local.token_ids(&text).map_err(|error| failure::usage(error.to_string()))?;
-                exact(PromptTokens::new(self.model().await?, &ids).message())
-            }
-            (PromptInput::Text(text), None) => self.tokenize(text, String::new()).await?,
-            (PromptInput::Request(request), _) => self.tokenize(String::new(), request).await?,
-            (PromptInput::SequenceHashes(hashes), _) => {
+        let QueryPrompt { prompt, estimate } = match input {
+            PromptInput::Tokens(ids) => exact(PromptTokens::new(self.model().await?, &ids).message()),
+            PromptInput::Text(text) => self.tokenize(text, String::new()).await?,
+            PromptInput::Request(request) => self.tokenize(String::new(), request).await?,
+            PromptInput::SequenceHashes(hashes) => {
                 exact(PromptHashes::sequence(self.model().await?, block_size, hashes).message())
             }
-            (PromptInput::EngineHashes(hashes), _) => {
+            PromptInput::EngineHashes(hashes) => {
                 exact(PromptHashes::engine(self.model().await?, block_size, hashes).message())
             }
         };
@@ -298,7 +272,6 @@ impl PromptConverter<'_> {
     }
 
     async fn tokenize(&self, text: String, request: String) -> anyhow::Result<QueryPrompt> {
-        let remedy = if text.is_empty() { "" } else { "\nwith --tokenizer, text needs no engine" };
         let flags = [&self.args.model, &self.args.tenant, &self.args.api];
         let [model, tenant, api] = flags.map(|flag| flag.clone().unwrap_or_default());
         let response = self.client.tokenize(v1::TokenizeRequest { model, tenant, text, request, api }).await;
@@ -306,7 +279,7 @@ impl PromptConverter<'_> {
             CallError::Refused { code: Code::NotFound, message } => Failure::NoMatch(message).into(),
             CallError::Refused { code: Code::InvalidArgument, message } => failure::usage(message),
             CallError::Refused { code: Code::FailedPrecondition, message } => {
-                anyhow::anyhow!("{message}{remedy}")
+                anyhow::anyhow!(message)
             }
             error => failure::from_call(self.server, error),
         })?;

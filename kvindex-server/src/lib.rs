@@ -28,7 +28,6 @@ pub use app::{
     App, AppError, ListenError, Listeners, RunningApp, StartError, StopError, UnprotectedListener,
     read_data_dir, unprotected,
 };
-pub use compat::tokenizer;
 pub use engines::{EngineKeyError, Engines};
 pub use tasks::TaskFailure;
 pub use ui::PAGE_STYLE;

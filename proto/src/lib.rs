@@ -36,12 +36,6 @@ pub mod dialects {
     pub mod sglang {
         tonic::include_proto!("kv_indexer.v1");
     }
-
-    /// Package `indexer.v1`, defined by llm-d.
-    #[allow(missing_docs, clippy::all, clippy::semicolon_if_nothing_returned, unreachable_pub)]
-    pub mod llmd {
-        tonic::include_proto!("indexer.v1");
-    }
 }
 
 /// Server code of all services.
@@ -64,18 +58,11 @@ pub mod servers {
     pub mod sglang {
         tonic::include_proto!("servers/kv_indexer.v1");
     }
-
-    /// Services of package `indexer.v1`.
-    #[allow(missing_docs, clippy::all, clippy::semicolon_if_nothing_returned, unreachable_pub)]
-    pub mod llmd {
-        tonic::include_proto!("servers/indexer.v1");
-    }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::dialects::llmd::{GetPodScoresRequest, GetPodScoresResponse, PodScore};
     use super::dialects::sglang::{
         ExternalKvPrefixMatch, MatchExternalKvPrefixRequest, MatchExternalKvPrefixResponse,
     };
@@ -91,9 +78,9 @@ mod tests {
         assert_eq!(PeerReply { body: "ab".into() }.encode_to_vec(), b"\x0a\x02ab");
     }
 
-    /// The routers of SGLang and llm-d send and read these messages, so the encoding must not change.
+    /// SGLang's router sends and reads these messages, so the encoding must not change.
     #[test]
-    fn sglang_and_llmd_message_encoding_is_unchanged() {
+    fn sglang_message_encoding_is_unchanged() {
         let asked = MatchExternalKvPrefixRequest { hashes: vec![-1, 2], max_blocks: 3 };
         let hashes = [[0xff; 8], [2, 0, 0, 0, 0, 0, 0, 0]].concat();
         assert_eq!(asked.encode_to_vec(), [&[0x0a, 16][..], &hashes, &[0x10, 3]].concat());
@@ -106,13 +93,5 @@ mod tests {
             MatchExternalKvPrefixResponse { matches: vec![matched], best_prefix_blocks: 4, blocks_read: 5 };
         let matched = b"\x0a\x01a\x10\x04\x1a\x01w";
         assert_eq!(answer.encode_to_vec(), [&[0x0a, 8][..], matched, &[0x10, 4, 0x18, 5]].concat());
-        let asked = GetPodScoresRequest {
-            prompt: "p".into(),
-            model_name: "m".into(),
-            pod_identifiers: vec!["a:1".into()],
-        };
-        assert_eq!(asked.encode_to_vec(), b"\x0a\x01p\x12\x01m\x1a\x03a:1");
-        let answer = GetPodScoresResponse { scores: vec![PodScore { pod: "a".into(), score: 1.0 }] };
-        assert_eq!(answer.encode_to_vec(), b"\x0a\x0c\x0a\x01a\x11\x00\x00\x00\x00\x00\x00\xf0\x3f");
     }
 }

@@ -66,7 +66,7 @@ async fn summarize(
     format: Output,
 ) -> anyhow::Result<ExitCode> {
     let lines = prompt::open("--prompts", path)?.lines();
-    let converter = args.prompt.converter(client, &args.server)?;
+    let converter = args.prompt.converter(client, &args.server);
     let (mut summary, mut no_match) = (Summary::default(), None);
     for (number, line) in (1u64..).zip(lines) {
         let place = || format!("--prompts: {path}, line {number}");

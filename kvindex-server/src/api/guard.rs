@@ -131,14 +131,6 @@ impl Api {
         caller.charge_tenant(tenant, queries).map_err(|limited| self.rate_limited(limited))
     }
 
-    /// Charges the cost of tokenizing a text, before that is done: one query for each unit of work in the admission
-    /// queue. The query with the resulting token ids is charged separately.
-    pub(crate) fn charge_text(&self, caller: &Caller, tenant: &str, bytes: usize) -> Result<(), ApiError> {
-        let queries = usize::try_from(units(1, bytes)).unwrap_or(usize::MAX);
-        self.charge_tenant(caller, tenant, queries)?;
-        self.charge(caller, queries)
-    }
-
     /// Counts a call that was refused because of overload.
     pub(crate) fn record_overload(&self) {
         self.access.metrics().record_refusal("overload");

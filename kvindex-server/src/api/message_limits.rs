@@ -100,10 +100,6 @@ static STREAMED: MessageShape = MessageShape { fields: &[singular(2, "request", 
 /// The checked fields have the same numbers as in `MatchRequest`.
 static EXPLAIN: MessageShape = MessageShape { fields: MATCH.fields };
 
-/// llm-d's `GetPodScores`.
-static POD_SCORES: MessageShape =
-    MessageShape { fields: &[strings(3, "pod_identifiers", Limit::Candidates)] };
-
 static WATCH: MessageShape = MessageShape { fields: &[strings(1, "worker_ids", Limit::Candidates)] };
 
 static REGISTER: MessageShape = MessageShape {
@@ -174,7 +170,6 @@ impl MessageLimits {
             "report_progress" => (&PROGRESS, small),
             "publish" => (&PUBLISH, limits.body_bytes),
             "watch" => (&WATCH, small),
-            "llmd_get_pod_scores" => (&POD_SCORES, limits.body_bytes),
             "tokenize" => (&LEAF, limits.body_bytes),
             "register" => (&REGISTER, small),
             _ => (&LEAF, small),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::access::{Access, AccessError, AccessMetrics};
 use crate::api::Api;
 use crate::cluster::{Cluster, JoinError};
-use crate::compat::{self, Tokenizers, tokenizer::TokenizerError};
+use crate::compat;
 use crate::config::{Config, LiveConfig};
 use crate::discovery::{self, StaticWorkers};
 use crate::engines::{EngineKeyError, Engines, Poller, read_loads};
@@ -59,9 +59,6 @@ pub enum StartError {
     /// The engines' API key cannot be read.
     #[error(transparent)]
     EngineKey(#[from] EngineKeyError),
-    /// A configured tokenizer cannot be loaded.
-    #[error("compat.llmd_tokenizers: {0}")]
-    Tokenizer(#[from] TokenizerError),
     /// The operating system provides no random bytes.
     #[error("the operating system returned no random bytes: {0}")]
     Random(#[from] getrandom::Error),
@@ -115,7 +112,6 @@ impl App {
         node.metrics().register_module(|registry| counters.register(registry));
         let access = Arc::new(Access::open(&config, counters)?);
         let engines = Arc::new(Engines::open(config.engine_key_file.as_deref())?);
-        let tokenizers = Tokenizers::open(&config.dialects, config.access.slots())?;
         if let (None, Some(wanted)) = (&listeners.metrics, config.net.metrics_listen) {
             listeners.metrics = Some(listeners::bind("server.metrics_listen", wanted)?);
         }
@@ -153,7 +149,7 @@ impl App {
             calls,
             &mut tasks,
         ));
-        let dialects = compat::router(&api, tokenizers);
+        let dialects = compat::router(&api);
         listeners::serve(&live, listeners, tls.as_ref(), &api, dialects, node.metrics(), &mut tasks);
         discovery::start(&node, cluster, live.subscribe(), &mut tasks);
         tasks.spawn("static workers", listed.run());

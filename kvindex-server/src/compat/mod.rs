@@ -11,17 +11,12 @@ mod fold;
 mod indexer;
 mod infernex;
 mod instances;
-mod llmd;
-mod lmcache;
 mod mooncake;
 mod named;
 mod native_query;
-mod ordered;
 mod reader;
 mod refusal;
 mod sglang;
-mod texts;
-pub mod tokenizer;
 mod values;
 mod wire;
 
@@ -33,7 +28,6 @@ use std::sync::Arc;
 use crate::api::{Api, ApiError, ApiErrorKind, CallSpec, DialectCall};
 use crate::config::{ApiLimits, DialectsConfig};
 use indexer::DialectQuery;
-pub(crate) use texts::Tokenizers;
 pub(crate) use wire::WireFormat;
 
 /// HTTP method, path and call.
@@ -41,20 +35,18 @@ type Route = (&'static str, &'static str, CallSpec);
 
 /// Returns the calls of all enabled dialects.
 pub(crate) fn calls(config: &DialectsConfig) -> Vec<DialectCall> {
-    let served: [(bool, &[Route]); 6] = [
+    let served: [(bool, &[Route]); 4] = [
         (config.infernex, &infernex::ROUTES),
         (config.mooncake.is_some(), &mooncake::ROUTES),
         (config.dynamo, &dynamo::ROUTES),
         (config.sglang, &sglang::ROUTES),
-        (config.llmd, &llmd::ROUTES),
-        (config.lmcache, &lmcache::ROUTES),
     ];
     let routes = served.iter().filter(|(is_served, _)| *is_served).flat_map(|(_, routes)| *routes);
     routes.map(|(method, path, call)| (*method, (*path).to_owned(), *call)).collect()
 }
 
 /// Returns the routes of all enabled dialects. The guard of the native API must wrap them.
-pub(crate) fn router(api: &Arc<Api>, tokenizers: Tokenizers) -> Router {
+pub(crate) fn router(api: &Arc<Api>) -> Router {
     let config = api.dialects();
     let mut routes = Router::new();
     if config.mooncake.is_some() || config.dynamo {
@@ -62,12 +54,6 @@ pub(crate) fn router(api: &Arc<Api>, tokenizers: Tokenizers) -> Router {
     }
     if config.sglang {
         routes = routes.merge(sglang::router(api));
-    }
-    if config.llmd {
-        routes = routes.merge(llmd::router(api, tokenizers));
-    }
-    if config.lmcache {
-        routes = routes.merge(lmcache::router(api));
     }
     if config.infernex {
         routes = routes.merge(infernex::router(api));

@@ -7,10 +7,10 @@ use axum::extract::{Request as HttpRequest, State};
 use kvindex_proto::dialects::sglang as wire;
 use kvindex_proto::servers::sglang::kv_indexer_server::{KvIndexer, KvIndexerServer};
 use kvindex_proto::v1;
+use std::collections::HashSet;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-use super::ordered::dedup_by_name;
 use super::{CallSpec, Route, named};
 use crate::api::{Api, ApiError, caller_and_arrival, with_message_limits};
 use crate::config::{ApiLimits, DialectsConfig};
@@ -134,8 +134,10 @@ fn answer(
         .collect();
     // The native result is sorted by the tokens of all tiers. The sort is stable, so equal entries keep that order.
     matched.sort_by_key(|(_, (blocks, _))| std::cmp::Reverse(*blocks));
-    let matches: Vec<_> = dedup_by_name(matched)
+    let mut seen = HashSet::new();
+    let matches: Vec<_> = matched
         .into_iter()
+        .filter(|(url, _)| seen.insert(url.clone()))
         .map(|(worker_address, (matched_prefix_blocks, worker_id))| wire::ExternalKvPrefixMatch {
             worker_address,
             matched_prefix_blocks,

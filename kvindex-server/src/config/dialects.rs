@@ -1,10 +1,9 @@
 //! Keys for the APIs of other indexers on the public port. Each one has its own switch and is off by default.
 
 use kvindex_core::limits::MAX_BLOCK_SIZE;
-use std::path::{Path, PathBuf};
 
 use super::ConfigError;
-use super::forms::{BoundedName, Count, OneOf, Switch, Text, ValueSyntax};
+use super::forms::{BoundedName, Count, OneOf, Switch, Text};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 
@@ -21,13 +20,6 @@ section! {
         pub sglang: bool = "compat.sglang", "false", Switch;
         /// URL scheme of worker addresses in answers to SGLang's router, which compares them with its worker URLs.
         pub sglang_scheme: String = "compat.sglang_scheme", "http", BoundedName(usize::MAX);
-        /// Serve llm-d's GetPodScores (gRPC); needs llmd_tokenizers.
-        pub llmd: bool = "compat.llmd", "false", Switch;
-        /// Tokenizers for llm-d's text prompts, separated by commas: MODEL=PATH to a tokenizer.json, or a PATH alone
-        /// for all other models.
-        pub tokenizers: Vec<TokenizerFile> = "compat.llmd_tokenizers", "", TokenizerList;
-        /// Serve POST /lookup of LMCache's controller; needs model.
-        pub lmcache: bool = "compat.lmcache", "false", Switch;
         /// Serve POST /kv-cache/hit-rate of InferNex's cache-indexer, and its bodies of /healthz and /readyz.
         pub infernex: bool = "compat.infernex", "false", Switch;
         /// What InferNex's l3_hit_ratio counts: pool (the prefix in the whole pool) or segment (only in the pod's own
@@ -38,7 +30,7 @@ section! {
         pub model: String = "compat.model", "", Text;
         /// Tenant for dialect requests that name none. Without a value: the token's only tenant, or default.
         pub tenant: String = "compat.tenant", "", Text;
-        /// Block size in tokens for dialect requests that name none, used for SGLang's hashes and llm-d's scores; 0 for
+        /// Block size in tokens for dialect requests that name none, used for SGLang's hashes; 0 for
         /// any.
         pub block_size: u32 = "compat.block_size", "0", Count(0..=MAX_BLOCK_SIZE as u64);
     }
@@ -51,15 +43,6 @@ pub enum L3Source {
     Pool,
     /// The blocks in the memory that the pod contributes to the pool.
     Segment,
-}
-
-/// A tokenizer file and its model.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TokenizerFile {
-    /// The model; `None` for all models without a file of their own.
-    pub model: Option<String>,
-    /// Path of the tokenizer.json.
-    pub path: PathBuf,
 }
 
 /// The two JSON formats of Mooncake's API. Requests do not tell which one the client expects.
@@ -76,39 +59,6 @@ impl MooncakeJson {
         [("off", None), ("rfc", Some(Self::Rfc)), ("conductor", Some(Self::Conductor))];
 }
 
-/// Tokenizer files, separated by commas.
-struct TokenizerList;
-
-impl ValueSyntax<Vec<TokenizerFile>> for TokenizerList {
-    const PLACEHOLDER: &'static str = "LIST";
-
-    fn parse(&self, text: &str) -> Result<Vec<TokenizerFile>, String> {
-        let mut files: Vec<TokenizerFile> = Vec::new();
-        for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-            let (model, path) = match entry.split_once('=') {
-                Some((model, path)) => (Some(model.trim().to_owned()), path.trim()),
-                None => (None, entry),
-            };
-            if path.is_empty() || model.as_deref() == Some("") {
-                return Err(format!("{entry} must be MODEL=PATH, or a PATH"));
-            }
-            if files.iter().any(|file| file.model == model) {
-                return Err(format!("{entry} is the second tokenizer for the same models"));
-            }
-            files.push(TokenizerFile { model, path: Path::new(path).into() });
-        }
-        Ok(files)
-    }
-
-    fn print(&self, files: &Vec<TokenizerFile>) -> String {
-        let shown = files.iter().map(|TokenizerFile { model, path }| match model {
-            Some(model) => format!("{model}={}", path.display()),
-            None => path.display().to_string(),
-        });
-        shown.collect::<Vec<_>>().join(",")
-    }
-}
-
 impl DialectsConfig {
     /// Rejects a switch whose requests would all fail because another key is missing.
     pub(super) fn check(&self, from: &Reader) -> Result<(), ConfigError> {
@@ -119,12 +69,6 @@ impl DialectsConfig {
                 self.sglang && no_size,
                 "compat.sglang",
                 "compat.block_size, because requests contain no block size",
-            ),
-            (self.lmcache && no_model, "compat.lmcache", "compat.model, because requests contain no model"),
-            (
-                self.llmd && self.tokenizers.is_empty(),
-                "compat.llmd",
-                "compat.llmd_tokenizers, because requests contain prompts as text",
             ),
         ];
         match needs.into_iter().find(|(lacks, _, _)| *lacks) {
@@ -137,7 +81,6 @@ impl DialectsConfig {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
     use crate::config::Config;
 
     #[test]
@@ -145,24 +88,9 @@ mod tests {
         for (text, expected) in [
             ("sglang = true", "compat.sglang = true (text): needs compat.model"),
             ("sglang = true\nmodel = \"m\"", "needs compat.block_size"),
-            ("lmcache = true", "compat.lmcache = true (text): needs compat.model"),
-            ("llmd = true", "compat.llmd = true (text): needs compat.llmd_tokenizers"),
-            ("llmd_tokenizers = \"m=\"", "compat.llmd_tokenizers = m= (text): m= must be MODEL=PATH"),
-            ("llmd_tokenizers = \"a, b\"", "b is the second"),
         ] {
             let refused = Config::from_toml(&format!("[compat]\n{text}")).unwrap_err().to_string();
             assert!(refused.contains(expected), "{text}: {refused}");
         }
-    }
-
-    #[test]
-    fn tokenizers_are_listed_by_model() {
-        let config =
-            Config::from_toml("compat.llmd_tokenizers = \"org/m = /t/m.json, /t/any.json\"").unwrap();
-        let [own, any] = config.dialects.tokenizers.as_slice() else { panic!("two") };
-        assert_eq!((own.model.as_deref(), own.path.as_path()), (Some("org/m"), Path::new("/t/m.json")));
-        assert_eq!((any.model.as_deref(), any.path.as_path()), (None, Path::new("/t/any.json")));
-        let shown = config.settings().into_iter().find(|s| s.key == "compat.llmd_tokenizers").unwrap();
-        assert_eq!(shown.value, "\"org/m=/t/m.json,/t/any.json\"");
     }
 }

@@ -31,7 +31,7 @@ use kvindex_engines::EngineAddress;
 
 use crate::workers::{RawWorker, WorkerDefinition};
 pub use cluster::{ClusterConfig, DEFAULT_SHARDS};
-pub use dialects::{DialectsConfig, L3Source, MooncakeJson, TokenizerFile};
+pub use dialects::{DialectsConfig, L3Source, MooncakeJson};
 pub use discovery::{DiscoveryConfig, DiscoveryTimers, LabelKeys, PortSettings};
 use forms::{FilePath, Listen, ModelAddresses, Optional, Time};
 pub use ingest::IngestConfig;

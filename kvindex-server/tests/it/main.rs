@@ -34,8 +34,6 @@ mod cluster_rig;
 mod cluster_tls;
 mod compat_dynamo;
 mod compat_infernex;
-mod compat_llmd;
-mod compat_lmcache;
 mod compat_mooncake;
 mod compat_rig;
 mod compat_sglang;
