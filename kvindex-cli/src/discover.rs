@@ -3,8 +3,9 @@
 
 use anyhow::Context;
 use clap::Args;
-use kvindex_server::config::{DiscoveryConfig, Flags};
-use kvindex_server::discovery::{NearTerm, PodReport, Selection, Survey, SurveyError, survey};
+use kvindex_kubernetes::DiscoveryConfig;
+use kvindex_kubernetes::{NearTerm, PodReport, Selection, Survey, SurveyError, survey};
+use kvindex_server::config::Flags;
 use std::fmt::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -29,7 +30,9 @@ pub(crate) struct DiscoverArgs {
 
 /// Returns exit code 0 if an engine was found, otherwise 1.
 pub(crate) fn run(args: &DiscoverArgs, format: Output) -> anyhow::Result<ExitCode> {
-    let config = DiscoveryConfig::load(args.config.as_deref(), &args.settings)
+    let config = args
+        .settings
+        .load_section(args.config.as_deref())
         .map_err(|error| failure::usage(format!("configuration: {error}")))?;
     if config.pod_selector.is_none() && config.service_selector.is_none() {
         let text =

@@ -7,7 +7,6 @@ mod app;
 pub mod cluster;
 mod compat;
 pub mod config;
-pub mod discovery;
 mod engines;
 #[doc(hidden)]
 pub mod fuzz;
@@ -31,7 +30,3 @@ pub use app::{
 pub use engines::{EngineKeyError, Engines};
 pub use tasks::TaskFailure;
 pub use ui::PAGE_STYLE;
-pub use workers::{
-    EngineField, FieldError, RankRouting, RawGroup, RawHashProfile, RawStream, RawWorker, StreamSource,
-    WorkerDefinition,
-};

@@ -1,7 +1,8 @@
 //! The HTTP side of inference engines (vLLM, SGLang): what an engine serves, its load, and the way from a request to
 //! its prompt. The node, the command line, the picker and the router all use this crate.
 //!
-//! [`describe`] asks an engine for its names, version, event endpoints and settings.
+//! [`describe`] asks an engine for its names, version, event endpoints and settings. [`workers`] makes a worker's
+//! definition from that and from what an operator has written.
 //!
 //! A request becomes a prompt in three steps:
 //!
@@ -34,6 +35,7 @@ mod outline;
 mod prompt;
 mod render;
 mod response;
+pub mod workers;
 
 pub use api::Api;
 pub use body::{MAX_MODEL_BYTES, RequestBody, TRANSFER};

@@ -1,7 +1,8 @@
 //! Checks that the engines of static workers tell what the configuration omits, and speak ZeroMQ at their endpoints.
 
+use kvindex_engines::workers::WorkerDefinition;
+use kvindex_server::Engines;
 use kvindex_server::config::Config;
-use kvindex_server::{Engines, WorkerDefinition};
 use std::io;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;

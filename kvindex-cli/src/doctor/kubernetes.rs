@@ -1,7 +1,7 @@
 //! Checks Kubernetes discovery: the API server, its version, the permissions, and the pods that the selectors match.
 
-use kvindex_server::config::DiscoveryConfig;
-use kvindex_server::discovery::{Survey, survey};
+use kvindex_kubernetes::DiscoveryConfig;
+use kvindex_kubernetes::{Survey, survey};
 
 use super::finding::{Finding, Findings};
 

@@ -6,9 +6,10 @@
 use kvindex_client::v1;
 use kvindex_core::EngineKind;
 use kvindex_engines::{EngineAddress, EngineModel, ServedModels};
+use kvindex_kubernetes::PoolPod;
 use kvindex_scheduler::{EngineId, Role};
 use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::address::AddressTable;
@@ -61,17 +62,6 @@ impl RankRef<'_> {
     pub(crate) fn id(&self) -> EngineId {
         EngineId::new(self.name, self.dp_rank)
     }
-}
-
-/// A ready pod of an `InferencePool`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct PoolPod {
-    pub(crate) uid: String,
-    pub(crate) ip: IpAddr,
-    /// The pool's target ports that the pod uses, in ascending order.
-    pub(crate) ports: Vec<u16>,
-    pub(crate) role: Option<String>,
-    pub(crate) group: Option<String>,
 }
 
 impl Backend {

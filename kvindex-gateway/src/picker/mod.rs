@@ -4,7 +4,6 @@
 //! This file starts and stops the picker.
 
 mod exchange;
-mod inference_pool;
 mod messages;
 mod pick;
 mod service;
@@ -19,6 +18,7 @@ use anyhow::Context;
 use axum::Extension;
 use axum::routing::post;
 use kvindex_client::Client;
+use kvindex_kubernetes::InferencePool;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -141,8 +141,8 @@ impl Picker {
         let Some(pool) = self.options.pool.clone() else {
             return Ok(self.pipeline.follow_engines(move || synced.notify_one()));
         };
-        let kube = kube::Client::try_default().await;
-        let kube = kube.context("no Kubernetes API server is configured; set KUBECONFIG")?;
+        let pool = InferencePool::connect(pool).await;
+        let pool = pool.context("no Kubernetes API server is configured; set KUBECONFIG")?;
         let (fleet, listed) = (Arc::clone(&self.pipeline.fleet), Arc::new(Notify::new()));
         fleet.set_pods(Vec::new());
         let first_list = Arc::clone(&listed);
@@ -154,7 +154,7 @@ impl Picker {
                 fleet.set_pods(pods);
                 synced.notify_one();
             };
-            inference_pool::watch(kube, &pool, update).await;
+            pool.watch(update).await;
         });
         Ok(supervisor)
     }

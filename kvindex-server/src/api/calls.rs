@@ -20,7 +20,7 @@ use crate::node::{
     ChangeAnswer, FindOptions, PublishError, Registered, WorkerChange, WorkerOrigin, effective_query, unix_ms,
 };
 use crate::pool::PoolLookup;
-use crate::workers::{RawWorker, WorkerDefinition};
+use kvindex_engines::workers::{RawWorker, WorkerDefinition};
 use kvindex_net::Endpoint;
 
 /// Number of queries of a batch above which it is a long call, even before their cost is known.

@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 use crate::access::{AuthError, Denied, NotAdmitted, RETRY_AFTER, RateLimited, ShareExceeded};
 use crate::cluster::{PushError, WorkerError};
 use crate::node::{PublishError, RegisterError};
-use crate::workers::FieldError;
+use kvindex_engines::workers::FieldError;
 
 /// Maximum length of an error's message and field in bytes. They may quote the request.
 const MAX_TEXT_BYTES: usize = 2 << 10;

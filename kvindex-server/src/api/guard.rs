@@ -13,7 +13,7 @@ use super::body_limits::{BodyLimiter, count_response, discard};
 use super::error::{ApiError, ApiErrorKind};
 use super::long_calls::run_call;
 use super::observe::Method;
-use crate::access::{AuthError, Caller, NotAdmitted, RateLimited, Resource, units};
+use crate::access::{AuthError, Caller, NotAdmitted, RateLimited, Resource};
 use kvindex_net::{ConnectionInfo, mark_authorized};
 
 /// Adds the caller to the request and passes it on, or refuses the call.

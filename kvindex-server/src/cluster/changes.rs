@@ -16,7 +16,7 @@ use super::state_machine::DIRECTORY_SHARD;
 use crate::node::{
     ChangeAnswer, PublishError, Published, RegisterError, Registered, WorkerChange, WorkerOrigin,
 };
-use crate::workers::WorkerDefinition;
+use kvindex_engines::workers::WorkerDefinition;
 
 /// Delay before the next attempt to reach a leader.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::*;
 use crate::config::Config;
 use crate::node::{Metrics, WorkerOrigin};
-use crate::workers::RawWorker;
+use kvindex_engines::workers::RawWorker;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Place of the shard's number in a message between shards.

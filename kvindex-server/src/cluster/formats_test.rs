@@ -16,7 +16,7 @@ use super::messages::{BootstrapPlan, Greeting, is_node_message, read, write};
 use super::*;
 use crate::config::Config;
 use crate::node::{Metrics, WorkerChange, WorkerOrigin};
-use crate::workers::{EngineField, RankRouting, RawWorker, WorkerDefinition};
+use kvindex_engines::workers::{EngineField, RankRouting, RawWorker, WorkerDefinition};
 
 /// Returns a definition with all optional fields.
 fn definition() -> WorkerDefinition {

@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::node::{
     FeedKind, FindOptions, Metrics, PushedBatch, PushedContent, TrustState, WorkerChange, WorkerOrigin,
 };
-use crate::workers::RawWorker;
+use kvindex_engines::workers::RawWorker;
 
 const SHARD: ShardId = ShardId(0);
 /// The prompt that both workers hold at first.

@@ -17,7 +17,7 @@ use super::refusal::Refusal;
 use super::{CallSpec, Route};
 use crate::access::Right;
 use crate::api::ApiError;
-use crate::workers::BLOCK_SIZE_LABEL;
+use kvindex_engines::workers::BLOCK_SIZE_LABEL;
 
 /// Routes. `/metrics` is kvindex's own; `/dump` and the calls for peers expose Dynamo's internal state and are not
 /// served.

@@ -5,7 +5,7 @@ use kvindex_proto::v1;
 use std::collections::BTreeMap;
 
 use super::instances::parse_rank;
-use crate::workers::BLOCK_SIZE_LABEL;
+use kvindex_engines::workers::BLOCK_SIZE_LABEL;
 
 /// Label with the name of a worker's instance.
 pub(super) const INSTANCE_LABEL: &str = "kvindex.io/instance";

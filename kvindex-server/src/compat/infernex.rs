@@ -22,7 +22,7 @@ use super::{CallSpec, Route, named};
 use crate::access::Right;
 use crate::api::{Api, ApiError, check_json, parse_json, read_query_body};
 use crate::config::{ApiLimits, L3Source};
-use crate::workers::WorkerDefinition;
+use kvindex_engines::workers::WorkerDefinition;
 use kvindex_net::{Endpoint, Host};
 
 const PATH: &str = "/kv-cache/hit-rate";

@@ -9,7 +9,7 @@ use super::native_query::RequestContext;
 use super::refusal::Refusal;
 use crate::access::Right;
 use crate::api::{ApiError, ApiErrorKind};
-use crate::workers::BLOCK_SIZE_LABEL;
+use kvindex_engines::workers::BLOCK_SIZE_LABEL;
 use kvindex_net::Endpoint;
 
 /// Label with the LoRA adapter given at registration. It is only returned in lists, because events name their adapter

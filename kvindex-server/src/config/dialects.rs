@@ -3,7 +3,7 @@
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 
 use super::ConfigError;
-use super::forms::{BoundedName, Count, OneOf, Switch, Text};
+use super::forms::{Count, Name, OneOf, Switch, Text};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 
@@ -19,7 +19,7 @@ section! {
         /// Serve the gRPC API of SGLang's KV indexer for SGLang's router; needs model and block_size.
         pub sglang: bool = "compat.sglang", "false", Switch;
         /// URL scheme of worker addresses in answers to SGLang's router, which compares them with its worker URLs.
-        pub sglang_scheme: String = "compat.sglang_scheme", "http", BoundedName(usize::MAX);
+        pub sglang_scheme: String = "compat.sglang_scheme", "http", Name;
         /// Serve POST /kv-cache/hit-rate of InferNex's cache-indexer, and its bodies of /healthz and /readyz.
         pub infernex: bool = "compat.infernex", "false", Switch;
         /// What InferNex's l3_hit_ratio counts: pool (the prefix in the whole pool) or segment (only in the pod's own

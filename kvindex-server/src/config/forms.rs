@@ -55,18 +55,14 @@ impl ValueSyntax<String> for Text {
     }
 }
 
-/// A name that is not empty, with a maximum length in bytes.
-pub(super) struct BoundedName(pub(super) usize);
+/// A name that is not empty.
+pub(super) struct Name;
 
-impl ValueSyntax<String> for BoundedName {
+impl ValueSyntax<String> for Name {
     const PLACEHOLDER: &'static str = "NAME";
 
     fn parse(&self, text: &str) -> Result<String, String> {
-        if text.len() <= self.0 {
-            Ok(text.into())
-        } else {
-            Err(format!("must have at most {} characters", self.0))
-        }
+        Ok(text.into())
     }
 
     fn print(&self, value: &String) -> String {
@@ -279,7 +275,7 @@ impl ValueSyntax<BTreeMap<String, EngineAddress>> for ModelAddresses {
 pub(super) struct Parsed;
 
 impl<T: FromStr<Err: Display> + Display> ValueSyntax<T> for Parsed {
-    const PLACEHOLDER: &'static str = "SELECTOR";
+    const PLACEHOLDER: &'static str = "TEXT";
 
     fn parse(&self, text: &str) -> Result<T, String> {
         text.parse().map_err(|error: T::Err| error.to_string())

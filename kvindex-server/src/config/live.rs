@@ -3,7 +3,7 @@
 use tokio::sync::watch;
 
 use super::{Config, DiscoveryConfig, Key, Setting};
-use crate::workers::WorkerDefinition;
+use kvindex_engines::workers::WorkerDefinition;
 
 /// The configuration in effect on a running node. Subscribers are notified of every change.
 #[derive(Debug, Clone)]

@@ -13,8 +13,8 @@ use super::keys::{Flags, Key, Section, Shown};
 use super::limits::{INDEX_CAP, WORKER_LIMIT};
 use super::memory::MemoryLimit;
 use super::pools::RawPool;
-use super::{Config, ConfigError, DiscoveryConfig, LoadedConfig, Setting};
-use crate::workers::RawWorker;
+use super::{Config, ConfigError, LoadedConfig, Setting};
+use kvindex_engines::workers::RawWorker;
 
 /// Prefix of kvindex's environment variables.
 const PREFIX: &str = "KVINDEX_";
@@ -210,17 +210,13 @@ impl Config {
     }
 }
 
-impl DiscoveryConfig {
-    /// Reads discovery's keys as [`Config::load`] does. The values of other keys are not checked, because reading a
-    /// Kubernetes cluster does not need them.
+impl<S: Section> Flags<S> {
+    /// Reads the keys of `S` as [`Config::load`] does. The values of other keys are not checked.
     ///
     /// # Errors
     /// Returns an error in the same cases as [`Config::load`], for these keys.
-    pub fn load(file: Option<&Path>, flags: &Flags<Self>) -> Result<Self, ConfigError> {
-        let reader = Reader::gather(file, flags)?;
-        let config = Self::read(&reader)?;
-        config.check(&reader)?;
-        Ok(config)
+    pub fn load_section(&self, file: Option<&Path>) -> Result<S, ConfigError> {
+        S::read(&Reader::gather(file, self)?)
     }
 }
 

@@ -16,7 +16,6 @@ mod live;
 mod load;
 mod memory;
 mod pools;
-pub mod selector;
 mod server;
 mod tls;
 
@@ -29,14 +28,14 @@ use std::time::Duration;
 use kvindex_core::limits::IndexLimits;
 use kvindex_engines::EngineAddress;
 
-use crate::workers::{RawWorker, WorkerDefinition};
 pub use cluster::{ClusterConfig, DEFAULT_SHARDS};
 pub use dialects::{DialectsConfig, L3Source, MooncakeJson};
-pub use discovery::{DiscoveryConfig, DiscoveryTimers, LabelKeys, PortSettings};
 use forms::{FilePath, Listen, ModelAddresses, Optional, Time};
 pub use ingest::IngestConfig;
 pub use keys::{Flags, Key};
 use keys::{Section, Shown, section};
+use kvindex_engines::workers::{RawWorker, WorkerDefinition};
+use kvindex_kubernetes::DiscoveryConfig;
 pub use limits::{AccessConfig, ApiLimits};
 pub use live::{ConfigChanges, LiveConfig};
 use load::Reader;
@@ -95,7 +94,6 @@ impl Config {
         let mut config = Self::read(from)?;
         config.access.check(config.limits.body_bytes, from)?;
         config.dialects.check(from)?;
-        config.discovery.check(from)?;
         config.cluster.check(&config, from)?;
         if config.workers.len() > config.limits.workers {
             let reason = format!("limits.max_workers is {}", config.limits.workers);

@@ -11,7 +11,7 @@ use super::ConfigError;
 use super::forms::{Time, ValueSyntax};
 use super::keys::{Key, Section, Shown};
 use super::load::Reader;
-use crate::workers::{FieldError, RawHashProfile};
+use kvindex_engines::workers::{FieldError, RawHashProfile};
 use kvindex_net::HostPort;
 
 /// Placeholder for the block's hash in a key template.

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::tasks::Tasks;
-use crate::workers::{FieldError, WorkerDefinition};
+use kvindex_engines::workers::{FieldError, WorkerDefinition};
 use kvindex_net::FileWatcher;
 pub(crate) use load::read_loads;
 pub(crate) use poller::Poller;
@@ -135,7 +135,7 @@ fn remedy(error: &DescribeError, worker: &WorkerDefinition) -> &'static str {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::workers::RawWorker;
+    use kvindex_engines::workers::RawWorker;
 
     #[test]
     fn key_is_not_sent_to_an_address_that_a_tenant_has_chosen() {

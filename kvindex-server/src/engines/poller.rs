@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{Engines, problems, remedy};
 use crate::cluster::Cluster;
 use crate::node::{EngineProblem, EngineReport, Node, WorkerChange};
-use crate::workers::WorkerDefinition;
+use kvindex_engines::workers::WorkerDefinition;
 
 /// Mean time between two requests for an engine's names. Below the time for which an idle connection is reused.
 const NAMES_INTERVAL: Duration = Duration::from_secs(3);

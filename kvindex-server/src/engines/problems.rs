@@ -5,7 +5,7 @@ use kvindex_core::worker::parse_version;
 use kvindex_engines::{EngineDescription, EventSource};
 
 use crate::node::EngineProblem;
-use crate::workers::{EngineField, WorkerDefinition, events_flag};
+use kvindex_engines::workers::{EngineField, WorkerDefinition, events_flag};
 
 const REGISTER_AGAIN: &str =
     "correct the worker's definition; `kvindex register HOST:PORT` takes it from the engine";

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::workers::WorkerDefinition;
+use kvindex_engines::workers::WorkerDefinition;
 
 /// Number of workers by tenant, model and block size; `None` for workers without one.
 #[derive(Debug, Default)]
@@ -54,7 +54,7 @@ impl BlockSizes {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::workers::{BLOCK_SIZE_LABEL, RawWorker};
+    use kvindex_engines::workers::{BLOCK_SIZE_LABEL, RawWorker};
 
     fn worker(id: &str, size: &str) -> WorkerDefinition {
         let labels = [(BLOCK_SIZE_LABEL.to_owned(), size.to_owned())];

@@ -13,7 +13,7 @@ use super::Node;
 use super::apply::NodeWriter;
 use super::publish::{PublishError, Published};
 use super::registry::{Registered, RegisteredWorker, WorkerOrigin};
-use crate::workers::WorkerDefinition;
+use kvindex_engines::workers::WorkerDefinition;
 
 /// A change of a worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -328,9 +328,9 @@ mod tests {
     use crate::config::Config;
     use crate::node::Metrics;
     use crate::node::{FindOptions, PushedBatch, PushedContent};
-    use crate::workers::RawWorker;
     use kvindex_core::command::GapPolicy;
     use kvindex_core::{BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId};
+    use kvindex_engines::workers::RawWorker;
 
     fn worker() -> WorkerId {
         WorkerId::new("a").unwrap()

@@ -32,13 +32,13 @@ use kvindex_ingest::{StreamStatuses, Subscription};
 
 use crate::config::{Config, DEFAULT_SHARDS};
 use crate::hits::HitTracker;
-use crate::workers::WorkerDefinition;
 pub use change::{ChangeAnswer, WorkerChange};
 #[cfg(test)]
 pub(crate) use engines::CUT_OFF_AFTER;
 pub(crate) use engines::is_cut_off;
 pub use feed::{FeedEvent, FeedKind, Watcher};
 pub use groups::GroupBest;
+use kvindex_engines::workers::WorkerDefinition;
 pub(crate) use matches::{EngineMatches, engine_id};
 pub use metrics::Metrics;
 pub use publish::{PublishError, Published, PushedBatch, PushedContent};

@@ -24,7 +24,7 @@ use super::registry::RegisteredWorker;
 use super::served::EngineReport;
 use super::trust::{StreamHealth, Trust, TrustState};
 use crate::hits::QueryContext;
-use crate::workers::{StreamSource, WorkerDefinition};
+use kvindex_engines::workers::{StreamSource, WorkerDefinition};
 use kvindex_ingest::HashCheck;
 
 /// A match with its trust stamp.

@@ -7,7 +7,7 @@ use kvindex_core::ids::{Registration, StreamRef};
 use kvindex_core::{StreamId, WorkerId};
 
 use super::block_sizes::BlockSizes;
-use crate::workers::WorkerDefinition;
+use kvindex_engines::workers::WorkerDefinition;
 
 /// Source of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

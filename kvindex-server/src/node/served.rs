@@ -7,7 +7,7 @@ use parking_lot::RwLock;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use crate::workers::WorkerDefinition;
+use kvindex_engines::workers::WorkerDefinition;
 
 /// The last account of one worker's engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use super::lookup::{digests, keys_of};
 use super::master::Master;
 use crate::config::{HASH_PLACEHOLDER, PoolConfig, PoolKeyForm, PoolKeys};
-use crate::workers::RawHashProfile;
+use kvindex_engines::workers::RawHashProfile;
 
 /// Common values of `PYTHONHASHSEED`.
 const SEEDS: [&str; 6] = ["0", "1", "42", "123", "1234", "12345"];

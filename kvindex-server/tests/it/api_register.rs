@@ -102,13 +102,13 @@ async fn bad_definitions_are_refused_by_field() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_are_listed_with_their_streams() {
-    let definition = kvindex_server::RawWorker {
+    let definition = kvindex_engines::workers::RawWorker {
         worker_id: "static".into(),
         model: "qwen".into(),
         endpoint: "tcp://127.0.0.1:1".into(),
         replay_endpoint: "tcp://127.0.0.1:11".into(),
         data_parallel_size: 2,
-        ..kvindex_server::RawWorker::default()
+        ..kvindex_engines::workers::RawWorker::default()
     };
     let definition = definition.check(kvindex_core::command::GapPolicy::Purge).unwrap();
     let mut server = Server::with(config(|c| c.workers = vec![definition])).await;

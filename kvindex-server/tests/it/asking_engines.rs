@@ -4,9 +4,10 @@
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use kvindex_core::WorkerId;
 use kvindex_core::command::GapPolicy;
+use kvindex_engines::workers::RawWorker;
 use kvindex_proto::v1;
+use kvindex_server::RunningApp;
 use kvindex_server::node::EngineReport;
-use kvindex_server::{RawWorker, RunningApp};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::sync::Arc;

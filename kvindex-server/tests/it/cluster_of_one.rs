@@ -1,8 +1,8 @@
 //! A node without a peer port is a cluster of one: in memory, or durable with a data directory. It can grow.
 
 use kvindex_core::command::GapPolicy;
+use kvindex_engines::workers::RawWorker;
 use kvindex_proto::v1;
-use kvindex_server::RawWorker;
 use kvindex_server::config::{ClusterConfig, Config};
 
 use crate::api_server::{Server, batch, blocks, prompt, removed, stored, tokens, worker};

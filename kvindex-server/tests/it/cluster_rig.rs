@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use kvindex_core::replication::{Role, ShardStatus};
+use kvindex_kubernetes::DiscoveryConfig;
 use kvindex_proto::v1;
 use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
 use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
-use kvindex_server::config::{ClusterConfig, Config, DiscoveryConfig, TlsConfig};
+use kvindex_server::config::{ClusterConfig, Config, TlsConfig};
 use kvindex_server::{App, RunningApp, StartError};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Code;

@@ -1,7 +1,7 @@
 //! Discovery in a cluster: one node watches the API server and all nodes learn the workers. Another node takes over
 //! when it stops.
 
-use kvindex_server::config::DiscoveryConfig;
+use kvindex_kubernetes::DiscoveryConfig;
 use std::time::Duration;
 
 use crate::cluster_rig::Rig;

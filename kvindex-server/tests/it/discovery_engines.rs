@@ -130,7 +130,7 @@ async fn followers_are_reached_through_their_own_leaders() {
     assert_eq!(routes(&found["s-1"]), ["1 6:5558 5:30000 1"]);
     assert_eq!(routes(&found["orphan-1"]), ["1 7:5558 - 1"]);
     assert_eq!(routes(&found["by-ip"]), ["0 9:5557 8:9000 0"]);
-    let survey = kvindex_server::discovery::survey(&kube.settings()).await.unwrap();
+    let survey = kvindex_kubernetes::survey(&kube.settings()).await.unwrap();
     let report = |pod: &str| survey.pods.iter().find(|report| report.pod.ends_with(pod)).unwrap();
     assert_eq!(["server", "shard", "ray"].map(|pod| report(pod).verdict.name()), ["no_ranks"; 3]);
     assert!(report("orphan-1").notes.iter().any(|note| note.contains("leader was not found")));

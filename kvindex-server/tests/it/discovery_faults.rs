@@ -231,7 +231,7 @@ async fn selector_without_a_match_reports_existing_labels() {
     let server = Server::with(config(|config| config.discovery = settings.clone())).await;
     until_metric(&server, &condition("selects_nothing", 1)).await;
     server.running.shutdown().await.unwrap();
-    let survey = kvindex_server::discovery::survey(&settings).await.unwrap();
+    let survey = kvindex_kubernetes::survey(&settings).await.unwrap();
     assert!(survey.nearest_text().contains("found app=vllm (1)"), "{}", survey.nearest_text());
     let failed = survey.pods[0].verdict.reason();
     assert!(failed.contains("app=vlm: the pod has app=vllm"), "{failed}");

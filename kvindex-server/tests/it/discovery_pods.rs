@@ -190,7 +190,7 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
     }
     assert_eq!(pods(&server.running), [""; 0]);
     server.running.shutdown().await.unwrap();
-    let survey = kvindex_server::discovery::survey(&settings).await.unwrap();
+    let survey = kvindex_kubernetes::survey(&settings).await.unwrap();
     let why = survey.selection.no_engines_reason().unwrap();
     assert!(why.contains("ai-inference/pd") && why.contains("discovery.pod_selector"), "{why}");
     settings.pod_selector = Some("app=vllm".parse().unwrap());

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use kubefake::{Fake, Key, Resource};
+use kvindex_kubernetes::{DiscoveryConfig, DiscoveryTimers};
 use kvindex_server::RunningApp;
-use kvindex_server::config::{DiscoveryConfig, DiscoveryTimers};
 use kvindex_server::node::{RegisteredWorker, WorkerOrigin};
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! Time to discover a thousand pods. Not run by default: `cargo test --workspace --test it -- --ignored --nocapture
 //! discovery_scale`.
 
-use kvindex_server::config::DiscoveryConfig;
+use kvindex_kubernetes::DiscoveryConfig;
 use std::time::{Duration, Instant};
 
 use crate::api_server::{Server, config};

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use kvindex_core::ids::Generation;
+use kvindex_engines::workers::{RawStream, RawWorker};
 use kvindex_recording::{
     Faults, Publisher, PublisherOptions, Recording, ReplayFault, ReplayFrames, SeqRange,
 };
 use kvindex_server::node::TrustState;
-use kvindex_server::{RawStream, RawWorker};
 
 use crate::ingest_node::{Follower, checkpoints, free_ports, worker};
 use crate::ingest_rig::{REPLAY_TIMEOUT, SHORT_REPLAY_TIMEOUT, recording};

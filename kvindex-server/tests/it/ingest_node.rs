@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use kvindex_core::command::GapPolicy;
 use kvindex_core::query::Tokens;
 use kvindex_core::{DpRank, EngineBlockHash, Filter, Prompt, Query, StreamId, WorkerId};
+use kvindex_engines::workers::{RawStream, RawWorker};
 use kvindex_recording::{Checkpoint, EngineEndpoints, Header, Truth};
 use kvindex_server::cluster::WorkerError;
 use kvindex_server::config::Config;
 use kvindex_server::node::{Node, Trust, TrustState, WorkerOrigin};
-use kvindex_server::{App, RawStream, RawWorker, RunningApp};
+use kvindex_server::{App, RunningApp};
 use tokio::runtime::Runtime;
 
 use crate::ingest_rig::REPLAY_TIMEOUT;

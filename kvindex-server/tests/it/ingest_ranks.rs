@@ -2,8 +2,8 @@
 //! their batches.
 
 use kvindex_core::{DpRank, Query, StreamId};
+use kvindex_engines::workers::{RawStream, RawWorker};
 use kvindex_server::node::TrustState;
-use kvindex_server::{RawStream, RawWorker};
 
 use crate::compat_rig::{Engine, Stored};
 use crate::ingest_node::{Follower, worker};

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use kvindex_core::WorkerId;
 use kvindex_core::command::GapPolicy;
+use kvindex_engines::workers::{RawWorker, WorkerDefinition};
+use kvindex_server::RunningApp;
 use kvindex_server::config::Config;
-use kvindex_server::{RawWorker, RunningApp, WorkerDefinition};
 
 use crate::api_server::{Server, config};
 use crate::cluster_rig::Rig;

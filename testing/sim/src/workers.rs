@@ -4,8 +4,8 @@
 use kvindex_core::command::GapPolicy;
 use kvindex_core::replication::{ShardId, shard_of};
 use kvindex_core::{StreamId, WorkerId, WorkerSpec};
+use kvindex_engines::workers::{RankRouting, StreamSource, WorkerDefinition};
 use kvindex_server::node::Node;
-use kvindex_server::{RankRouting, StreamSource, WorkerDefinition};
 use std::collections::BTreeMap;
 
 use crate::engine::EnginePlan;

@@ -1,7 +1,7 @@
 //! A complete run: bootstrap of the cluster, a period with faults, and recovery.
 
 use kvindex_core::replication::ShardId;
-use kvindex_server::WorkerDefinition;
+use kvindex_engines::workers::WorkerDefinition;
 use kvindex_server::node::WorkerOrigin;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

@@ -16,7 +16,7 @@ use crate::node::{
     EngineProblem, EngineReport, ExplainResult, FeedEvent, FindResult, GroupBest, ListedWorker, TrustedMatch,
 };
 use crate::pool::{PoolAnswer, PoolState};
-use crate::workers::WorkerDefinition;
+use kvindex_engines::workers::WorkerDefinition;
 
 /// An answer to a match, with its freshness and decoding time.
 #[derive(Debug)]

@@ -3,8 +3,8 @@
 use kvindex_core::worker::PodRef;
 use kvindex_proto::v1;
 
-use crate::workers::{RankRouting, RawGroup, RawHashProfile};
-use crate::workers::{RawStream, RawWorker};
+use kvindex_engines::workers::{RankRouting, RawGroup, RawHashProfile};
+use kvindex_engines::workers::{RawStream, RawWorker};
 
 /// Converts a register request to a worker definition that is not validated yet.
 pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {

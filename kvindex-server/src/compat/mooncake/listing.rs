@@ -9,7 +9,7 @@ use crate::compat::instances::LORA_LABEL;
 use crate::compat::native_query::RequestContext;
 use crate::compat::refusal::Refusal;
 use crate::config::MooncakeJson;
-use crate::workers::BLOCK_SIZE_LABEL;
+use kvindex_engines::workers::BLOCK_SIZE_LABEL;
 
 /// Answer of `/services`.
 #[derive(Debug, Serialize)]

@@ -6,7 +6,7 @@ use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::replication::{LogPosition, ShardCommand, ShardId, Versions, encode, shard_of};
 use kvindex_core::{BatchSeq, Command, EngineBlockHash, StreamId, Tier, WorkerId};
-use kvindex_server::WorkerDefinition;
+use kvindex_engines::workers::WorkerDefinition;
 use kvindex_server::cluster::HostCommand;
 use kvindex_server::node::WorkerChange;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,0 +1,161 @@
+//! The fields of a definition that come from its engine.
+//!
+//! A definition with an address, and without an id or a model, leaves its empty fields to the engine. It remembers which
+//! fields these are, so that they follow the engine when it restarts with other settings.
+
+use crate::{EngineAddress, EngineDescription, EventSource};
+use kvindex_core::EngineKind;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+use super::{FieldError, RankRouting, RawStream, RawWorker, StreamSource, WorkerDefinition, sources};
+
+/// A field of a definition that its engine can tell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[allow(missing_docs)] // the names of the fields
+pub enum EngineField {
+    Model,
+    Engine,
+    EngineVersion,
+    Role,
+    Streams,
+}
+
+impl RawWorker {
+    /// Returns the fields that are left to the engine.
+    pub(super) fn engine_fields(&self) -> BTreeSet<EngineField> {
+        let is_missing = |text: &Option<String>| text.as_deref().is_none_or(str::is_empty);
+        let asks_engine = !is_missing(&self.address) && (self.worker_id.is_empty() || self.model.is_empty());
+        let fields = [
+            (EngineField::Model, self.model.is_empty()),
+            (EngineField::Engine, self.engine.is_empty()),
+            (EngineField::EngineVersion, is_missing(&self.engine_version)),
+            (EngineField::Role, is_missing(&self.role)),
+            (EngineField::Streams, self.streams.is_empty() && self.endpoint.is_empty()),
+        ];
+        fields.into_iter().filter(|(_, is_empty)| asks_engine && *is_empty).map(|(field, _)| field).collect()
+    }
+}
+
+impl WorkerDefinition {
+    /// Returns where the engine serves HTTP, if the worker has an address.
+    #[must_use]
+    pub fn engine_address(&self) -> Option<EngineAddress> {
+        Some(EngineAddress { authority: self.spec.address.clone()?, is_https: self.https })
+    }
+
+    /// Returns true if the worker cannot be registered before its engine has told its model or its streams.
+    #[must_use]
+    pub fn needs_engine(&self) -> bool {
+        self.spec.model.is_empty()
+            || self.from_engine.contains(&EngineField::Streams) && self.streams.is_empty()
+    }
+
+    /// Returns the definition with what its engine has told for the `registered` worker, if that has the same address.
+    pub fn with_told_fields_of(&self, registered: Option<&Self>) -> Self {
+        let mut kept = self.clone();
+        let Some(registered) = registered.filter(|it| it.spec.address == self.spec.address) else {
+            return kept;
+        };
+        for field in self.from_engine.intersection(&registered.from_engine) {
+            match field {
+                EngineField::Model => kept.spec.model.clone_from(&registered.spec.model),
+                EngineField::Engine => kept.spec.engine = registered.spec.engine,
+                EngineField::EngineVersion => {
+                    kept.spec.engine_version.clone_from(&registered.spec.engine_version);
+                }
+                EngineField::Role => kept.spec.role.clone_from(&registered.spec.role),
+                EngineField::Streams => kept.streams.clone_from(&registered.streams),
+            }
+        }
+        kept.rank_routing = registered.rank_routing;
+        kept
+    }
+
+    /// Returns the definition with the engine's values in the fields that are left to it.
+    ///
+    /// # Errors
+    /// Returns an error with the flag to add if the engine does not tell usable event endpoints, or if the hash profile
+    /// does not fit the engine.
+    pub fn completed(&self, told: &EngineDescription) -> Result<Self, FieldError> {
+        let mut completed = self.clone();
+        let Some(engine) = self.engine_address() else { return Ok(completed) };
+        let spec = &mut completed.spec;
+        for field in &self.from_engine {
+            match field {
+                EngineField::Model => spec.model = told.models.first_name().unwrap_or_default().into(),
+                EngineField::Engine => spec.engine = told.kind.unwrap_or_default(),
+                EngineField::EngineVersion => spec.engine_version.clone_from(&told.version),
+                EngineField::Role => spec.role = told.role.map(str::to_owned),
+                // A decode worker is useful without events. Its role is known here, because the fields are sorted.
+                EngineField::Streams
+                    if spec.role.as_deref() == Some("decode")
+                        && told.events.as_ref().is_some_and(Vec::is_empty) =>
+                {
+                    completed.streams.clear();
+                }
+                EngineField::Streams => completed.streams = told_streams(told, &engine)?,
+            }
+        }
+        // Also for written streams, because no field sets the header. Discovery has its own rules.
+        let sources = told.events.as_deref().unwrap_or_default();
+        let ranks = completed.streams.iter().map(|stream| stream.dp_rank.0);
+        if self.spec.pod.is_none() && sources.iter().map(|source| source.rank).eq(ranks) {
+            let is_local = sources.iter().any(|source| source.rank_header != source.rank);
+            completed.rank_routing =
+                if is_local { RankRouting::LocalHeader } else { RankRouting::GlobalHeader };
+        }
+        completed.check_hash_profile()?;
+        Ok(completed)
+    }
+}
+
+/// Returns the flag that turns an engine's KV events on.
+pub fn events_flag(kind: EngineKind) -> String {
+    let switch = if kind == EngineKind::Vllm { r#""enable_kv_cache_events": true, "# } else { "" };
+    let sockets = r#""endpoint": "tcp://*:5557", "replay_endpoint": "tcp://*:6590""#;
+    format!(r#"--kv-events-config '{{{switch}"publisher": "zmq", {sockets}}}'"#)
+}
+
+fn told_streams(told: &EngineDescription, engine: &EngineAddress) -> Result<Vec<StreamSource>, FieldError> {
+    let host = engine.host();
+    let message = match told.events.as_deref() {
+        None => format!(
+            "the engine does not tell where it publishes KV events (it has no /kv_event_sources or /server_info); give \
+             the ports of its --kv-events-config, as in --endpoint tcp://{host}:5557 --replay-endpoint tcp://{host}:6590"
+        ),
+        Some([]) => {
+            format!("the engine publishes no KV events; start it with {}", events_flag(told.kind.unwrap_or_default()))
+        }
+        Some([_, _, ..]) if told.machines.is_some_and(|machines| machines > 1) => {
+            "the engine's ranks run on several machines, whose addresses it does not tell; list the ranks in `streams` \
+             (docs/engines.md)"
+                .into()
+        }
+        Some(ranks) => {
+            let streams: Result<Vec<_>, _> = ranks.iter().map(|rank| told_stream(rank, engine)).collect();
+            return sources::from_streams(&streams?);
+        }
+    };
+    Err(FieldError::new("endpoint", message))
+}
+
+fn told_stream(source: &EventSource, engine: &EngineAddress) -> Result<RawStream, FieldError> {
+    let rank = source.rank;
+    let Some(endpoint) = source.publisher.as_ref().and_then(|socket| socket.endpoint(engine)) else {
+        let message = format!(
+            "rank {rank} does not publish on a TCP port of {}, and kvindex follows no other address that an engine \
+             names; set \"endpoint\": \"tcp://*:5557\" in its --kv-events-config, or give --endpoint",
+            engine.host()
+        );
+        return Err(FieldError::new("endpoint", message));
+    };
+    let replay = source.replay.as_ref().and_then(|socket| socket.endpoint(engine));
+    Ok(RawStream {
+        dp_rank: rank,
+        endpoint,
+        replay_endpoint: replay.unwrap_or_default(),
+        topic: source.topic.clone(),
+    })
+}

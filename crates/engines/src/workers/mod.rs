@@ -1,0 +1,378 @@
+//! Worker definitions: as written in the configuration file or in a register call, and as checked and kept by the node.
+//! Both sources share one definition and one check.
+
+mod from_engine;
+mod hash_profile;
+mod kv_groups;
+mod rank_routing;
+mod sources;
+
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvindex_core::command::GapPolicy;
+use kvindex_core::engine::{ClearPolicy, HiddenIdentity};
+use kvindex_core::limits::MAX_BLOCK_SIZE;
+use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT, PodRef};
+use kvindex_core::{DpRank, EngineKind, WorkerId, WorkerSpec};
+
+pub use from_engine::EngineField;
+pub use from_engine::events_flag;
+pub use hash_profile::RawHashProfile;
+pub use kv_groups::RawGroup;
+use kvindex_net::{Host, HostPort};
+pub use rank_routing::RankRouting;
+
+/// Label with the block size in tokens, from registrations made for other indexers. A definition has no field for it,
+/// because the worker's events contain it.
+pub const BLOCK_SIZE_LABEL: &str = "kvindex.io/block-size";
+
+/// Prefix of the address of an engine that serves HTTPS.
+const HTTPS: &str = "https://";
+
+/// An invalid field of a definition.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{field}: {message}")]
+pub struct FieldError {
+    /// Path of the field.
+    pub field: String,
+    /// What is wrong, with the limit or the accepted values.
+    pub message: String,
+}
+
+impl FieldError {
+    /// Creates an error about `field`.
+    pub fn new(field: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { field: field.into(), message: message.into() }
+    }
+}
+
+/// A definition as written. Field meanings are those of `RegisterRequest` in `ingest.proto`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[allow(missing_docs)] // documented once, in the protocol file
+pub struct RawWorker {
+    pub worker_id: String,
+    pub model: String,
+    /// See [`WorkerDefinition::base_names`]. Only discovery sets it.
+    #[serde(skip)]
+    pub base_names: Vec<String>,
+    /// See [`WorkerDefinition::by_tenant`]. Only the API sets it.
+    #[serde(skip)]
+    pub by_tenant: bool,
+    /// See [`WorkerDefinition::rank_routing`]. It is not written, but follows from the engine's settings.
+    #[serde(skip)]
+    pub rank_routing: RankRouting,
+    pub tenant: String,
+    pub engine: String,
+    pub engine_version: Option<String>,
+    pub address: Option<String>,
+    pub pod: Option<PodRef>,
+    pub service: Option<String>,
+    pub role: Option<String>,
+    pub pd_group: Option<String>,
+    pub labels: BTreeMap<String, String>,
+    pub copies: String,
+    pub gap_policy: String,
+    pub streams: Vec<RawStream>,
+    pub endpoint: String,
+    pub replay_endpoint: String,
+    pub topic: String,
+    pub data_parallel_size: u32,
+    pub groups: Vec<RawGroup>,
+    pub cleared: String,
+    pub hidden_identity: String,
+    pub offload_chunk: u32,
+    pub hash_profile: Option<RawHashProfile>,
+}
+
+/// One event stream as written; see `StreamSource` in `ingest.proto`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[allow(missing_docs)]
+pub struct RawStream {
+    pub dp_rank: u32,
+    pub endpoint: String,
+    pub replay_endpoint: String,
+    pub topic: String,
+}
+
+/// A checked worker definition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerDefinition {
+    /// Properties of the worker that the index keeps.
+    #[serde(flatten)]
+    pub spec: WorkerSpec,
+    /// Event source of each rank; empty if events are pushed.
+    pub streams: Vec<StreamSource>,
+    /// What to do with the worker's blocks when lost events cannot be recovered.
+    pub gap_policy: GapPolicy,
+    /// Expected hash settings of the engine, compared with the hashes in its events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hash_profile: Option<RawHashProfile>,
+    /// Whether the engine serves HTTPS at its address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub https: bool,
+    /// All names of the base model, if the engine's command line is known; otherwise empty. If the engine does not mark
+    /// its adapters in `/v1/models`, its other names count as adapters.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub base_names: Vec<String>,
+    /// The fields whose values come from the engine.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub from_engine: BTreeSet<EngineField>,
+    /// Whether a caller that is limited to some tenants has registered the worker.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub by_tenant: bool,
+    /// How a request reaches one of the worker's ranks.
+    #[serde(default, skip_serializing_if = "RankRouting::is_default")]
+    pub rank_routing: RankRouting,
+}
+
+/// Event source of one data-parallel rank.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamSource {
+    /// Number of the rank.
+    pub dp_rank: DpRank,
+    /// ZeroMQ PUB endpoint: the engine's, or one that kvindex binds for the engine to connect to (`tcp://*:port`,
+    /// `bind+tcp://address:port`).
+    pub endpoint: String,
+    /// ZeroMQ ROUTER endpoint from which lost batches are requested.
+    pub replay_endpoint: Option<String>,
+    /// Topic to subscribe to; empty for all topics.
+    pub topic: String,
+}
+
+impl RawWorker {
+    /// Checks every field. `gap_policy` applies to definitions without their own. The result may leave fields to its
+    /// engine, see [`WorkerDefinition::needs_engine`].
+    ///
+    /// # Errors
+    /// Returns an error for the first field that is missing, malformed or contradicts another.
+    pub fn check(self, gap_policy: GapPolicy) -> Result<WorkerDefinition, FieldError> {
+        let (id, from_engine) = (self.id()?, self.engine_fields());
+        let streams = self.sources()?;
+        let address = self.host_and_port().map(str::to_owned);
+        let https = self.address.is_some_and(|address| address.starts_with(HTTPS));
+        let spec = WorkerSpec::new(id, self.model)
+            .with_tenant(if self.tenant.is_empty() { DEFAULT_TENANT.into() } else { self.tenant })
+            .with_engine(if self.engine.is_empty() {
+                EngineKind::default()
+            } else {
+                parse_choice("engine", &self.engine, &EngineKind::ALL.map(|kind| (kind.name(), kind)))?
+            })
+            .with_engine_version(non_empty(self.engine_version))
+            .with_address(address)
+            .with_pod(self.pod)
+            .with_service(non_empty(self.service))
+            .with_role(non_empty(self.role))
+            .with_pd_group(non_empty(self.pd_group))
+            .with_labels(self.labels)
+            .with_copies(parse_choice(
+                "copies",
+                &self.copies,
+                &[("", CopyPolicy::Count), ("count", CopyPolicy::Count), ("set", CopyPolicy::Set)],
+            )?)
+            .with_groups(kv_groups::check(&self.groups)?)
+            .with_cleared(parse_choice("cleared", &self.cleared, &CLEAR_POLICIES)?)
+            .with_hidden_identity(parse_choice("hidden_identity", &self.hidden_identity, &HIDDEN_IDENTITIES)?)
+            .with_offload_chunk(offload_chunk(self.offload_chunk)?);
+        check_names(&spec, &from_engine)?;
+        let policies =
+            [("", gap_policy), ("purge", GapPolicy::Purge), ("keep_as_suspect", GapPolicy::KeepAsSuspect)];
+        let gap_policy = parse_choice("gap_policy", &self.gap_policy, &policies)?;
+        let hash_profile = self.hash_profile.and_then(RawHashProfile::non_empty);
+        let (base_names, by_tenant) = (self.base_names, self.by_tenant);
+        let definition = WorkerDefinition {
+            spec,
+            streams,
+            gap_policy,
+            hash_profile,
+            https,
+            base_names,
+            from_engine,
+            by_tenant,
+            rank_routing: self.rank_routing,
+        };
+        if !definition.needs_engine() {
+            definition.check_hash_profile()?;
+        }
+        Ok(definition)
+    }
+
+    /// Returns the address without its scheme.
+    fn host_and_port(&self) -> Option<&str> {
+        let address = self.address.as_deref().filter(|address| !address.is_empty())?;
+        Some(address.strip_prefix(HTTPS).unwrap_or(address))
+    }
+
+    /// Returns the id. Its default is the address, after the prefix that the ids of a tenant's callers must have.
+    fn id(&self) -> Result<WorkerId, FieldError> {
+        let id = match self.host_and_port().filter(|_| self.worker_id.is_empty()) {
+            Some(address) if self.by_tenant => format!("{}/{address}", self.tenant),
+            Some(address) => address.to_owned(),
+            None => self.worker_id.clone(),
+        };
+        WorkerId::new(id).map_err(|error| FieldError::new("worker_id", error.to_string()))
+    }
+
+    fn sources(&self) -> Result<Vec<StreamSource>, FieldError> {
+        let sources = match (self.streams.is_empty(), self.endpoint.is_empty()) {
+            (false, false) => {
+                let message = "give either streams, or endpoint with data_parallel_size, not both";
+                return Err(FieldError::new("endpoint", message));
+            }
+            (false, true) => sources::from_streams(&self.streams)?,
+            (true, false) => {
+                let ranks = self.data_parallel_size.max(1);
+                sources::from_base_endpoint(&self.endpoint, &self.replay_endpoint, &self.topic, ranks)?
+            }
+            (true, true) if !self.replay_endpoint.is_empty() => {
+                return Err(FieldError::new("replay_endpoint", "needs endpoint"));
+            }
+            (true, true) if !self.topic.is_empty() => return Err(FieldError::new("topic", "needs endpoint")),
+            (true, true) if self.data_parallel_size > 1 => {
+                return Err(FieldError::new("data_parallel_size", "needs endpoint"));
+            }
+            (true, true) => Vec::new(),
+        };
+        Ok(sources)
+    }
+}
+
+/// Checks the names and the address.
+fn check_names(spec: &WorkerSpec, from_engine: &BTreeSet<EngineField>) -> Result<(), FieldError> {
+    let mut spec = spec.clone();
+    if from_engine.contains(&EngineField::Model) {
+        spec.model = "not told yet".into();
+    }
+    spec.validate().map_err(|error| FieldError::new(name_field(&error), error.to_string()))?;
+    spec.address.as_deref().map(parse_address).transpose()?;
+    Ok(())
+}
+
+/// Parses a worker's address. Routers send prompts and credentials to it, so it must be nothing but a host and a port.
+fn parse_address(text: &str) -> Result<HostPort, FieldError> {
+    let reason = match HostPort::parse(text) {
+        _ if text.contains('/') => "contains another scheme or a path".to_owned(),
+        Ok(HostPort { port: 0, .. }) => "has port 0".to_owned(),
+        Ok(HostPort { host: Host::Zoned(..), .. }) => {
+            "names an interface, which other machines cannot use".to_owned()
+        }
+        Ok(address) => return Ok(address),
+        Err(error) => error.to_string(),
+    };
+    Err(FieldError::new(
+        "address",
+        format!("must be host:port or https://host:port, such as 10.0.0.7:8000; {text:?} {reason}"),
+    ))
+}
+
+impl WorkerDefinition {
+    fn check_hash_profile(&self) -> Result<(), FieldError> {
+        self.hash_profile.as_ref().map(|profile| profile.resolve(&self.spec)).transpose()?;
+        Ok(())
+    }
+
+    /// Returns the host and port at which the worker serves requests, if it has an address.
+    pub fn address(&self) -> Option<HostPort> {
+        parse_address(self.spec.address.as_deref()?).ok()
+    }
+
+    /// Returns the block size in tokens from a registration made for another indexer, see [`BLOCK_SIZE_LABEL`]. An
+    /// invalid label, which a native call may have set, is ignored.
+    pub fn labelled_block_size(&self) -> Option<u32> {
+        let size = self.spec.labels.get(BLOCK_SIZE_LABEL)?.parse().ok();
+        size.filter(|size| (1..=MAX_BLOCK_SIZE).contains(size))
+    }
+
+    /// Returns the differences to `other`, one sentence for each field; empty if both are equal.
+    #[must_use]
+    pub fn differences(&self, other: &Self) -> Vec<String> {
+        let as_map = |definition: &Self| match serde_json::to_value(definition) {
+            Ok(serde_json::Value::Object(map)) => map,
+            _ => serde_json::Map::new(),
+        };
+        let (ours, theirs) = (as_map(self), as_map(other));
+        let keys: BTreeSet<&String> = ours.keys().chain(theirs.keys()).collect();
+        let differing = keys.into_iter().filter(|key| ours.get(*key) != theirs.get(*key));
+        differing
+            .map(|key| {
+                let value = |map: &serde_json::Map<String, _>| map.get(key).cloned().unwrap_or_default();
+                let (old, new): (serde_json::Value, _) = (value(&ours), value(&theirs));
+                format!("{key} is {old}, not {new}")
+            })
+            .collect()
+    }
+
+    /// Returns true if blocks stored under this definition stay valid under `other`.
+    #[must_use]
+    pub fn keeps_blocks_of(&self, other: &Self) -> bool {
+        let are_versions_known = self.spec.engine_version.is_some() && other.spec.engine_version.is_some();
+        let identity = |definition: &Self| {
+            let spec = &definition.spec;
+            (
+                spec.model.clone(),
+                spec.tenant.clone(),
+                spec.engine,
+                // A version that becomes known matters only if it changes what the engine's hashes cover.
+                spec.engine_version.clone().filter(|_| are_versions_known),
+                spec.profile().hash_scheme(true, 0),
+                (spec.copies, spec.cleared, spec.groups.clone()),
+                definition.streams.clone(),
+            )
+        };
+        identity(self) == identity(other)
+    }
+}
+
+/// Returns `None` for an empty text.
+fn non_empty(text: Option<String>) -> Option<String> {
+    text.filter(|text| !text.is_empty())
+}
+
+const CLEAR_POLICIES: [(&str, ClearPolicy); 3] =
+    [("", ClearPolicy::Device), ("device", ClearPolicy::Device), ("all_tiers", ClearPolicy::AllTiers)];
+
+const HIDDEN_IDENTITIES: [(&str, HiddenIdentity); 3] = [
+    ("", HiddenIdentity::Possible),
+    ("possible", HiddenIdentity::Possible),
+    ("unused", HiddenIdentity::Unused),
+];
+
+/// Maximum size of a chunk in blocks. vLLM uses a few; the limit only rejects obvious mistakes.
+const MAX_OFFLOAD_CHUNK: u32 = 4096;
+
+fn offload_chunk(blocks: u32) -> Result<Option<u32>, FieldError> {
+    if blocks > MAX_OFFLOAD_CHUNK {
+        let message = format!("is {blocks} blocks, the limit is {MAX_OFFLOAD_CHUNK}");
+        return Err(FieldError::new("offload_chunk", message));
+    }
+    Ok(Some(blocks).filter(|blocks| *blocks > 0))
+}
+
+/// Returns the value of the word `text`.
+///
+/// # Errors
+/// Returns an error for `field` that lists the accepted words.
+pub fn parse_choice<T: Copy>(field: &str, text: &str, choices: &[(&str, T)]) -> Result<T, FieldError> {
+    let found = choices.iter().find(|(word, _)| *word == text);
+    found.map(|(_, value)| *value).ok_or_else(|| {
+        let known: Vec<&str> =
+            choices.iter().map(|(word, _)| *word).filter(|word| !word.is_empty()).collect();
+        FieldError::new(field, format!("is {text:?}, must be one of {}", known.join(", ")))
+    })
+}
+
+fn name_field(error: &kvindex_core::ids::NameError) -> &'static str {
+    use kvindex_core::ids::NameError::{ControlCharacter, Empty, TooLong};
+    match error {
+        Empty { field } | TooLong { field, .. } | ControlCharacter { field } => match *field {
+            "label key" | "label value" => "labels",
+            field => field,
+        },
+    }
+}
+
+#[cfg(test)]
+#[path = "workers_test.rs"]
+mod tests;

@@ -1,0 +1,166 @@
+//! Endpoints of a worker's data-parallel ranks, as configured: one endpoint and a number of ranks, or a list of
+//! streams.
+//!
+//! **Two sockets on one port are an error, not a warning.** With the usual ports 5557 and 5558 and two ranks, rank 1
+//! publishes on the port where rank 0 replays. On one host such an engine does not even start, because the port is
+//! taken. The definition is therefore a mistake, and kvindex would send replay requests to a publisher and wait for
+//! events from a replay socket, without any error. Ranks on several hosts may use the same port number: listed as
+//! streams, with their hosts, they do not collide. Listed streams may also share a publisher that sends the batches of
+//! several ranks, because each batch contains its rank.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvindex_core::DpRank;
+use kvindex_core::limits::MAX_DP_RANKS;
+
+use super::{FieldError, RawStream, StreamSource};
+use kvindex_net::Endpoint;
+
+/// Remedy for a shared port.
+const PORT_SPACING_ADVICE: &str = "each rank uses the next port, so the engine's publishing and replay ports must be at least \
+                          as far apart as there are ranks";
+
+/// Purpose of an endpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EndpointRole {
+    Publishing,
+    Replaying,
+}
+
+impl EndpointRole {
+    const fn field(self) -> &'static str {
+        match self {
+            Self::Publishing => "endpoint",
+            Self::Replaying => "replay_endpoint",
+        }
+    }
+
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Publishing => "publishes",
+            Self::Replaying => "replays",
+        }
+    }
+
+    fn parse(self, text: &str) -> Result<Endpoint, String> {
+        match self {
+            Self::Publishing => Endpoint::parse(text),
+            Self::Replaying => Endpoint::parse_replay(text),
+        }
+    }
+}
+
+/// Returns the sources of individually listed streams.
+///
+/// # Errors
+/// Returns an error for the first field that is malformed, or that repeats the rank or endpoint of an earlier stream.
+pub(super) fn from_streams(streams: &[RawStream]) -> Result<Vec<StreamSource>, FieldError> {
+    let (mut ranks, mut taken) = (BTreeSet::new(), BTreeMap::new());
+    let mut sources = Vec::with_capacity(streams.len());
+    for (i, stream) in streams.iter().enumerate() {
+        let field_error =
+            |name: &str, message: String| FieldError::new(format!("streams[{i}].{name}"), message);
+        let rank = stream.dp_rank;
+        if rank >= MAX_DP_RANKS {
+            return Err(field_error("dp_rank", format!("is {rank}, the limit is {}", MAX_DP_RANKS - 1)));
+        }
+        if !ranks.insert(rank) {
+            return Err(field_error("dp_rank", format!("rank {rank} is listed twice")));
+        }
+        let mut claim = |role: EndpointRole, text: &str| {
+            let endpoint = role.parse(text).map_err(|message| field_error(role.field(), message))?;
+            match taken.insert(endpoint.dedup_key(), (i, rank, role)) {
+                Some(other) if other.2 != role || endpoint.binds() => {
+                    Err(field_error(role.field(), shared_port_message(text, (rank, role), other)))
+                }
+                _ => Ok(endpoint.to_string()),
+            }
+        };
+        let endpoint = claim(EndpointRole::Publishing, &stream.endpoint)?;
+        let replay = match stream.replay_endpoint.as_str() {
+            "" => None,
+            text => Some(claim(EndpointRole::Replaying, text)?),
+        };
+        let dp_rank = DpRank(rank);
+        sources.push(StreamSource {
+            dp_rank,
+            endpoint,
+            replay_endpoint: replay,
+            topic: stream.topic.clone(),
+        });
+    }
+    sources.sort_by_key(|source| source.dp_rank);
+    Ok(sources)
+}
+
+fn shared_port_message(
+    text: &str,
+    (rank, role): (u32, EndpointRole),
+    (i, other_rank, other): (usize, u32, EndpointRole),
+) -> String {
+    let field = format!("streams[{i}].{}", other.field());
+    let both = format!("rank {rank} {}, rank {other_rank} {} there", role.verb(), other.verb());
+    let advice =
+        if role == other { "kvindex binds a port of its own for every rank" } else { PORT_SPACING_ADVICE };
+    format!("{text} is also {field} ({both}): {advice}")
+}
+
+/// Returns the sources of ranks 0 to `ranks` - 1 of one engine. Rank n uses the given ports plus n.
+///
+/// # Errors
+/// Returns an error if an endpoint is malformed, there are too many ranks, or two sockets would use one port.
+pub(super) fn from_base_endpoint(
+    endpoint: &str,
+    replay_endpoint: &str,
+    topic: &str,
+    ranks: u32,
+) -> Result<Vec<StreamSource>, FieldError> {
+    if ranks > MAX_DP_RANKS {
+        let message = format!("is {ranks}, the limit is {MAX_DP_RANKS}");
+        return Err(FieldError::new("data_parallel_size", message));
+    }
+    let per_rank = |role: EndpointRole, text: &str| {
+        let per_rank =
+            role.parse(text).and_then(|first| (0..ranks).map(|rank| first.for_rank(rank)).collect());
+        per_rank.map_err(|message| FieldError::new(role.field(), message))
+    };
+    let publish = per_rank(EndpointRole::Publishing, endpoint)?;
+    let replay = match replay_endpoint {
+        "" => Vec::new(),
+        text => per_rank(EndpointRole::Replaying, text)?,
+    };
+    if let Some(message) = collision(&publish, &replay) {
+        return Err(FieldError::new("replay_endpoint", message));
+    }
+    let mut replay = replay.into_iter();
+    let sources = (0..).zip(publish).map(|(rank, endpoint)| StreamSource {
+        dp_rank: DpRank(rank),
+        endpoint: endpoint.to_string(),
+        replay_endpoint: replay.next().map(|endpoint| endpoint.to_string()),
+        topic: topic.to_owned(),
+    });
+    Ok(sources.collect())
+}
+
+fn collision(publish: &[Endpoint], replay: &[Endpoint]) -> Option<String> {
+    let shared =
+        |endpoint: &Endpoint| replay.iter().position(|other| other.dedup_key() == endpoint.dedup_key());
+    let mut ranks = publish.iter().enumerate();
+    let (rank, endpoint, other) =
+        ranks.find_map(|(rank, endpoint)| shared(endpoint).map(|other| (rank, endpoint, other)))?;
+    let range = |all: &[Endpoint]| match all {
+        [first, .., last] => format!("{first} to {last}"),
+        all => all.iter().map(ToString::to_string).collect(),
+    };
+    Some(format!(
+        "rank {rank} would publish on {endpoint}, where rank {other} replays (publishing on {}, replaying on {}): \
+         {PORT_SPACING_ADVICE} ({})",
+        range(publish),
+        range(replay),
+        publish.len(),
+    ))
+}
+
+#[cfg(test)]
+#[path = "sources_test.rs"]
+mod tests;

@@ -1,0 +1,10 @@
+//! Access to the Kubernetes API. Discovery's other modules do not use its client or types.
+
+mod client;
+mod convert;
+mod survey;
+mod watch;
+
+pub use client::{KubeClient, connect};
+pub(crate) use survey::{Labels, list_all, sample_labels};
+pub use watch::{KubeWatches, watch};

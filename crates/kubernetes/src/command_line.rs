@@ -1,0 +1,379 @@
+//! Reads the settings of vLLM or SGLang from a container's command line.
+//!
+//! They are needed for what an engine cannot tell: where to ask it, which of its ranks run in this pod, and everything
+//! while it loads its model, has no HTTP server, or is too old.
+
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+use super::shell::{self, ShellCommand, UNKNOWN, Variables};
+use super::verdict::Verdict;
+use kvindex_engines::workers::RankRouting;
+
+const EVENTS_FLAG: &str = "--kv-events-config";
+/// Both engines use it if the flag has no `endpoint`.
+const DEFAULT_ENDPOINT: &str = "tcp://*:5557";
+/// Maximum characters of a value in a message.
+const MAX_SHOWN: usize = 100;
+
+/// Engine settings parsed from a container's command line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct EngineFlags {
+    pub(crate) is_sglang: bool,
+    /// All names of the base model; empty if one of them is unknown.
+    pub(crate) names: Vec<String>,
+    pub(crate) http_port: Option<u16>,
+    pub(crate) is_https: bool,
+    /// The ports of rank 0, or the reason why there are none.
+    pub(crate) events: Result<EventPorts, Verdict>,
+    pub(crate) ranks: RankLayout,
+    /// Settings that could not be read, one sentence each.
+    pub(crate) notes: Vec<String>,
+}
+
+/// Ports on which an engine publishes and replays its events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct EventPorts {
+    pub(crate) publish: u16,
+    pub(crate) replay: Option<u16>,
+}
+
+/// A container's part of an engine that may span several pods. A number is `None` if the flags do not give it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RankLayout {
+    /// Data-parallel ranks in all pods.
+    pub(crate) total: Option<u32>,
+    /// Ranks in this container. 0 if it runs only the HTTP server, or only a shard of another pod's rank.
+    pub(crate) local: Option<u32>,
+    /// First rank in this container.
+    pub(crate) first: Option<u32>,
+    /// Whether requests reach these ranks through another pod, the leader.
+    pub(crate) is_follower: bool,
+    /// Host name or IP address at which the pods of the engine meet.
+    pub(crate) coordinator: Option<String>,
+    pub(crate) routing: RankRouting,
+}
+
+impl EngineFlags {
+    /// Parses a container's command and arguments. Returns `None` if they do not start an engine. `group_index` is the
+    /// pod's index in its group of a LeaderWorkerSet; it stands in for a node rank that is unknown.
+    pub(crate) fn parse(
+        arguments: Vec<String>,
+        mut variables: Variables,
+        group_index: Option<u32>,
+    ) -> Option<Self> {
+        let commands = shell::commands(arguments, &mut variables);
+        let line = FlagList::of_engine(commands, group_index.is_some_and(|index| index > 0))?;
+        let is_sglang = line.is_sglang();
+        let mut notes: Vec<String> = line.hidden_flags().into_iter().collect();
+        let ranks = if is_sglang {
+            line.sglang_ranks(group_index, &mut notes)
+        } else {
+            let has_rust_server = variables.get("VLLM_USE_RUST_FRONTEND").is_some_and(|value| value == "1");
+            line.vllm_ranks(group_index, has_rust_server, &mut notes)
+        };
+        let default_port = if is_sglang { 30_000 } else { 8000 };
+        Some(Self {
+            is_sglang,
+            names: line.names(&mut notes),
+            http_port: if line.has(&["--port"]) {
+                line.number(&["--port"], &mut notes)
+            } else {
+                Some(default_port)
+            },
+            is_https: line.value(&["--ssl-certfile", "--ssl-keyfile"]).is_some(),
+            events: line.events(is_sglang, &mut notes),
+            ranks,
+            notes,
+        })
+    }
+}
+
+/// The fields of `--kv-events-config` that discovery uses.
+#[derive(Deserialize)]
+struct EventsConfig {
+    enable_kv_cache_events: Option<bool>,
+    publisher: Option<String>,
+    endpoint: Option<String>,
+    replay_endpoint: Option<String>,
+    bind: Option<bool>,
+}
+
+/// The words of a command. `--flag=value` is two words, and `_` in a flag is `-`, as for the engines.
+struct FlagList(Vec<String>);
+
+impl FlagList {
+    fn new(command: Vec<String>) -> Self {
+        // Wrappers such as `nice -n 5` have flags of their own.
+        let wrapper = command.windows(2).position(is_serve_command).unwrap_or(0);
+        let mut words = Vec::new();
+        for word in command.into_iter().skip(wrapper).filter(|word| !word.is_empty()) {
+            if word.starts_with('-') {
+                let mut parts = word.splitn(2, '=');
+                words.extend(parts.next().map(|flag| flag.replace('_', "-")));
+                words.extend(parts.filter(|value| !value.is_empty()).map(str::to_owned));
+            } else {
+                words.push(word);
+            }
+        }
+        Self(words)
+    }
+
+    /// Returns the command that most likely starts the engine. A script may have one for the leader and one for its
+    /// followers, under a condition that is unknown.
+    fn of_engine(commands: Vec<ShellCommand>, is_follower: bool) -> Option<Self> {
+        let lines = commands.into_iter().map(|command| (Self::new(command.words), command.is_certain));
+        let rated = lines.filter_map(|(line, is_certain)| {
+            let fits = is_certain || line.has(&["--headless"]) == is_follower;
+            Some(((line.likelihood()?, fits), line))
+        });
+        // Of equal commands this is the first, which `exec` makes the only one.
+        rated.rev().max_by_key(|(rating, _)| *rating).map(|(_, line)| line)
+    }
+
+    /// Returns a higher number for a surer sign of an engine; `None` without any.
+    fn likelihood(&self) -> Option<u8> {
+        let is_module = |word: &str| {
+            ["vllm.entrypoints.", "sglang.launch_server", "dynamo.vllm", "dynamo.sglang"]
+                .iter()
+                .any(|module| word.starts_with(module))
+        };
+        let starts_server = |pair: &[String]| is_serve_command(pair) || is_module(&pair[1]);
+        if self.0.iter().any(|word| word.starts_with("--help")) {
+            None
+        } else if self.0.iter().any(|word| word.starts_with(EVENTS_FLAG)) {
+            Some(3)
+        } else if self.0.windows(2).any(starts_server) {
+            Some(2)
+        } else {
+            self.has(&["--model", "--model-path", "--served-model-name", "--headless"]).then_some(1)
+        }
+    }
+
+    fn is_sglang(&self) -> bool {
+        let mut program = self.0.iter().take_while(|word| !word.starts_with("--") && *word != "serve");
+        let is_sglang = |word: &String| {
+            matches!(word.rsplit('/').next(), Some("sglang" | "sglang.launch_server" | "dynamo.sglang"))
+        };
+        program.any(is_sglang) || self.has(&["--model-path"])
+    }
+
+    fn has(&self, flags: &[&str]) -> bool {
+        self.0.iter().any(|word| flags.contains(&word.as_str()))
+    }
+
+    /// Returns the words after the last of these flags, up to the next flag.
+    fn values(&self, flags: &[&str]) -> &[String] {
+        let flag = self.0.iter().rposition(|word| flags.contains(&word.as_str()));
+        let rest = &self.0[flag.map_or(self.0.len(), |flag| flag + 1)..];
+        &rest[..rest.iter().take_while(|word| !word.starts_with('-')).count()]
+    }
+
+    fn value(&self, flags: &[&str]) -> Option<&str> {
+        self.values(flags).first().map(String::as_str)
+    }
+
+    /// Returns a flag's number. Adds a note if the flag has another value.
+    fn number<T: std::str::FromStr>(&self, flags: &[&str], notes: &mut Vec<String>) -> Option<T> {
+        let text = self.value(flags)?;
+        text.parse().inspect_err(|_| notes.push(unreadable(flags[0], text, "a number"))).ok()
+    }
+
+    /// Returns a sentence if the engine may get flags that the command line does not show.
+    fn hidden_flags(&self) -> Option<String> {
+        if let Some(file) = self.value(&["--config"]) {
+            return Some(format!(
+                "the engine takes flags from the file {}, which discovery cannot read",
+                shown(file)
+            ));
+        }
+        // After a flag, an unknown word is probably its value.
+        let pair =
+            self.0.windows(2).find(|pair| pair[1].starts_with(UNKNOWN) && !pair[0].starts_with('-'))?;
+        Some(unreadable("an argument", &pair[1], ""))
+    }
+
+    fn names(&self, notes: &mut Vec<String>) -> Vec<String> {
+        let names = match self.values(&["--served-model-name"]) {
+            [] => self.value(&["--model", "--model-path"]).or(self.model_argument()).into_iter().collect(),
+            // An unknown word after the first name is probably further flags.
+            [first, more @ ..] => {
+                let more = more.iter().take_while(|name| !name.starts_with(UNKNOWN));
+                std::iter::once(first).chain(more).map(String::as_str).collect::<Vec<_>>()
+            }
+        };
+        if let Some(name) = names.iter().find(|name| name.contains(UNKNOWN)) {
+            notes.push(unreadable("the model's name", name, ""));
+            return Vec::new();
+        }
+        names.into_iter().map(str::to_owned).collect()
+    }
+
+    /// Returns the model if it is an argument without a flag.
+    fn model_argument(&self) -> Option<&str> {
+        let Some(serve) = self.0.iter().position(|word| word == "serve") else {
+            // The entry point of vLLM's image is `vllm serve`.
+            let first = self.0.first()?;
+            return (first.contains('/') && !first.starts_with(['/', '.', '-'])).then_some(first.as_str());
+        };
+        let is_argument = |word: &String| !word.starts_with('-') && !word.contains('=');
+        let mut pairs = self.0[serve..].windows(2);
+        pairs.find(|pair| !pair[0].starts_with('-') && is_argument(&pair[1])).map(|pair| pair[1].as_str())
+    }
+
+    fn events(&self, is_sglang: bool, notes: &mut Vec<String>) -> Result<EventPorts, Verdict> {
+        let refused = |reason: String| Verdict::Refused { reason };
+        let config = self.events_config()?;
+        let publisher = config.publisher.as_deref();
+        if is_sglang && publisher != Some("zmq") || publisher == Some("null") {
+            return Err(refused(format!("{EVENTS_FLAG} needs \"publisher\": \"zmq\"")));
+        }
+        if !is_sglang && config.enable_kv_cache_events != Some(true) {
+            return Err(refused(format!("{EVENTS_FLAG} needs \"enable_kv_cache_events\": true")));
+        }
+        // docs/engine-settings.md lists which endpoints an engine binds.
+        let endpoint = config.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT);
+        let host = endpoint.strip_prefix("tcp://").and_then(|rest| Some(rest.rsplit_once(':')?.0));
+        let is_wildcard = matches!(host, Some("*" | "[::]")) || is_sglang && host == Some("0.0.0.0");
+        let Some(publish) = port_of(endpoint).filter(|_| config.bind.unwrap_or(is_wildcard)) else {
+            let expected = "a fixed port that the engine binds, such as tcp://*:5557";
+            return Err(refused(unreadable("the events' endpoint", endpoint, expected)));
+        };
+        let replay = config.replay_endpoint.as_deref();
+        if let Some(endpoint) = replay.filter(|endpoint| port_of(endpoint).is_none()) {
+            notes.push(unreadable("replay_endpoint", endpoint, "a fixed TCP port"));
+        }
+        Ok(EventPorts { publish, replay: replay.and_then(port_of) })
+    }
+
+    /// Reads `--kv-events-config JSON` and vLLM's `--kv-events-config.FIELD VALUE`.
+    fn events_config(&self) -> Result<EventsConfig, Verdict> {
+        let json = self.value(&[EVENTS_FLAG]);
+        let invalid = || Verdict::Refused {
+            reason: unreadable(EVENTS_FLAG, json.unwrap_or("…"), "a valid JSON object; check its quotes"),
+        };
+        let mut fields: Map<String, Value> =
+            serde_json::from_str(json.unwrap_or("{}")).map_err(|_| invalid())?;
+        for pair in self.0.windows(2) {
+            if let Some(field) = pair[0].strip_prefix(EVENTS_FLAG).and_then(|rest| rest.strip_prefix('.')) {
+                let value =
+                    pair[1].to_lowercase().parse().map_or_else(|_| pair[1].as_str().into(), Value::Bool);
+                fields.insert(field.replace('-', "_"), value);
+            }
+        }
+        if json.is_none() && fields.is_empty() {
+            let unknown = self.0.iter().rfind(|word| word.starts_with(UNKNOWN));
+            let cause = self.hidden_flags().or(unknown.map(|word| unreadable("an argument", word, "")));
+            let cause = cause.unwrap_or_else(|| "enable KV events".into());
+            return Err(Verdict::NoPort {
+                reason: format!("the command line has no {EVENTS_FLAG}; {cause}"),
+            });
+        }
+        serde_json::from_value(fields.into()).map_err(|_| invalid())
+    }
+
+    fn vllm_ranks(
+        &self,
+        group_index: Option<u32>,
+        has_rust_server: bool,
+        notes: &mut Vec<String>,
+    ) -> RankLayout {
+        let mut number = |flags: &[&str]| self.number::<u32>(flags, notes);
+        let total = number(&["--data-parallel-size", "-dp"]);
+        let nodes = number(&["--nnodes", "-n"]).filter(|nodes| *nodes > 1);
+        let node = if self.has(&["--node-rank", "-r"]) {
+            number(&["--node-rank", "-r"]).or(group_index)
+        } else {
+            Some(0)
+        };
+        let share = nodes.zip(node).map(|(nodes, node)| ranks_of_node(total.unwrap_or(1), nodes, node));
+        let is_external = self.has(&["--data-parallel-rank", "-dpn", "--data-parallel-external-lb", "-dpe"]);
+        let local = number(&["--data-parallel-size-local", "-dpl"]).or(is_external.then_some(1));
+        let first =
+            number(&["--data-parallel-rank", "-dpn"]).or(number(&["--data-parallel-start-rank", "-dpr"]));
+        let is_follower = self.has(&["--headless"]);
+        let routing = if self.has(&["--data-parallel-multi-port-external-lb", "-dpm"]) {
+            RankRouting::PortPerRank
+        } else if is_follower || has_rust_server {
+            RankRouting::GlobalHeader
+        } else {
+            RankRouting::LocalHeader
+        };
+        let first_by_node = node.filter(|node| *node > 0 && routing == RankRouting::PortPerRank);
+        let first_by_node = first_by_node.zip(local).map(|(node, local)| node.saturating_mul(local));
+        let shared = share.map(|(_, count)| count);
+        RankLayout {
+            total,
+            local: shared.filter(|count| *count == 0).or(local).or(shared),
+            first: first.or(first_by_node).or(share.map(|(first, _)| first)),
+            is_follower,
+            coordinator: self.host(&["--data-parallel-address", "-dpa"]).or(self.host(&["--master-addr"])),
+            routing,
+        }
+    }
+
+    fn sglang_ranks(&self, group_index: Option<u32>, notes: &mut Vec<String>) -> RankLayout {
+        let mut number = |flags: &[&str]| self.number::<u32>(flags, notes);
+        let attention =
+            number(&["--attn-dp-size", "--attention-data-parallel-size"]).filter(|ranks| *ranks > 1);
+        let total = attention.or(number(&["--dp-size", "--data-parallel-size", "--dp"]));
+        let stages = number(&["--pp-size", "--pipeline-parallel-size", "--pp"]).unwrap_or(1);
+        // Only the nodes of the first pipeline stage publish.
+        let nodes = number(&["--nnodes"]).map(|nodes| (nodes / stages.max(1)).max(1));
+        let node =
+            if self.has(&["--node-rank"]) { number(&["--node-rank"]).or(group_index) } else { Some(0) };
+        let share = nodes.map(|nodes| ranks_of_node(total.unwrap_or(1), nodes, node.unwrap_or(0)));
+        RankLayout {
+            total,
+            local: share.map(|(_, count)| count),
+            first: node.and(share).map(|(first, _)| first),
+            is_follower: node.is_some_and(|node| node > 0),
+            coordinator: self.host(&["--dist-init-addr", "--nccl-init-addr"]),
+            routing: RankRouting::GlobalHeader,
+        }
+    }
+
+    /// Returns the host of a flag's `HOST` or `HOST:PORT`.
+    fn host(&self, flags: &[&str]) -> Option<String> {
+        let text = self.value(flags)?;
+        let is_address = text.parse::<std::net::IpAddr>().is_ok();
+        let host = text.rsplit_once(':').filter(|_| !is_address).map_or(text, |(host, _)| host);
+        Some(host.trim_matches(['[', ']']).to_owned())
+    }
+}
+
+/// Returns whether two words are `vllm serve` or `sglang serve`.
+fn is_serve_command(pair: &[String]) -> bool {
+    matches!(pair[0].rsplit('/').next(), Some("vllm" | "sglang")) && pair[1] == "serve"
+}
+
+/// Returns the first rank and the number of ranks that publish on `node`, if `total` ranks are spread evenly over
+/// `nodes`. A rank that spans several nodes publishes on the first of them.
+fn ranks_of_node(total: u32, nodes: u32, node: u32) -> (u32, u32) {
+    let first_of = |node: u32| (u64::from(node.min(nodes)) * u64::from(total)).div_ceil(nodes.into()) as u32;
+    (first_of(node), first_of(node.saturating_add(1)) - first_of(node))
+}
+
+fn port_of(endpoint: &str) -> Option<u16> {
+    endpoint.strip_prefix("tcp://")?.rsplit_once(':')?.1.parse().ok().filter(|port| *port > 0)
+}
+
+/// Returns why a value cannot be used: it is unknown, or else it is not what is `expected`.
+fn unreadable(subject: &str, value: &str, expected: &str) -> String {
+    if value.contains(UNKNOWN) {
+        format!(
+            "{subject} is {}: the script computes it, or a variable has no value in the pod's spec",
+            shown(value)
+        )
+    } else {
+        format!("{subject} is {}, must be {expected}", shown(value))
+    }
+}
+
+fn shown(value: &str) -> String {
+    value.chars().take(MAX_SHOWN).map(|next| if next == UNKNOWN { '$' } else { next }).collect()
+}
+
+#[cfg(test)]
+#[path = "command_line_test.rs"]
+mod tests;

@@ -1,0 +1,237 @@
+//! Converts a pod into a worker definition, or gives the reason why the pod is not an engine. Labels count first, then
+//! the engine's answer, then its command line. A follower takes its description and its address from its leader.
+
+use std::collections::BTreeMap;
+
+use kvindex_core::EngineKind;
+use kvindex_core::command::GapPolicy;
+use kvindex_core::worker::PodRef;
+
+use super::engine_pod::{EnginePod, host};
+use super::facts::{EngineFacts, KnownFacts};
+use super::leaders::Leaders;
+use super::objects::Pod;
+use super::roles::{self, Prefills};
+use super::streams::{PodRanks, RankPorts, ranks_of};
+use super::verdict::{PodReport, Verdict};
+use kvindex_engines::workers::{FieldError, RankRouting, RawStream, RawWorker, WorkerDefinition};
+use kvindex_net::Endpoint;
+
+/// Maximum length of label keys copied to the worker; Kubernetes allows 317 bytes.
+const MAX_LABEL: usize = kvindex_core::limits::MAX_NAME_BYTES;
+
+/// An engine discovered in a pod.
+#[derive(Debug, Clone, PartialEq)]
+pub struct FoundEngine {
+    /// The worker to register.
+    pub definition: WorkerDefinition,
+    /// Whether the pod is ready.
+    pub ready: bool,
+    /// Container start, pod creation and pod UID. If two engines claim one endpoint, the greater value wins.
+    pub(super) recency: (i64, i64, String),
+    /// Endpoint of the pod's first rank, before [`Self::start_at_rank`].
+    pub(super) base: Endpoint,
+    /// False if the pod's ranks are only assumed to start at 0.
+    pub(super) is_first_rank_known: bool,
+}
+
+impl FoundEngine {
+    /// Returns the number of data-parallel ranks in the pod.
+    pub(super) fn ranks(&self) -> u32 {
+        u32::try_from(self.definition.streams.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the key shared by all pods of one data-parallel deployment.
+    pub(super) fn deployment(&self) -> impl Ord + use<'_> {
+        let spec = &self.definition.spec;
+        let port = match &self.base {
+            Endpoint::Tcp { port, .. } => *port,
+            Endpoint::Bind { .. } | Endpoint::Local(_) => 0,
+        };
+        (spec.pod.as_ref().map(|pod| &pod.namespace), &spec.model, &spec.role, &spec.pd_group, port)
+    }
+
+    /// Shifts rank numbers and ports so that the pod's first rank is `first` instead of 0.
+    pub(super) fn start_at_rank(&mut self, first: u32) {
+        if first == 0 {
+            return;
+        }
+        let shifted =
+            |endpoint: &str| Some(Endpoint::parse(endpoint).ok()?.for_rank(first).ok()?.to_string());
+        for stream in &mut self.definition.streams {
+            // The probe found a publisher on this port, so the endpoint is valid.
+            let Some(endpoint) = shifted(&stream.endpoint) else { continue };
+            stream.endpoint = endpoint;
+            stream.dp_rank.0 += first;
+            stream.replay_endpoint = stream.replay_endpoint.as_deref().and_then(shifted);
+        }
+    }
+}
+
+/// What discovery knows besides the pod itself.
+pub(super) struct PodContext<'a> {
+    pub(super) leaders: Leaders<'a>,
+    pub(super) prefills: Prefills<'a>,
+    pub(super) facts: &'a KnownFacts,
+    pub(super) gap_policy: GapPolicy,
+}
+
+impl PodContext<'_> {
+    fn facts_of(&self, pod: &EnginePod<'_>) -> Option<&EngineFacts> {
+        self.facts.get(&pod.worker_id()?)
+    }
+}
+
+/// Returns the engine in a pod, or the reason why there is none.
+pub(super) fn engine_of<'a>(
+    pod: &EnginePod<'a>,
+    context: &PodContext<'a>,
+    report: &mut PodReport,
+) -> Result<FoundEngine, Verdict> {
+    let facts = context.facts_of(pod).filter(|_| !pod.is_follower());
+    let PodRanks { ranks, is_first_known } = ranks_of(pod, facts)?;
+    let container = pod.container;
+    let (Some(run), Some(worker_id)) = (&container.run, pod.worker_id()) else {
+        let why =
+            if container.waiting_reason.is_empty() { "not started yet" } else { &container.waiting_reason };
+        return Err(Verdict::NotYet {
+            reason: format!("container {} is not running: {why}", container.name),
+        });
+    };
+    let ip = pod.ip().ok_or_else(|| Verdict::NotYet { reason: "the pod has no address yet".into() })?;
+    if !pod.config.family.contains(&ip) {
+        report
+            .notes
+            .push(format!("the pod has no address of the family set by server.ip_family; using {ip}"));
+    }
+    report.notes.extend(pod.flags().into_iter().flat_map(|flags| flags.notes.iter().cloned()));
+    if ranks.iter().any(|ports| ports.replay.is_none()) {
+        let name = &pod.config.ports.replay;
+        report.notes.push(format!(
+            "no replay_endpoint, and no port is named {name}: lost event batches cannot be replayed"
+        ));
+    }
+    let server = http_server(pod, &context.leaders, &mut report.notes);
+    let described = server.unwrap_or(*pod);
+    let raw = RawWorker {
+        worker_id,
+        address: server.and_then(|server| server.http_address()),
+        service: report.services.first().cloned(),
+        streams: ranks.iter().map(|ports| stream(&host(ip), ports)).collect(),
+        ..describe(pod, &described, context, &mut report.notes)?
+    };
+    let definition = raw.check(context.gap_policy).map_err(|error| refusal(&error, pod))?;
+    report.role = definition.spec.role.clone().unwrap_or_default();
+    report.streams = definition.streams.iter().map(|stream| stream.endpoint.clone()).collect();
+    let port = ranks.first().and_then(|ports| ports.publish.try_into().ok()).unwrap_or(0);
+    Ok(FoundEngine {
+        definition,
+        ready: pod.pod.ready,
+        recency: (run.started, pod.pod.created, pod.pod.uid.clone()),
+        base: Endpoint::Tcp { host: host(ip), port },
+        is_first_rank_known: is_first_known,
+    })
+}
+
+/// Returns the pod that serves the requests for `pod`'s ranks: `pod` itself, or its leader.
+fn http_server<'a>(
+    pod: &EnginePod<'a>,
+    leaders: &Leaders<'a>,
+    notes: &mut Vec<String>,
+) -> Option<EnginePod<'a>> {
+    let mut server = *pod;
+    if pod.is_follower() {
+        server = leaders.of(pod).map_err(|reason| notes.push(reason)).ok()?;
+        notes.push(format!("requests reach these ranks through {}", server.pod.name));
+    }
+    if server.http_address().is_none() {
+        let name = &pod.config.ports.http;
+        notes.push(format!(
+            "no port is named {name} (discovery.http_port): answers will not contain the worker's address"
+        ));
+    }
+    Some(server)
+}
+
+/// Returns a definition without id, address and streams. `server` serves the pod's requests.
+fn describe(
+    pod: &EnginePod<'_>,
+    server: &EnginePod<'_>,
+    context: &PodContext<'_>,
+    notes: &mut Vec<String>,
+) -> Result<RawWorker, Verdict> {
+    let (keys, facts) = (&pod.config.labels, context.facts_of(server).cloned().unwrap_or_default());
+    let label = |key: &str| pod.label(key).or_else(|| server.label(key));
+    let base_names = server.flags().or(pod.flags()).map(|flags| flags.names.clone()).unwrap_or_default();
+    let labelled_model = label(&keys.model).filter(|model| !model.is_empty());
+    let Some(model) = labelled_model.or(facts.model.as_deref()).or(base_names.first().map(String::as_str))
+    else {
+        let reason = format!(
+            "there is no label or annotation {} with the model's name, and neither the engine nor its flags give one",
+            keys.model
+        );
+        return Err(Verdict::Refused { reason });
+    };
+    let by_flags = pod.flags().is_some_and(|flags| flags.is_sglang).then_some(EngineKind::Sglang);
+    let engine = roles::engine(label(&keys.engine).or(facts.kind.or(by_flags).map(EngineKind::name)));
+    let engine = engine.map_err(|text| Verdict::Refused {
+        reason: format!("{}={text}: unsupported engine, must be vllm or sglang", keys.engine),
+    })?;
+    let by_platform = roles::of_platforms(label, context.prefills.has_one_for(server));
+    let role = roles::role(label(&keys.role).or(by_platform).or(facts.role.as_deref()));
+    if !roles::is_known(&role) {
+        notes.push(format!("{role} is an unknown role, passed on unchanged"));
+    }
+    let Pod { name, uid, .. } = pod.pod;
+    Ok(RawWorker {
+        model: model.to_owned(),
+        tenant: pod.config.tenant.clone(),
+        engine: engine.to_owned(),
+        engine_version: facts.version,
+        pod: Some(PodRef { namespace: name.namespace.clone(), name: name.name.clone(), uid: uid.clone() }),
+        role: Some(role),
+        pd_group: label(&keys.group).map(str::to_owned),
+        labels: labels(pod.pod),
+        base_names,
+        rank_routing: pod.layout().map_or(RankRouting::LocalHeader, |layout| layout.routing),
+        ..RawWorker::default()
+    })
+}
+
+fn stream(host: &str, ports: &RankPorts) -> RawStream {
+    RawStream {
+        dp_rank: ports.rank,
+        endpoint: format!("tcp://{host}:{}", ports.publish),
+        replay_endpoint: ports.replay.map_or_else(String::new, |port| format!("tcp://{host}:{port}")),
+        ..RawStream::default()
+    }
+}
+
+/// Returns the labels that queries can filter by: all but those that identify a rollout's revision and those with long
+/// keys.
+fn labels(pod: &Pod) -> BTreeMap<String, String> {
+    const REVISION_LABELS: [&str; 3] =
+        ["pod-template-hash", "controller-revision-hash", "pod-template-generation"];
+    let kept = pod
+        .labels
+        .iter()
+        .filter(|(key, _)| key.len() <= MAX_LABEL && !REVISION_LABELS.contains(&key.as_str()));
+    kept.map(|(key, value)| (key.clone(), value.clone())).collect()
+}
+
+/// Returns the verdict for an error of a definition's field, with the label or setting from which the field was read.
+fn refusal(error: &FieldError, pod: &EnginePod<'_>) -> Verdict {
+    let keys = &pod.config.labels;
+    let label = match error.field.as_str() {
+        "model" => Some(&keys.model),
+        "role" => Some(&keys.role),
+        "pd_group" => Some(&keys.group),
+        field => field.starts_with("streams").then_some(&keys.dp_size),
+    };
+    let source = match label.filter(|key| pod.label(key).is_some()) {
+        Some(key) => key.as_str(),
+        None if error.field == "tenant" => "discovery.tenant",
+        None => &error.field,
+    };
+    Verdict::Refused { reason: format!("{source}: {}", error.message) }
+}

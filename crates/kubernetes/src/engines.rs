@@ -1,0 +1,208 @@
+//! Derives the workers to register from the observed objects, with a reason for every pod that is not an engine. This
+//! is a pure function: equal objects and answers of engines give equal workers on every node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvindex_core::WorkerId;
+use kvindex_core::command::GapPolicy;
+
+use super::definition::{FoundEngine, PodContext, engine_of};
+use super::engine_pod::EnginePod;
+use super::facts::KnownFacts;
+use super::leaders::Leaders;
+use super::objects::{KubeObjects, ObjectName, Pod};
+use super::roles::Prefills;
+use super::verdict::{PodReport, Selection, ServiceReport, Verdict};
+use crate::config::DiscoveryConfig;
+use kvindex_engines::workers::{RawWorker, WorkerDefinition};
+
+/// Result of evaluating the observed objects.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Evaluation {
+    /// Discovered engines by worker id.
+    pub engines: BTreeMap<WorkerId, FoundEngine>,
+    /// Ids of the workers of all running engine pods, selected or not.
+    pub running_workers: BTreeSet<WorkerId>,
+    /// The selected pods whose engines can be asked what they serve, as workers with only an id and an address.
+    pub candidates: BTreeMap<WorkerId, WorkerDefinition>,
+    /// Verdicts on all pods, sorted by name.
+    pub pods: Vec<PodReport>,
+    /// Numbers of pods and Services that the selectors match.
+    pub selection: Selection,
+}
+
+/// Evaluates all pods. `facts` are the answers that their engines have given so far.
+#[must_use]
+pub fn evaluate(
+    objects: &KubeObjects,
+    facts: &KnownFacts,
+    config: &DiscoveryConfig,
+    gap_policy: GapPolicy,
+) -> Evaluation {
+    let engine_pods: Vec<_> = objects.pods.iter().map(|pod| EnginePod::find(pod, config)).collect();
+    let found = || engine_pods.iter().flatten().copied();
+    let context =
+        PodContext { leaders: Leaders::new(found()), prefills: Prefills::new(found()), facts, gap_policy };
+    let by_pod = services_by_pod(objects);
+    let mut evaluated: Vec<(PodReport, Option<FoundEngine>)> = Vec::with_capacity(objects.pods.len());
+    let (mut running_workers, mut candidates) = (BTreeSet::new(), BTreeMap::new());
+    for (pod, engine_pod) in objects.pods.iter().zip(engine_pods) {
+        let mut report = selected_by(pod, by_pod.get(pod.uid.as_str()), config);
+        let found = engine_pod.clone().and_then(|engine_pod| engine_of(&engine_pod, &context, &mut report));
+        if report.is_selected() {
+            report.verdict = match &found {
+                Ok(engine) => Verdict::Engine { worker: engine.definition.spec.id.to_string() },
+                Err(verdict) => verdict.clone(),
+            };
+            let candidate = engine_pod.ok().and_then(|engine_pod| candidate(&engine_pod, &mut report));
+            candidates.extend(candidate.map(|worker| (worker.spec.id.clone(), worker)));
+        }
+        let engine = found.ok();
+        running_workers.extend(engine.as_ref().map(|engine| engine.definition.spec.id.clone()));
+        let selected = report.is_selected();
+        evaluated.push((report, engine.filter(|_| selected)));
+    }
+    resolve_endpoint_conflicts(&mut evaluated);
+    let selection = selection(objects, config, &evaluated);
+    let (mut pods, mut engines) = (Vec::with_capacity(evaluated.len()), BTreeMap::new());
+    for (report, engine) in evaluated {
+        pods.push(report);
+        engines.extend(engine.map(|engine| (engine.definition.spec.id.clone(), engine)));
+    }
+    pods.sort_by(|a, b| a.pod.cmp(&b.pod));
+    Evaluation { engines, running_workers, candidates, pods, selection }
+}
+
+/// Returns the selected Services that route to each pod, by pod UID.
+fn services_by_pod(objects: &KubeObjects) -> BTreeMap<&str, BTreeSet<&ObjectName>> {
+    let wanted: BTreeMap<(&str, &str), &ObjectName> = objects
+        .services
+        .iter()
+        .map(|service| ((service.name.namespace.as_str(), service.name.name.as_str()), &service.name))
+        .collect();
+    let mut by_pod: BTreeMap<&str, BTreeSet<&ObjectName>> = BTreeMap::new();
+    for slice in &objects.slices {
+        if let Some(service) = wanted.get(&(slice.name.namespace.as_str(), slice.service.as_str())) {
+            for pod in &slice.pods {
+                by_pod.entry(pod).or_default().insert(service);
+            }
+        }
+    }
+    by_pod
+}
+
+/// Returns a report that says which selectors match the pod.
+fn selected_by(pod: &Pod, services: Option<&BTreeSet<&ObjectName>>, config: &DiscoveryConfig) -> PodReport {
+    let mut report = PodReport::of(pod);
+    report.services = services.into_iter().flatten().map(|service| service.name.clone()).collect();
+    report.by_pod_selector = config.pod_selector.as_ref().is_some_and(|s| s.matches(&pod.labels));
+    if !report.is_selected() {
+        report.verdict = Verdict::NotSelected { failed: failed_terms(pod, config) };
+    }
+    report
+}
+
+/// Returns a worker with only an id and an address, if the pod's engine can be asked what it serves.
+fn candidate(pod: &EnginePod<'_>, report: &mut PodReport) -> Option<WorkerDefinition> {
+    let address = pod.http_address().filter(|_| !pod.is_follower())?;
+    if matches!(report.verdict, Verdict::NoPort { .. } | Verdict::Refused { .. }) {
+        report.notes.push(format!("a node also asks the engine at {address}"));
+    }
+    let (worker_id, tenant) = (pod.worker_id()?, pod.config.tenant.clone());
+    let raw = RawWorker { worker_id, tenant, address: Some(address), ..RawWorker::default() };
+    // Discovery completes the worker, not the poller.
+    Some(WorkerDefinition { from_engine: BTreeSet::new(), ..raw.check(GapPolicy::default()).ok()? })
+}
+
+fn failed_terms(pod: &Pod, config: &DiscoveryConfig) -> Vec<String> {
+    let mut failed = Vec::new();
+    if let Some(selector) = &config.pod_selector {
+        failed.extend(selector.failing(&pod.labels).map(|term| {
+            let key = &term.key;
+            match pod.labels.get(key) {
+                Some(value) => format!("{term}: the pod has {key}={value}"),
+                None => format!("{term}: the pod has no label {key}"),
+            }
+        }));
+    }
+    if config.service_selector.is_some() {
+        failed.push("no selected Service routes to the pod".to_owned());
+    }
+    failed
+}
+
+/// Resolves conflicts between engines that claim the same endpoint: the newest keeps it. Two pods cannot share an
+/// address, so the data of the older one is outdated.
+fn resolve_endpoint_conflicts(evaluated: &mut [(PodReport, Option<FoundEngine>)]) {
+    let mut owners: BTreeMap<String, (usize, (i64, i64, String))> = BTreeMap::new();
+    for (number, (_, engine)) in evaluated.iter().enumerate() {
+        let Some(engine) = engine else { continue };
+        for stream in &engine.definition.streams {
+            let claim = (number, engine.recency.clone());
+            match owners.get(&stream.endpoint) {
+                Some((_, since)) if *since >= claim.1 => {}
+                _ => drop(owners.insert(stream.endpoint.clone(), claim)),
+            }
+        }
+    }
+    for number in 0..evaluated.len() {
+        let Some((_, Some(engine))) = evaluated.get(number) else { continue };
+        let mut endpoints = engine.definition.streams.iter().map(|stream| &stream.endpoint);
+        let lost = endpoints.find_map(|endpoint| {
+            let (owner, _) = owners.get(endpoint).filter(|(owner, _)| *owner != number)?;
+            Some((endpoint.clone(), *owner))
+        });
+        let Some((endpoint, owner)) = lost else { continue };
+        let owner = evaluated.get(owner).map_or_else(String::new, |(report, _)| report.pod.clone());
+        if let Some((report, engine)) = evaluated.get_mut(number) {
+            *engine = None;
+            report.verdict =
+                Verdict::Refused { reason: format!("{endpoint} belongs to {owner}, which is newer") };
+        }
+    }
+}
+
+fn selection(
+    objects: &KubeObjects,
+    config: &DiscoveryConfig,
+    evaluated: &[(PodReport, Option<FoundEngine>)],
+) -> Selection {
+    let reports = || evaluated.iter().map(|(report, _)| report);
+    let count_selected = |is: fn(&Verdict) -> bool| {
+        reports().filter(|report| report.is_selected() && is(&report.verdict)).count()
+    };
+    let services = objects.services.iter().map(|service| {
+        let name = &service.name;
+        let is_backend = |report: &&PodReport| {
+            report.namespace() == name.namespace && report.services.contains(&name.name)
+        };
+        let others = objects
+            .slices
+            .iter()
+            .filter(|slice| slice.name.namespace == name.namespace && slice.service == name.name)
+            .map(|slice| slice.other_endpoints)
+            .sum();
+        ServiceReport {
+            service: name.to_string(),
+            pods: reports().filter(is_backend).count(),
+            engines: reports().filter(is_backend).filter(|report| report.is_engine()).count(),
+            others,
+        }
+    });
+    let mut services: Vec<ServiceReport> = services.collect();
+    services.sort_by(|a, b| a.service.cmp(&b.service));
+    Selection {
+        pod_selector: config.pod_selector.as_ref().map(ToString::to_string),
+        service_selector: config.service_selector.as_ref().map(ToString::to_string),
+        pods: objects.pods.len(),
+        selected: reports().filter(|report| report.is_selected()).count(),
+        engines: evaluated.iter().filter(|(_, engine)| engine.is_some()).count(),
+        starting: count_selected(|verdict| matches!(verdict, Verdict::NotYet { .. })),
+        ended: count_selected(|verdict| matches!(verdict, Verdict::Gone { .. })),
+        services,
+    }
+}
+
+#[cfg(test)]
+#[path = "engines_test.rs"]
+pub(crate) mod tests;

@@ -1,0 +1,50 @@
+//! Finds inference engines in Kubernetes: pods become worker definitions, and each pod gets a [`Verdict`].
+//!
+//! 1. [`connect`] and [`watch`] keep a [`View`] of the pods and Services, as plain types.
+//! 2. [`evaluate`] derives the workers from these and from the engines' own answers ([`EngineFacts`]).
+//! 3. [`plan`] compares them with the registered workers. The node applies the difference.
+//!
+//! Steps 2 and 3 are pure functions. [`survey`] lists and evaluates once, for the command line. [`InferencePool`] follows
+//! the pods behind a gateway, for the endpoint picker.
+
+mod api;
+mod command_line;
+mod condition;
+mod config;
+mod definition;
+mod dp_ranks;
+mod engine_pod;
+mod engines;
+mod facts;
+mod inference_pool;
+mod leaders;
+mod nearest;
+mod objects;
+mod plan;
+mod probe;
+mod roles;
+mod selector;
+mod shell;
+mod states;
+mod streams;
+mod survey;
+mod verdict;
+mod view;
+
+pub use api::{KubeClient, KubeWatches, connect, watch};
+pub use condition::{Condition, Conditions, DiscoveryFailure};
+pub use config::{DiscoveryConfig, DiscoveryTimers, LabelKeys, PortRef, PortSettings};
+pub use definition::FoundEngine;
+pub use dp_ranks::DpRanks;
+pub use engines::{Evaluation, evaluate};
+pub use facts::{EngineFacts, KnownFacts};
+pub use inference_pool::{InferencePool, PoolPod};
+pub use nearest::NearTerm;
+pub use objects::KubeObjects;
+pub use plan::{KnownWorker, ReconcilePlan, plan};
+pub use probe::PortState;
+pub use selector::{Selector, SelectorError};
+pub use states::{EngineState, EngineStates};
+pub use survey::{Survey, SurveyError, nearest_labels, survey};
+pub use verdict::{PodReport, Selection, ServiceReport, Verdict};
+pub use view::{View, WatchHealth};

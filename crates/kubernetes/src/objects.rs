@@ -1,0 +1,129 @@
+//! The fields of pods, Services and EndpointSlices that discovery uses. Storing only these saves memory, and lets tests
+//! do without the types of the Kubernetes API.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::command_line::EngineFlags;
+use super::config::PortRef;
+
+/// Namespace and name of an object.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct ObjectName {
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+}
+
+impl std::fmt::Display for ObjectName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// A pod.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Pod {
+    /// StatefulSets reuse it for later pods.
+    pub(crate) name: ObjectName,
+    /// The first part of the pod's DNS name.
+    pub(crate) host_name: String,
+    /// Unique for all time.
+    pub(crate) uid: String,
+    pub(crate) labels: BTreeMap<String, String>,
+    /// Only the annotations named by the settings. They are read because label values must not contain the slash of
+    /// many model names.
+    pub(crate) annotations: BTreeMap<String, String>,
+    /// The primary address comes first.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// `Pending`, `Running`, `Succeeded`, `Failed` or `Unknown`.
+    pub(crate) phase: String,
+    /// Whether the pod is being deleted.
+    pub(crate) terminating: bool,
+    /// Whether the pod's `Ready` condition is true.
+    pub(crate) ready: bool,
+    /// Creation time in seconds since the epoch; decides which of two pods is newer.
+    pub(crate) created: i64,
+    /// Sidecars come last.
+    pub(crate) containers: Vec<Container>,
+}
+
+impl Pod {
+    /// Returns the pod's index in its group of a LeaderWorkerSet. The leader has 0.
+    pub(crate) fn group_index(&self) -> Option<u32> {
+        self.labels.get("leaderworkerset.sigs.k8s.io/worker-index")?.parse().ok()
+    }
+}
+
+/// A container of a pod.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Container {
+    pub(crate) name: String,
+    /// Declared TCP ports.
+    pub(crate) ports: Vec<Port>,
+    /// Whether the image's name is that of an engine.
+    pub(crate) has_engine_image: bool,
+    /// `None` if the command line shows no engine.
+    pub(crate) flags: Option<EngineFlags>,
+    /// The current run; `None` if the container is not running.
+    pub(crate) run: Option<ContainerRun>,
+    /// Reason why the container is not running, such as `CrashLoopBackOff`.
+    pub(crate) waiting_reason: String,
+}
+
+impl Container {
+    /// Returns the number of a port; `None` for a name that the container does not declare.
+    pub(crate) fn port(&self, wanted: &PortRef) -> Option<u16> {
+        match wanted {
+            PortRef::Name(name) => self.ports.iter().find(|port| port.name == *name).map(|port| port.number),
+            PortRef::Number(number) => Some(*number),
+        }
+    }
+}
+
+/// One run of a container. It differs from the previous run in the same pod.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ContainerRun {
+    /// Start time in seconds since the epoch.
+    pub(crate) started: i64,
+    /// Number of restarts before this run.
+    pub(crate) restarts: i32,
+    /// Container id given by the container runtime.
+    pub(crate) id: String,
+}
+
+/// A declared port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Port {
+    /// Empty if the port has no name.
+    pub(crate) name: String,
+    pub(crate) number: u16,
+}
+
+/// A Service that matches the service selector.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct KubeService {
+    pub(crate) name: ObjectName,
+}
+
+/// An EndpointSlice.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Slice {
+    pub(crate) name: ObjectName,
+    /// Name of the Service that owns the slice.
+    pub(crate) service: String,
+    /// UIDs of the pods behind the Service.
+    pub(crate) pods: Vec<String>,
+    /// Number of endpoints that are not pods.
+    pub(crate) other_endpoints: usize,
+}
+
+/// All watched objects, in no particular order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KubeObjects {
+    /// All pods of the namespace, or only those that match the pod selector.
+    pub(crate) pods: Vec<std::sync::Arc<Pod>>,
+    /// Services that match the service selector.
+    pub(crate) services: Vec<std::sync::Arc<KubeService>>,
+    /// EndpointSlices of all Services of the namespace.
+    pub(crate) slices: Vec<std::sync::Arc<Slice>>,
+}

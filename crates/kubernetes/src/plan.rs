@@ -1,0 +1,90 @@
+//! Computes the changes that make the registered workers match the discovered engines. This is a pure function;
+//! the node applies the changes.
+
+use std::collections::BTreeSet;
+
+use kvindex_core::WorkerId;
+
+use super::engines::Evaluation;
+use super::view::WatchHealth;
+use kvindex_engines::workers::WorkerDefinition;
+
+/// A registered worker.
+#[derive(Debug, Clone)]
+pub struct KnownWorker {
+    /// Its definition.
+    pub definition: WorkerDefinition,
+    /// False if a file or a call has registered it. Discovery does not change such a worker.
+    pub is_discovered: bool,
+}
+
+/// Changes, in the order in which they must be applied: a worker leaves an endpoint before another one takes it over.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ReconcilePlan {
+    /// Workers to unregister.
+    pub unregister: Vec<WorkerDefinition>,
+    /// Workers to register, or to update with a new definition.
+    pub register: Vec<WorkerDefinition>,
+    /// Number of workers that have no engine but stay registered, because the watches are not current or the settings
+    /// have not found any engine yet.
+    pub kept: usize,
+    /// Workers that another source registered under the id of a discovered engine. They are not changed.
+    pub foreign: Vec<WorkerId>,
+}
+
+#[cfg(test)]
+impl ReconcilePlan {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.unregister.is_empty() && self.register.is_empty()
+    }
+}
+
+/// Compares the discovered engines with the registered workers.
+///
+/// A worker is unregistered only if the watches that show its absence are current: the pod watch if its pod is gone,
+/// also the Service watches if its pod is no longer selected. While the settings are `untried` and find no engine, only
+/// workers whose pods have ended are unregistered, because the selector may be wrong.
+pub fn plan(found: &Evaluation, known: &[KnownWorker], current: WatchHealth, untried: bool) -> ReconcilePlan {
+    let mut plan = ReconcilePlan::default();
+    let may_be_misconfigured = untried && found.engines.is_empty();
+    let mut unchanged = BTreeSet::new();
+    for known in known {
+        let id = &known.definition.spec.id;
+        match (found.engines.get(id), known.is_discovered) {
+            (Some(engine), true) if engine.definition == known.definition => {
+                unchanged.insert(id);
+            }
+            (Some(_), true) | (None, false) => {}
+            (Some(_), false) => {
+                unchanged.insert(id);
+                plan.foreign.push(id.clone());
+            }
+            (None, true) => {
+                let is_running = found.running_workers.contains(id);
+                let is_protected =
+                    may_be_misconfigured && (is_running || !pod_exists(found, &known.definition));
+                if current.pods && (current.selection || !is_running) && !is_protected {
+                    plan.unregister.push(known.definition.clone());
+                } else {
+                    plan.kept += 1;
+                }
+            }
+        }
+    }
+    if current.pods {
+        let changed = found.engines.iter().filter(|(id, _)| !unchanged.contains(id));
+        plan.register = changed.map(|(_, engine)| engine.definition.clone()).collect();
+    }
+    plan
+}
+
+/// Returns whether the worker's pod exists, as an engine or not.
+fn pod_exists(found: &Evaluation, definition: &WorkerDefinition) -> bool {
+    let Some(pod) = &definition.spec.pod else { return false };
+    let name = format!("{}/{}", pod.namespace, pod.name);
+    found.pods.iter().any(|report| report.pod == name)
+}
+
+#[cfg(test)]
+#[path = "plan_test.rs"]
+mod tests;

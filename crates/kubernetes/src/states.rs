@@ -1,0 +1,179 @@
+//! Tracks whether each discovered engine is loading, sends events, or is ready but silent. Logs every change of state.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use kvindex_core::WorkerId;
+
+use super::definition::FoundEngine;
+use super::probe::PortState;
+use super::roles::DECODE;
+
+/// Time after which a ready engine without events is logged. It may simply have had no requests yet.
+const SILENT_AFTER: Duration = Duration::from_secs(60);
+
+/// State of a discovered engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EngineState {
+    /// The pod is not ready, or has been ready for less than `SILENT_AFTER`.
+    Loading,
+    /// Events have been applied.
+    Emitting,
+    /// The pod is ready, but no events have arrived.
+    Silent,
+    /// A decode engine without events, as expected: its prefix cache is off.
+    SilentDecode,
+    /// A decode engine that reports blocks: its prefix cache is on, so answers will list it.
+    EmittingDecode,
+}
+
+impl EngineState {
+    /// All states.
+    pub const ALL: [Self; 5] =
+        [Self::Loading, Self::Emitting, Self::Silent, Self::SilentDecode, Self::EmittingDecode];
+
+    /// Returns the label in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Loading => "loading",
+            Self::Emitting => "emitting",
+            Self::Silent => "silent",
+            Self::SilentDecode => "silent_decode",
+            Self::EmittingDecode => "emitting_decode",
+        }
+    }
+}
+
+/// States of all discovered engines.
+#[derive(Debug, Default)]
+pub struct EngineStates {
+    engines: BTreeMap<WorkerId, TrackedEngine>,
+}
+
+#[derive(Debug)]
+struct TrackedEngine {
+    state: EngineState,
+    /// When the pod became ready; `None` if it is not ready.
+    ready: Option<Instant>,
+}
+
+impl EngineStates {
+    /// Updates the state of every engine. `has_events` returns whether any event of the engine has been applied, `port`
+    /// returns the state of its event port.
+    pub fn update(
+        &mut self,
+        found: &BTreeMap<WorkerId, FoundEngine>,
+        has_events: impl Fn(&FoundEngine) -> bool,
+        port: impl Fn(&WorkerId) -> Option<PortState>,
+        now: Instant,
+    ) {
+        self.engines.retain(|worker, _| found.contains_key(worker));
+        for (worker, engine) in found {
+            let known = self.engines.get(worker);
+            let ready = engine.ready.then(|| known.and_then(|tracked| tracked.ready).unwrap_or(now));
+            let state = classify(engine, has_events(engine), ready.map(|since| now.duration_since(since)));
+            if known.map(|tracked| tracked.state) != Some(state) {
+                log_state(worker, state, port(worker));
+            }
+            self.engines.insert(worker.clone(), TrackedEngine { state, ready });
+        }
+    }
+
+    /// Returns the number of engines in a state.
+    pub fn count(&self, state: EngineState) -> usize {
+        self.engines.values().filter(|tracked| tracked.state == state).count()
+    }
+
+    /// Forgets all engines.
+    pub fn clear(&mut self) {
+        self.engines = BTreeMap::new();
+    }
+}
+
+fn classify(engine: &FoundEngine, has_events: bool, ready: Option<Duration>) -> EngineState {
+    let decodes = engine.definition.spec.role.as_deref() == Some(DECODE);
+    match (has_events, decodes, ready) {
+        (true, true, _) => EngineState::EmittingDecode,
+        (true, false, _) => EngineState::Emitting,
+        (false, true, Some(_)) => EngineState::SilentDecode,
+        (false, false, Some(ready)) if ready >= SILENT_AFTER => EngineState::Silent,
+        (false, _, _) => EngineState::Loading,
+    }
+}
+
+fn log_state(worker: &WorkerId, state: EngineState, port: Option<PortState>) {
+    let name = state.name();
+    match state {
+        EngineState::Loading | EngineState::Emitting | EngineState::SilentDecode => {
+            tracing::info!(%worker, state = name, "engine state changed");
+        }
+        EngineState::Silent => tracing::warn!(
+            %worker,
+            state = name,
+            advice = match port {
+                Some(PortState::Closed) => {
+                    "no ZeroMQ publisher on the event port: enable KV events, or correct the port"
+                }
+                Some(PortState::Unreachable) => {
+                    "the event port does not respond: allow the connection (NetworkPolicy, firewall)"
+                }
+                Some(PortState::Publishes) | None => "no action needed if the engine has had no requests yet",
+            },
+            "engine has been ready for a minute but has sent no KV events"
+        ),
+        EngineState::EmittingDecode => tracing::warn!(
+            %worker,
+            state = name,
+            "decode engine reports blocks; disable its prefix cache in prefill-decode mode"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::engines::tests::engine;
+
+    /// Returns the state after each of `steps`, given as (seconds, ready, events applied).
+    fn states(role: &str, steps: &[(u64, bool, bool)]) -> Vec<EngineState> {
+        let (mut states, start) = (EngineStates::default(), Instant::now());
+        let mut reached = Vec::new();
+        for (seconds, ready, applied) in steps {
+            let (id, mut engine) = engine("p", role);
+            engine.ready = *ready;
+            let found = BTreeMap::from([(id, engine)]);
+            states.update(&found, |_| *applied, |_| None, start + Duration::from_secs(*seconds));
+            reached.push(states.engines.values().next().unwrap().state);
+        }
+        reached
+    }
+
+    #[test]
+    fn engine_is_loading_then_emitting_or_silent() {
+        use EngineState::{Emitting, Loading, Silent};
+        let steps = [(0, false, false), (500, false, false), (501, true, false), (560, true, false)];
+        assert_eq!(states("prefill", &steps), [Loading; 4], "counted from when it became ready");
+        let steps = [(0, true, false), (60, true, false), (61, true, true), (62, false, true)];
+        assert_eq!(states("prefill", &steps), [Loading, Silent, Emitting, Emitting]);
+        let steps = [(0, true, false), (30, false, false), (60, true, false), (100, true, false)];
+        assert_eq!(states("prefill", &steps), [Loading; 4], "it was not ready in between");
+    }
+
+    #[test]
+    fn silent_decode_engine_has_its_own_state() {
+        use EngineState::{EmittingDecode, SilentDecode};
+        let steps = [(0, true, false), (600, true, false), (601, true, true)];
+        assert_eq!(states("decode", &steps), [SilentDecode, SilentDecode, EmittingDecode]);
+    }
+
+    #[test]
+    fn removed_engines_are_not_counted() {
+        let mut states = EngineStates::default();
+        let found = BTreeMap::from([engine("p", "prefill")]);
+        states.update(&found, |_| true, |_| None, Instant::now());
+        assert_eq!(states.count(EngineState::Emitting), 1);
+        states.update(&BTreeMap::new(), |_| true, |_| None, Instant::now());
+        assert_eq!(states.count(EngineState::Emitting), 0);
+    }
+}

@@ -1,0 +1,207 @@
+//! Applies worker changes from discovery and from the configuration file. A worker that cannot be changed does not
+//! block the others.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::{StreamExt, stream};
+use kvindex_core::WorkerId;
+use kvindex_core::replication::{Role, ShardId};
+
+use crate::cluster::{Cluster, ClusterError, WorkerError};
+use crate::node::{Node, RegisteredWorker, WorkerOrigin};
+use kvindex_engines::workers::WorkerDefinition;
+
+/// Maximum number of concurrent changes. Each waits for a quorum, and they share its round trips.
+const MAX_CONCURRENT_CHANGES: usize = 64;
+/// The leader of this shard runs discovery.
+const DISCOVERY_SHARD: ShardId = ShardId(0);
+/// Reason if another worker still uses the endpoint.
+const ENDPOINT_IN_USE: &str = "deferred: the previous worker at this address is still registered";
+/// Reason if another change in the same shard has just failed.
+const SHARD_UNAVAILABLE: &str = "deferred: the worker's shard does not accept changes";
+
+/// Applies changes of workers.
+#[derive(Debug, Clone)]
+pub(crate) struct Reconciler {
+    node: Arc<Node>,
+    cluster: Arc<Cluster>,
+}
+
+/// Workers to remove, and workers to register afterwards.
+#[derive(Debug, Clone)]
+pub(crate) struct Changeset {
+    pub(crate) unregister: Vec<Removal>,
+    pub(crate) register: Vec<WorkerDefinition>,
+    /// Source of the change.
+    pub(crate) origin: WorkerOrigin,
+}
+
+/// A worker to remove, with its endpoints.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Removal {
+    pub(crate) worker: WorkerId,
+    pub(crate) endpoints: BTreeSet<String>,
+}
+
+impl Removal {
+    pub(crate) fn of(definition: &WorkerDefinition) -> Self {
+        Self {
+            worker: definition.spec.id.clone(),
+            endpoints: definition.streams.iter().map(|stream| stream.endpoint.clone()).collect(),
+        }
+    }
+}
+
+/// Result of a [`Changeset`].
+#[derive(Debug, Default)]
+pub(crate) struct ChangesetResult {
+    pub(crate) unregistered: usize,
+    pub(crate) registered: usize,
+    /// The failed changes, with the reason.
+    pub(crate) failed: Vec<FailedChange>,
+}
+
+/// A change that failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FailedChange {
+    pub(crate) worker: WorkerId,
+    pub(crate) reason: String,
+}
+
+impl std::fmt::Display for FailedChange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}", self.worker, self.reason)
+    }
+}
+
+impl Reconciler {
+    pub(crate) fn new(node: Arc<Node>, cluster: Arc<Cluster>) -> Self {
+        Self { node, cluster }
+    }
+
+    /// Returns true if this node runs discovery.
+    pub(crate) fn runs_discovery(&self) -> bool {
+        let status = self.cluster.replica().and_then(|replica| replica.shard_status(DISCOVERY_SHARD));
+        status.is_some_and(|status| status.role == Role::Leader)
+    }
+
+    pub(crate) fn node(&self) -> &Arc<Node> {
+        &self.node
+    }
+
+    pub(crate) fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    pub(crate) fn known_worker(&self, worker: &WorkerId) -> Option<WorkerDefinition> {
+        self.node.registered_worker(worker).map(|known| known.definition)
+    }
+
+    pub(crate) fn known_workers(&self) -> Vec<RegisteredWorker> {
+        self.node.registered_workers()
+    }
+
+    /// Applies the changes: removals first, then registrations. A worker is not registered while a worker that could
+    /// not be removed uses its endpoint: both would receive the events of one engine.
+    pub(crate) async fn apply(&self, changeset: Changeset) -> ChangesetResult {
+        let (node, cluster) = (&*self.node, &*self.cluster);
+        let mut outcome = ChangesetResult::default();
+        let failed_shards = FailedShards { cluster, shards: parking_lot::Mutex::default() };
+        let mut used_endpoints = BTreeSet::new();
+        let removal =
+            changeset.unregister.into_iter().map(|removal| unregister(cluster, &failed_shards, removal));
+        let mut removed = stream::iter(removal).buffer_unordered(MAX_CONCURRENT_CHANGES);
+        while let Some(result) = removed.next().await {
+            match result {
+                Ok(was_known) => outcome.unregistered += usize::from(was_known),
+                Err((removal, reason)) => {
+                    outcome.failed.push(FailedChange { worker: removal.worker, reason });
+                    used_endpoints.extend(removal.endpoints);
+                }
+            }
+        }
+        let mut additions = Vec::new();
+        let mut new_workers = 0;
+        for definition in changeset.register {
+            let worker = &definition.spec.id;
+            let is_free = definition.streams.iter().all(|stream| !used_endpoints.contains(&stream.endpoint));
+            // Concurrent registrations would all find the last free slot.
+            let refused = node.check_worker_limit(worker, new_workers).err().map(|error| error.to_string());
+            let reason = if is_free { refused } else { Some(ENDPOINT_IN_USE.into()) };
+            match reason {
+                None => {
+                    new_workers += usize::from(!node.is_registered(worker));
+                    additions.push(register(cluster, &failed_shards, definition, changeset.origin));
+                }
+                Some(reason) => outcome.failed.push(FailedChange { worker: worker.clone(), reason }),
+            }
+        }
+        let mut added = stream::iter(additions).buffer_unordered(MAX_CONCURRENT_CHANGES);
+        while let Some(result) = added.next().await {
+            match result {
+                Ok(()) => outcome.registered += 1,
+                Err(failure) => outcome.failed.push(failure),
+            }
+        }
+        outcome
+    }
+}
+
+/// Shards in which a change has failed for lack of a quorum. Each further change there would time out too.
+struct FailedShards<'a> {
+    cluster: &'a Cluster,
+    shards: parking_lot::Mutex<BTreeSet<Option<ShardId>>>,
+}
+
+impl FailedShards<'_> {
+    fn shard_of(&self, worker: &WorkerId) -> Option<ShardId> {
+        Some(self.cluster.replica()?.shard_of(worker))
+    }
+
+    fn has(&self, worker: &WorkerId) -> bool {
+        self.shards.lock().contains(&self.shard_of(worker))
+    }
+
+    /// Marks the worker's shard as failed, unless the change was refused: this does not affect other workers.
+    fn record_error(&self, worker: &WorkerId, error: &ClusterError) {
+        if !matches!(error, ClusterError::Refused(_)) {
+            self.shards.lock().insert(self.shard_of(worker));
+        }
+    }
+}
+
+async fn unregister(
+    cluster: &Cluster,
+    failed_shards: &FailedShards<'_>,
+    removal: Removal,
+) -> Result<bool, (Removal, String)> {
+    if failed_shards.has(&removal.worker) {
+        return Err((removal, SHARD_UNAVAILABLE.into()));
+    }
+    cluster.unregister(removal.worker.clone()).await.map_err(|error| {
+        failed_shards.record_error(&removal.worker, &error);
+        (removal, error.to_string())
+    })
+}
+
+async fn register(
+    cluster: &Cluster,
+    failed_shards: &FailedShards<'_>,
+    definition: WorkerDefinition,
+    origin: WorkerOrigin,
+) -> Result<(), FailedChange> {
+    let worker = definition.spec.id.clone();
+    if failed_shards.has(&worker) {
+        return Err(FailedChange { worker, reason: SHARD_UNAVAILABLE.into() });
+    }
+    match cluster.register(definition, origin, true).await {
+        Ok(_) => Ok(()),
+        Err(error) => {
+            if let WorkerError::Cluster(error) = &error {
+                failed_shards.record_error(&worker, error);
+            }
+            Err(FailedChange { worker, reason: error.to_string() })
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Workers listed in the configuration file. One task registers and removes them, at start and whenever the list
+//! changes, so that two lists are never applied at the same time. A failed change does not block the others, and is
+//! retried until it succeeds or the file changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use kvindex_core::WorkerId;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::watch;
+
+use super::reconciler::{Changeset, FailedChange, Reconciler, Removal};
+use crate::cluster::Cluster;
+use crate::config::Config;
+use crate::engines::Engines;
+use crate::node::{Node, WorkerOrigin};
+use kvindex_engines::workers::WorkerDefinition;
+
+/// First and longest delay before failed changes are retried.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+/// Number of engines that are asked for their settings at the same time.
+const MAX_CONCURRENT_QUESTIONS: usize = 32;
+/// Maximum number of workers named in one log line.
+const MAX_LOGGED: usize = 3;
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct WaitLabels {
+    change: &'static str,
+}
+
+/// Keeps the registered workers equal to the list in the configuration file.
+#[derive(Debug)]
+pub(crate) struct StaticWorkers {
+    reconciler: Reconciler,
+    engines: Arc<Engines>,
+    config: watch::Receiver<Config>,
+    /// The last list that was read; `None` before the first.
+    listed: Option<Vec<WorkerDefinition>>,
+    /// Listed workers that are not registered yet.
+    to_register: Vec<WorkerDefinition>,
+    /// Workers that are no longer listed and not removed yet.
+    to_unregister: BTreeMap<WorkerId, Removal>,
+    /// Registered workers whose engines cannot be followed.
+    unfollowed: Vec<FailedChange>,
+    backoff: Duration,
+    /// Workers with failed changes at the last log line.
+    last_logged: BTreeSet<WorkerId>,
+    waiting: Family<WaitLabels, Gauge>,
+}
+
+impl StaticWorkers {
+    pub(crate) fn new(
+        node: &Arc<Node>,
+        cluster: Arc<Cluster>,
+        engines: Arc<Engines>,
+        config: watch::Receiver<Config>,
+    ) -> Self {
+        let waiting = Family::default();
+        node.metrics().register_module(|registry| {
+            let help = "Workers of the configuration file that are not registered (enter) or not removed (leave) \
+                        yet, and registered ones whose engines cannot be followed (follow); all are retried";
+            registry.register("workers_waiting", help, waiting.clone());
+        });
+        Self {
+            reconciler: Reconciler::new(Arc::clone(node), cluster),
+            engines,
+            config,
+            listed: None,
+            to_register: Vec::new(),
+            to_unregister: BTreeMap::new(),
+            unfollowed: Vec::new(),
+            backoff: BACKOFF.0,
+            last_logged: BTreeSet::new(),
+            waiting,
+        }
+    }
+
+    /// Reads the current list and tries to apply it once. No engine is asked yet.
+    pub(crate) async fn apply_once(&mut self) {
+        self.reload_list();
+        self.apply_written().await;
+    }
+
+    /// Applies the list for as long as the node runs.
+    pub(crate) async fn run(mut self) {
+        self.reconciler.cluster().until_joined().await;
+        loop {
+            self.reload_list();
+            self.apply_pending().await;
+            tokio::select! {
+                changed = self.config.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(self.backoff) => {}
+            }
+        }
+    }
+
+    /// Plans the changes for a new list. All listed workers are registered again: this has no effect on registered
+    /// ones, and restores those that were unregistered by hand.
+    fn reload_list(&mut self) {
+        let workers = self.config.borrow_and_update().workers.clone();
+        if self.listed.as_ref() == Some(&workers) {
+            return;
+        }
+        let before = self.listed.replace(workers.clone()).unwrap_or_default();
+        self.to_unregister.extend(before.iter().map(removal_entry));
+        if self.reconciler.cluster().settings().is_alone() {
+            // This includes workers of an earlier run. If there can be other nodes, their files may list them.
+            let known = self.reconciler.known_workers();
+            let from_config = known.iter().filter(|known| known.origin == WorkerOrigin::Static);
+            self.to_unregister.extend(from_config.map(|known| removal_entry(&known.definition)));
+        }
+        for worker in &workers {
+            self.to_unregister.remove(&worker.spec.id);
+        }
+        self.to_register = workers;
+        self.backoff = BACKOFF.0;
+    }
+
+    /// Tries the pending changes that need no engine, and returns those that have failed.
+    async fn apply_written(&mut self) -> Vec<FailedChange> {
+        // Workers that were registered by another source since then no longer belong to the file.
+        let others =
+            self.reconciler.known_workers().into_iter().filter(|known| known.origin != WorkerOrigin::Static);
+        for known in others {
+            self.to_unregister.remove(&known.definition.spec.id);
+        }
+        let unregister = self.to_unregister.values().cloned().collect();
+        let register =
+            self.to_register.iter().filter(|worker| worker.from_engine.is_empty()).cloned().collect();
+        let result =
+            self.reconciler.apply(Changeset { unregister, register, origin: WorkerOrigin::Static }).await;
+        let failed: BTreeSet<&WorkerId> = result.failed.iter().map(|change| &change.worker).collect();
+        self.to_unregister.retain(|worker, _| failed.contains(worker));
+        self.to_register.retain(|worker| !worker.from_engine.is_empty() || failed.contains(&worker.spec.id));
+        result.failed
+    }
+
+    /// Asks the engines of the pending workers that leave fields to them, and registers these workers. Returns the
+    /// changes that have failed.
+    async fn apply_asked(&self) -> Vec<FailedChange> {
+        let ask = |worker: WorkerDefinition| async move {
+            let registered = self.reconciler.known_worker(&worker.spec.id);
+            let completed = self.engines.complete(&worker, registered.as_ref()).await;
+            completed.map_err(|error| FailedChange { worker: worker.spec.id, reason: error.to_string() })
+        };
+        let mut pending = self.to_register.clone();
+        pending.retain(|worker| !worker.from_engine.is_empty());
+        let asked: Vec<_> = stream::iter(pending).map(ask).buffered(MAX_CONCURRENT_QUESTIONS).collect().await;
+        let register = asked.iter().flatten().cloned().collect();
+        let changes = Changeset { unregister: Vec::new(), register, origin: WorkerOrigin::Static };
+        let mut failed = self.reconciler.apply(changes).await.failed;
+        failed.extend(asked.into_iter().filter_map(Result::err));
+        failed
+    }
+
+    /// Tries all pending changes. Those that wait for an engine come last.
+    async fn apply_pending(&mut self) {
+        let mut failed = self.apply_written().await;
+        failed.extend(self.apply_asked().await);
+        let failed_workers: BTreeSet<&WorkerId> = failed.iter().map(|change| &change.worker).collect();
+        self.to_register.retain(|worker| failed_workers.contains(&worker.spec.id));
+        let unfollowed = self.reconciler.cluster().failed_subscriptions().into_iter();
+        self.unfollowed = unfollowed.map(|(worker, reason)| FailedChange { worker, reason }).collect();
+        self.backoff = if failed.is_empty() && self.unfollowed.is_empty() {
+            BACKOFF.1
+        } else {
+            (self.backoff * 2).min(BACKOFF.1)
+        };
+        self.log_failures(&failed);
+    }
+
+    /// Updates the metric, and logs one line if the set of affected workers has changed.
+    fn log_failures(&mut self, failed: &[FailedChange]) {
+        let counts = [
+            ("enter", self.to_register.len()),
+            ("leave", self.to_unregister.len()),
+            ("follow", self.unfollowed.len()),
+        ];
+        for (change, count) in counts {
+            let gauge = self.waiting.get_or_create(&WaitLabels { change });
+            gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
+        }
+        let pending: Vec<&FailedChange> = failed.iter().chain(&self.unfollowed).collect();
+        let waiting = pending.iter().map(|pending| pending.worker.clone()).collect();
+        if self.last_logged == waiting {
+            return;
+        }
+        self.last_logged = waiting;
+        if pending.is_empty() {
+            tracing::info!("all changes of static workers are applied");
+            return;
+        }
+        let named: Vec<String> = pending.iter().take(MAX_LOGGED).map(ToString::to_string).collect();
+        let waiting = self.last_logged.len();
+        tracing::warn!(waiting, "changes of static workers failed; retrying: {}", named.join("; "));
+    }
+}
+
+fn removal_entry(definition: &WorkerDefinition) -> (WorkerId, Removal) {
+    (definition.spec.id.clone(), Removal::of(definition))
+}
