@@ -9,7 +9,7 @@ use kvindex_core::Command;
 use kvindex_core::command::Change;
 use kvindex_core::ids::Registration;
 use kvindex_core::replication::{EntryEncoder, ShardCommand, Versions, decode, encode};
-use kvindex_recording::Recording;
+use kvindex_demo::recording::Recording;
 
 use crate::ingest::{commands, decode_all, hash_all, workers};
 use crate::stopwatch::{median, timed};

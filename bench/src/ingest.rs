@@ -9,17 +9,17 @@ use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::{
     BatchSeq, Command, DpRank, EngineKind, EventBatch, KvIndex, StreamId, WorkerId, WorkerSpec,
 };
+use kvindex_demo::recording::Recording;
 use kvindex_ingest::decode::decode;
-use kvindex_recording::Recording;
 
 use crate::stopwatch::{median, timed};
 
 /// Returns the registrations and streams of a recording's engines.
 pub(crate) fn workers(recording: &Recording) -> anyhow::Result<Vec<(WorkerSpec, StreamId)>> {
     let version = recording.header.version;
-    let spec = |engine: &kvindex_recording::EngineHeader| {
+    let spec = |engine: &kvindex_demo::recording::EngineHeader| {
         let mut spec = WorkerSpec::new(WorkerId::new(engine.name.clone())?, "bench");
-        if recording.header.engine == kvindex_recording::EngineKind::Sglang {
+        if recording.header.engine == kvindex_demo::recording::EngineKind::Sglang {
             spec.engine = EngineKind::Sglang;
         }
         spec.engine_version = Some(format!("{}.{}.{}", version.major, version.minor, version.patch));
@@ -46,7 +46,7 @@ pub(crate) fn commands(
 ) -> Vec<Command> {
     let mut lives = vec![(0u64, false); workers.len()];
     let records = recording.records.iter().zip(hashed);
-    let command = |(record, changes): (&kvindex_recording::Record, Changes)| {
+    let command = |(record, changes): (&kvindex_demo::recording::Record, Changes)| {
         let life = lives.get_mut(record.engine as usize)?;
         life.0 += u64::from(record.seq == 0 && life.1);
         life.1 = true;

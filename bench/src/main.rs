@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{Args, Parser, Subcommand};
-use kvindex_recording::Recording;
+use kvindex_demo::recording::Recording;
 
 use replication::Scale;
 
@@ -189,8 +189,8 @@ struct IngestArgs {
     out: Option<PathBuf>,
 }
 
-const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../recording/cases");
-const RECORDING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../recording/cases/conv-a");
+const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/demo/cases");
+const RECORDING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/demo/cases/conv-a");
 const TOKENS: usize = 100_000;
 const ROUNDS: usize = 7;
 

@@ -6,7 +6,7 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kvindex_core::Command;
-use kvindex_recording::Recording;
+use kvindex_demo::recording::Recording;
 use mimalloc::MiMalloc;
 
 use crate::ingest::{commands, decode_all, empty_index, hash_all, workers};

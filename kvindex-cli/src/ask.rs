@@ -4,8 +4,8 @@ use clap::Args;
 use kvindex_client::{Answer, v1};
 use std::process::ExitCode;
 
-use crate::args::{Output, ServerArgs};
-use crate::connect::with_client;
+use crate::connect::{ServerArgs, with_client};
+use crate::output::Output;
 use crate::prompt::{FilterArgs, PromptArgs, QueryPrompt, WithEstimate};
 use crate::{failure, output, tables};
 

@@ -8,7 +8,7 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::args::Output;
+use crate::output::Output;
 use crate::{failure, output, tables};
 
 /// Show or check the configuration of a node, or list all keys.

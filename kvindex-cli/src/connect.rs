@@ -1,11 +1,11 @@
 //! Connects to a node using the server flags.
 
 use anyhow::Context;
+use clap::Args;
 use kvindex_client::{Client, ClientConfig};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::args::ServerArgs;
 use crate::failure;
 
 /// Default address of `kvindex serve`.
@@ -13,6 +13,65 @@ pub(crate) const DEFAULT_SERVER: &str = "http://127.0.0.1:9590";
 
 /// Environment variable that contains the token.
 const TOKEN_VARIABLE: &str = "KVINDEX_TOKEN";
+
+/// Connection to a node.
+#[derive(Debug, Args)]
+pub(crate) struct ServerArgs {
+    /// Node to query, or several nodes of a cluster with commas
+    #[arg(
+        long,
+        alias = "index",
+        value_name = "ADDR",
+        env = "KVINDEX_SERVER",
+        default_value = DEFAULT_SERVER,
+        help_heading = "Server"
+    )]
+    pub(crate) server: String,
+    /// File that contains the access token; to pass the token itself, set KVINDEX_TOKEN
+    #[arg(long, value_name = "PATH", env = "KVINDEX_TOKEN_FILE", help_heading = "Server")]
+    pub(crate) token_file: Option<PathBuf>,
+    /// CA certificate to verify the node with, in PEM format; required for https
+    #[arg(long, value_name = "PATH", env = "KVINDEX_CA", help_heading = "Server")]
+    pub(crate) ca: Option<PathBuf>,
+    /// Client certificate for mutual TLS, in PEM format
+    #[arg(
+        long,
+        value_name = "PATH",
+        env = "KVINDEX_CLIENT_CERT",
+        requires = "client_key",
+        help_heading = "Server"
+    )]
+    pub(crate) client_cert: Option<PathBuf>,
+    /// Private key of --client-cert, in PEM format
+    #[arg(
+        long,
+        value_name = "PATH",
+        env = "KVINDEX_CLIENT_KEY",
+        requires = "client_cert",
+        help_heading = "Server"
+    )]
+    pub(crate) client_key: Option<PathBuf>,
+    /// Host name to expect in the node's certificate [default: the host of --server]
+    #[arg(long, value_name = "NAME", env = "KVINDEX_SERVER_NAME", help_heading = "Server")]
+    pub(crate) server_name: Option<String>,
+    /// Time to wait for a response, in milliseconds
+    #[arg(
+        long = "timeout",
+        value_name = "MS",
+        env = "KVINDEX_TIMEOUT_MS",
+        default_value_t = 5000,
+        value_parser = clap::value_parser!(u64).range(1..=600_000),
+        help_heading = "Server"
+    )]
+    pub(crate) timeout_ms: u64,
+}
+
+impl ServerArgs {
+    /// Returns the complete URL of the node. An invalid address is reported when the client connects.
+    pub(crate) fn url(&self) -> String {
+        kvindex_client::server_url(&self.server, self.ca.is_some()).unwrap_or_default()
+    }
+}
 
 /// Connects to a node and runs `call` with the client.
 pub(crate) fn with_client<T>(

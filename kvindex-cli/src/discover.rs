@@ -10,8 +10,8 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::args::Output;
 use crate::failure::{self, Failure};
+use crate::output::Output;
 use crate::{output, tables};
 
 /// Show which pods Kubernetes discovery accepts as engines.

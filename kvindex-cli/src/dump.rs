@@ -11,8 +11,8 @@ use kvindex_core::worker::Namespace;
 use kvindex_server::config::{Config, Flags};
 use serde_json::json;
 
-use crate::demo::Output;
 use crate::failure;
+use crate::output::Output;
 
 /// Arguments of `kvindex dump`.
 #[derive(Debug, clap::Args)]

@@ -2,7 +2,7 @@
 
 use clap::{Command, CommandFactory};
 
-use crate::args::Cli;
+use crate::command::Cli;
 
 /// Sections of the command list.
 const SECTIONS: [(&str, &[&str]); 5] = [
@@ -64,7 +64,7 @@ const EXAMPLES: [(&[&str], &str); 40] = [
     (&["pool"], "kvindex pool check --config kvindex.toml --request chat.json"),
     (&["pool", "check"], "kvindex pool check --config kvindex.toml --request chat.json"),
     (&["watch"], "kvindex watch --worker vllm-0 --count 10"),
-    (&["replay"], "kvindex replay recording/cases/basic --linger 600 --register http://127.0.0.1:9590"),
+    (&["replay"], "kvindex replay crates/demo/cases/basic --linger 600 --register http://127.0.0.1:9590"),
     (&["dump"], "kvindex dump --data-dir data --totals"),
     (&["token"], "kvindex token new --name router --tenants acme --rights read"),
     (&["token", "new"], "kvindex token new --name router --tenants acme --rights read"),

@@ -5,8 +5,8 @@ use kvindex_client::v1;
 use std::process::ExitCode;
 use unicode_width::UnicodeWidthStr;
 
-use crate::args::{Output, ServerArgs};
-use crate::connect::with_client;
+use crate::connect::{ServerArgs, with_client};
+use crate::output::Output;
 use crate::paint::OutputStyle;
 use crate::tables::{cell, lines, table};
 use crate::{output, printable};

@@ -1,8 +1,8 @@
 //! The `kvindex` binary: parses the command line, runs one command and returns its exit code.
 
-mod args;
 mod ask;
 mod cluster;
+mod command;
 mod config;
 mod connect;
 mod demo;
@@ -34,7 +34,7 @@ mod workers;
 use clap::FromArgMatches;
 use std::process::ExitCode;
 
-use args::{Cli, Command};
+use command::{Cli, Command};
 
 /// mimalloc, because the system allocator fragments memory in a process that runs for months. See
 /// docs/decisions/0020-allocator.md.
@@ -60,7 +60,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     let output = cli.output;
     match cli.command {
         Command::Serve(args) => serve::run(&args),
-        Command::Demo(args) => demo::run(args, output),
+        Command::Demo(args) => demo::run(&args, output),
         Command::Match(args) => ask::run(*args, output),
         Command::Explain(args) => explain::run(&args, output),
         Command::Hits(args) => hits::run(args, output),
@@ -82,7 +82,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Replay(args) => replay::run(args, output),
         Command::Dump(args) => dump::run(&args, output),
         Command::Token(args) => token::run(args, output),
-        Command::Completions(args) => args::completions(&args),
-        Command::Man(args) => man::run(&args),
+        Command::Completions(args) => man::completions(&args, help::command()),
+        Command::Man(args) => man::run(&args, help::command()),
     }
 }

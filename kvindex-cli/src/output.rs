@@ -6,6 +6,16 @@ use std::io::{self, Write};
 
 use crate::printable;
 
+/// Output format.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Output {
+    /// Tables and text
+    #[default]
+    Table,
+    /// One JSON object per line
+    Json,
+}
+
 /// Writes bytes unchanged, and flushes.
 pub(crate) fn write(bytes: &[u8]) -> anyhow::Result<()> {
     let mut stdout = io::stdout().lock();

@@ -2,14 +2,14 @@
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use kvindex_demo::try_out;
 use kvindex_gateway::picker::{self, PickerOptions, TlsIdentity};
-use kvindex_gateway::try_out;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::args::Output;
+use crate::output::Output;
 use crate::router::{GatewayArgs, ShutdownSignals};
 use crate::{connect, output};
 

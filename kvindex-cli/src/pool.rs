@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::args::{Output, ServerArgs};
-use crate::connect::with_client;
+use crate::connect::{ServerArgs, with_client};
+use crate::output::Output;
 use crate::prompt::PromptArgs;
 use crate::{failure, output};
 

@@ -14,7 +14,7 @@ use std::io::{BufRead, BufReader, Read};
 use tokio::sync::OnceCell;
 use tonic::Code;
 
-use crate::args::ServerArgs;
+use crate::connect::ServerArgs;
 use crate::failure::{self, Failure};
 
 /// Size limit of a file with token IDs: 12 bytes per token, enough for `4294967295,` and a space.

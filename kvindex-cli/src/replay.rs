@@ -5,14 +5,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use kvindex_recording::{
+use kvindex_demo::check;
+use kvindex_demo::recording::{
     EngineEndpoints, Faults, Pace, Publisher, PublisherOptions, PublisherStats, Recording, ReplayFrames,
     SeqRange,
 };
 use serde_json::json;
+use tonic::transport::Channel;
 
-use crate::demo::{self, Output, registration};
-use crate::output;
+use crate::failure::{self, Failure};
+use crate::output::{self, Output};
 
 /// Arguments of `kvindex replay`.
 #[derive(Debug, clap::Args)]
@@ -87,7 +89,7 @@ struct FaultArgs {
 /// Plays the recording to its end.
 pub(crate) fn run(args: ReplayArgs, output: Output) -> anyhow::Result<ExitCode> {
     let ReplayArgs { case, play, wait, linger, register, model } = args;
-    let recording = Recording::open(&demo::without_suffix(&case))?;
+    let recording = Recording::open(&check::without_suffix(&case))?;
     let publisher = Publisher::start(recording, play.options())?;
     for engine in publisher.endpoints() {
         show_engine(output, engine)?;
@@ -103,7 +105,7 @@ pub(crate) fn run(args: ReplayArgs, output: Output) -> anyhow::Result<ExitCode> 
         bail!("not every engine got a subscriber within {wait} s; --wait 0 plays without waiting");
     }
     let records = publisher.recording().records.len();
-    let bar = demo::progress_bar(records as u64);
+    let bar = check::progress_bar(records as u64, "event batches");
     let played = publisher.play_until_with(records, |pos| bar.set_position(pos as u64))?;
     bar.finish_and_clear();
     show_end(output, played, &publisher.stats())?;
@@ -115,8 +117,19 @@ pub(crate) fn run(args: ReplayArgs, output: Output) -> anyhow::Result<ExitCode> 
 fn register_at(server: &str, publisher: &Publisher, model: &str) -> anyhow::Result<Vec<String>> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
     runtime.block_on(async {
-        let channel = registration::connect(server).await?;
-        registration::register(channel, &publisher.recording().header, publisher.endpoints(), model).await
+        let channel = connect(server).await?;
+        check::register(channel, &publisher.recording().header, publisher.endpoints(), model).await
+    })
+}
+
+/// Connects to a server such as `http://127.0.0.1:9590`.
+async fn connect(server: &str) -> anyhow::Result<Channel> {
+    let endpoint = Channel::from_shared(server.to_owned()).map_err(|error| {
+        failure::usage(format!("{server:?} is not a server such as http://127.0.0.1:9590: {error}"))
+    })?;
+    endpoint.connect().await.map_err(|error| {
+        let (server, reason) = (server.to_owned(), format!("cannot reach {server}: {error}"));
+        Failure::Unreachable { server, reason }.into()
     })
 }
 

@@ -3,11 +3,12 @@
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use kvindex_client::{Client, v1};
+use kvindex_demo::engine::{Engine, EngineOptions, EventEndpoints};
+use kvindex_demo::{testbed, try_out};
 use kvindex_engines::EngineAddress;
-use kvindex_gateway::engine::{Engine, EngineOptions, EventEndpoints};
 use kvindex_gateway::{
     DEFAULT_MAX_HOLD, GatewayOptions, IDLE_TIMEOUT, MAX_HELD_BYTES, Policy, Router, RouterOptions,
-    TOKENIZE_TIMEOUT, try_out,
+    TOKENIZE_TIMEOUT,
 };
 use kvindex_net::HostPort;
 use std::pin::pin;
@@ -17,7 +18,8 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
-use crate::args::{Output, ServerArgs};
+use crate::connect::ServerArgs;
+use crate::output::Output;
 use crate::{connect, failure};
 
 /// Maximum lag of an index node. The gateway uses a node with more lag only if no other node is current. Readiness does
@@ -267,7 +269,7 @@ async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
         role: args.role,
         pd_group: args.group,
         replace: true,
-        ..try_out::registration(&id, &options, &engine)
+        ..testbed::registration(&id, &options, &engine)
     };
     client.register(worker).await.map_err(|error| failure::from_call(&args.index, error))?;
     let events: Vec<String> = engine.streams().into_iter().map(|stream| stream.endpoint).collect();

@@ -6,7 +6,7 @@ use serde::Serialize;
 use std::fmt::Write;
 use std::process::ExitCode;
 
-use crate::args::Output;
+use crate::output::Output;
 use crate::{failure, output};
 
 /// Create an access token.

@@ -5,10 +5,10 @@ use clap::Args;
 use kvindex_client::v1;
 use std::process::ExitCode;
 
-use crate::args::{Output, ServerArgs};
-use crate::connect::with_client;
+use crate::connect::{ServerArgs, with_client};
 use crate::failure::{self, Failure};
 use crate::output;
+use crate::output::Output;
 
 /// Print changes of the index as they happen.
 #[derive(Debug, Args)]

@@ -5,10 +5,10 @@ use kvindex_client::v1;
 use kvindex_engines::EngineAddress;
 use std::process::ExitCode;
 
-use crate::args::{Output, ServerArgs};
-use crate::connect::with_client;
+use crate::connect::{ServerArgs, with_client};
 use crate::engine_args::EngineArgs;
 use crate::hash_args::HashArgs;
+use crate::output::Output;
 use crate::prompt::parse_label;
 use crate::{cluster, failure, output, printable, tables};
 

@@ -11,12 +11,9 @@
 //! - **Callers are separate.** None can get the others refused (`budget.rs`), or see their prompts (`pipeline/caller.rs`).
 //!
 //! Both need a multi-threaded tokio runtime.
-//!
-//! [`engine`] is a simulated engine for tests and demos: no model, but a real block cache and real KV events.
 
 mod block_buffer;
 mod budget;
-pub mod engine;
 mod fleet;
 mod headers;
 pub mod picker;
@@ -26,10 +23,8 @@ mod router;
 mod server;
 mod status;
 mod supervisor;
-pub mod testbed;
 #[cfg(test)]
 mod tests;
-pub mod try_out;
 
 pub use budget::{IDLE_TIMEOUT, MAX_HELD_BYTES};
 pub use fleet::{Backend, Fleet};

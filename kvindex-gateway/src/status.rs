@@ -335,7 +335,7 @@ async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
         ],
         pipeline.status.last_picks.lock().iter().map(PickRecord::row),
     );
-    let (front, style) = (pipeline.status.front, kvindex_server::PAGE_STYLE);
+    let (front, style) = (pipeline.status.front, kvindex_net::PAGE_STYLE);
     Html(format!(
         "<!doctype html><html lang=en data-theme=auto><meta charset=utf-8><meta http-equiv=refresh content=3>\
          <title>kvindex {front}</title><style>{style}</style><header class=top><h1>kvindex {front}</h1></header>\

@@ -29,4 +29,3 @@ pub use app::{
 };
 pub use engines::{EngineKeyError, Engines};
 pub use tasks::TaskFailure;
-pub use ui::PAGE_STYLE;

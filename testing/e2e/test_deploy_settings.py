@@ -87,7 +87,7 @@ def infernex_pod(number, events, replay):
 def test_cluster_with_the_charts_file_follows_the_engines_of_pods():
     events, replays = [next(ports), next(ports)], [next(ports), next(ports)]
     api = Kubefake([infernex_pod(number, events[number], replays[number]) for number in range(2)])
-    recording = ROOT / "recording/cases/basic"
+    recording = ROOT / "crates/demo/cases/basic"
     flags = ["--port", events[0], "--replay-port", replays[0], "--linger", 600]
     processes.start("engines", KVINDEX, "replay", recording, *flags)
     with gzip.open(f"{recording}.requests.jsonl.gz") as lines:

@@ -147,7 +147,7 @@ def prometheus():
     picker = Picker(nodes[0], "--plaintext", *PATIENT)
     prometheus = Prometheus({"kvindex-peers": [node.address for node in nodes], "kvindex-picker": [picker.admin]})
     flags = ["--rate", 5, "--linger", 600, "--register", f"http://{nodes[0].address}"]
-    processes.start("replay", KVINDEX, "replay", ROOT / "recording/cases/basic", *flags)
+    processes.start("replay", KVINDEX, "replay", ROOT / "crates/demo/cases/basic", *flags)
     SimulatedEngine(nodes[0])
     picker.wait("endpoints", 1)
     envoy = Envoy([picker])

@@ -214,7 +214,7 @@ def test_pool_check_names_the_settings_that_differ(folder):
         assert done.returncode == 1 and expected in done.stdout + done.stderr
 
 
-RECORDING = ROOT / "recording/cases/bytes-cbor"
+RECORDING = ROOT / "crates/demo/cases/bytes-cbor"
 POOL_HOST = "127.0.0.12"
 
 

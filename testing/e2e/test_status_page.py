@@ -18,7 +18,7 @@ pytestmark = pytest.mark.needs(tools.CHROMIUM)
 MARKUP_ID = "<img src=x onerror=\"document.title='pwned'\">"
 MARKUP_MODEL = "</td><script>document.title='pwned'</script>"
 STORY = "Once upon a time there was a cache that knew where it was."
-RECORDINGS = {"chat": ROOT / "recording/cases/hot-a", "offload": ROOT / "recording/cases/offload-cpu"}
+RECORDINGS = {"chat": ROOT / "crates/demo/cases/hot-a", "offload": ROOT / "crates/demo/cases/offload-cpu"}
 BACKGROUND = "return getComputedStyle(document.body).backgroundColor"
 
 
@@ -31,7 +31,7 @@ def splitmix64(x):
 
 
 def recorded_prompts(model):
-    """Yields token ids. Large recordings store ids of chunks instead; see recording/src/tokens.rs."""
+    """Yields token ids. Large recordings store ids of chunks instead; see crates/demo/src/recording/tokens.rs."""
     # The recording starts with a JSON header, followed by binary data.
     head = gzip.open(f"{RECORDINGS[model]}.kvrec.gz").read(1 << 16).decode("latin-1")
     seed = json.JSONDecoder().raw_decode(head, head.index("{"))[0].get("seed", 0)

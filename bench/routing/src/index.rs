@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::engine::EngineEvent;
+use kvindex_demo::model::EngineEvent;
 
 /// Seconds from the end of a step until the index has its events.
 pub const EVENT_LAG_S: f64 = 0.02;

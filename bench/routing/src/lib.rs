@@ -1,8 +1,6 @@
 //! Replays request traces on simulated engines, with kvindex's scheduler and with the formulas of other routers.
 //! `docs/benchmarks/routing.md` has the model and the results.
 
-mod cache;
-pub mod engine;
 pub mod figures;
 mod index;
 mod peers;

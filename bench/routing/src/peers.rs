@@ -1,11 +1,10 @@
 //! The default policies of other routers, by their published formulas. A replica knows only its own requests.
 
-use crate::cache::BlockCache;
-use crate::engine::{EngineEvent, Metrics};
 use crate::index::EVENT_LAG_S;
 use crate::router::{Router, Timer, World};
 use crate::setup::{Peer, Setup};
 use crate::trace::Request;
+use kvindex_demo::model::{BlockCache, EngineEvent, Metrics};
 
 const SCRAPE_INTERVAL_S: f64 = 0.05;
 /// SGLang's tree of sent prompts is far larger than a cache.
@@ -76,7 +75,7 @@ impl<'a> PeerRouter<'a> {
         }
     }
 
-    fn signals(&self, world: &World<'_>, replica: usize, engine: usize, request: &Request) -> Signals {
+    fn signals(&self, world: &World, replica: usize, engine: usize, request: &Request) -> Signals {
         let (record, metrics) = (&self.records[replica][engine], self.metrics[engine]);
         let unfinished = || record.flights.iter().filter(|flight| !flight.is_finished);
         let common = |flight: &Flight<'_>| request.common_blocks(flight.request);
@@ -138,7 +137,7 @@ impl<'a> PeerRouter<'a> {
 }
 
 impl Router for PeerRouter<'_> {
-    fn arrive(&mut self, world: &World<'_>, replica: usize, number: usize) {
+    fn arrive(&mut self, world: &World, replica: usize, number: usize) {
         let request = &self.requests[number];
         let all = Vec::from_iter(
             (0..self.setup.engines).map(|engine| self.signals(world, replica, engine, request)),
@@ -180,7 +179,7 @@ impl Router for PeerRouter<'_> {
         }
     }
 
-    fn advance(&mut self, world: &World<'_>) {
+    fn advance(&mut self, world: &World) {
         if self.scrapes.has_fired(world.now) {
             self.metrics.clear();
             self.metrics.extend(world.engines.iter().map(|engine| engine.metrics()));

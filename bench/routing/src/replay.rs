@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use crate::engine::{Engine, EngineEvent};
 use crate::figures::{Figures, Served};
 pub use crate::index::EVENT_LAG_S;
 use crate::index::LaggingIndex;
@@ -11,8 +10,9 @@ use crate::peers::PeerRouter;
 use crate::router::{Router, World};
 use crate::scheduled::ScheduledRouter;
 use crate::setup::{Routing, Setup};
-use crate::trace::{Request, block_count};
+use crate::trace::{BLOCK_TOKENS, Request, block_count};
 use crate::traffic::Traffic;
+use kvindex_demo::model::{EngineEvent, EngineModel};
 
 /// Seconds from a router to an engine's queue, and for each token of the prompt.
 const HOP_S: f64 = 0.005;
@@ -23,10 +23,10 @@ const MAX_OPEN: usize = 200;
 /// Follows a replay.
 pub trait Observer {
     /// A request was sent to an engine.
-    fn routed(&mut self, _now: f64, _request: &Request, _engine: usize, _engines: &[Engine<'_>]) {}
+    fn routed(&mut self, _now: f64, _request: &Request, _engine: usize, _engines: &[EngineModel]) {}
 
     /// An engine has ended a step with this event.
-    fn handle_event(&mut self, _now: f64, _engine: usize, _event: &EngineEvent, _engines: &[Engine<'_>]) {}
+    fn handle_event(&mut self, _now: f64, _engine: usize, _event: &EngineEvent, _engines: &[EngineModel]) {}
 }
 
 impl Observer for () {}
@@ -43,7 +43,7 @@ struct Arrival {
 struct Replay<'a> {
     requests: &'a [Request],
     setup: Setup,
-    world: World<'a>,
+    world: World,
     router: Box<dyn Router + 'a>,
     traffic: Traffic<'a>,
     observer: &'a mut dyn Observer,
@@ -57,7 +57,9 @@ struct Replay<'a> {
 /// # Panics
 /// Panics if there is no request, or if one does not fit into an engine's memory.
 pub fn replay(requests: &[Request], setup: Setup, observer: &mut dyn Observer) -> Figures {
-    let engine = |number| Engine::new(setup.cache_blocks, setup.decodes, [1.0, setup.slowness][number % 2]);
+    let engine = |number| {
+        EngineModel::new(setup.cache_blocks, BLOCK_TOKENS, setup.decodes, [1.0, setup.slowness][number % 2])
+    };
     let (traffic, first) = Traffic::start(requests, setup);
     let mut replay = Replay {
         requests,
@@ -104,7 +106,7 @@ impl Replay<'_> {
             .world
             .engines
             .iter()
-            .map(Engine::next_time)
+            .map(EngineModel::next_time)
             .fold(arrival_at.min(self.router.next_time()), f64::min);
         if now.is_infinite() {
             return false;
@@ -133,7 +135,7 @@ impl Replay<'_> {
     fn arrive(&mut self, arrival: &Arrival) {
         let (now, request) = (self.world.now, &self.requests[arrival.request]);
         if let Some(engine) = arrival.engine {
-            return self.world.engines[engine].submit(now, request);
+            return self.world.engines[engine].submit(now, request.job());
         }
         self.open += 1;
         self.served[request.number] =
@@ -169,7 +171,6 @@ impl Replay<'_> {
 mod tests {
     use super::*;
     use crate::setup::Peer;
-    use crate::trace::BLOCK_TOKENS;
 
     /// Returns 120 conversations that begin with a long prompt and grow by a block in each of ten turns.
     fn sessions() -> Vec<Request> {

@@ -1,25 +1,25 @@
 //! What the simulation needs from a router.
 
-use crate::engine::{Engine, EngineEvent};
 use crate::index::LaggingIndex;
+use kvindex_demo::model::{EngineEvent, EngineModel};
 
 /// The state of the fleet at one moment.
-pub(crate) struct World<'a> {
+pub(crate) struct World {
     pub(crate) now: f64,
     pub(crate) index: LaggingIndex,
     /// Routers may read only their metrics.
-    pub(crate) engines: Vec<Engine<'a>>,
+    pub(crate) engines: Vec<EngineModel>,
 }
 
 /// All replicas of a router. Requests and engines are numbers.
 pub(crate) trait Router {
-    fn arrive(&mut self, world: &World<'_>, replica: usize, request: usize);
+    fn arrive(&mut self, world: &World, replica: usize, request: usize);
 
     /// Shows a replica the first token or the end of one of its requests.
     fn respond(&mut self, now: f64, replica: usize, engine: usize, event: &EngineEvent);
 
     /// Called before each change of the world, and at [`next_time`](Self::next_time).
-    fn advance(&mut self, world: &World<'_>);
+    fn advance(&mut self, world: &World);
 
     fn next_time(&self) -> f64 {
         f64::INFINITY

@@ -5,10 +5,10 @@ use kvindex_scheduler::{
     self as scheduler, Cached, Candidate, Ending, EngineId, Hint, Prefix, Reason, RequestId, Scheduler,
 };
 
-use crate::engine::EngineEvent;
 use crate::router::{Router, Timer, World};
 use crate::setup::{Routing, Setup};
 use crate::trace::{BLOCK_TOKENS, Request};
+use kvindex_demo::model::EngineEvent;
 
 /// Seconds between two checks of the prefills' progress, two matches of a held request, and two readings of metrics.
 const TICK_S: f64 = 0.05;
@@ -71,7 +71,7 @@ impl<'a> ScheduledRouter<'a> {
         &mut self.schedulers[position]
     }
 
-    fn candidates(&self, world: &World<'_>, request: &Request) -> Vec<Candidate> {
+    fn candidates(&self, world: &World, request: &Request) -> Vec<Candidate> {
         let candidate = |engine| {
             let tokens = if self.has_node() { indexed_tokens(world, engine, request) } else { 0 };
             Candidate { cached: Cached::on_device(tokens), ..Candidate::new(EngineId(engine as u64)) }
@@ -130,7 +130,7 @@ impl<'a> ScheduledRouter<'a> {
         self.dispatch(now, replica);
     }
 
-    fn tick(&mut self, world: &World<'_>) {
+    fn tick(&mut self, world: &World) {
         self.prefills.retain(|&(request, engine)| {
             let tokens = indexed_tokens(world, engine, &self.requests[request]);
             self.schedulers[0].record_cached(
@@ -151,12 +151,12 @@ impl<'a> ScheduledRouter<'a> {
     }
 }
 
-fn indexed_tokens(world: &World<'_>, engine: usize, request: &Request) -> u32 {
+fn indexed_tokens(world: &World, engine: usize, request: &Request) -> u32 {
     world.index.prefix(engine, &request.blocks) as u32 * BLOCK_TOKENS as u32
 }
 
 impl Router for ScheduledRouter<'_> {
-    fn arrive(&mut self, world: &World<'_>, replica: usize, number: usize) {
+    fn arrive(&mut self, world: &World, replica: usize, number: usize) {
         let request = &self.requests[number];
         let (described, candidates) = (self.describe(replica, request), self.candidates(world, request));
         let submitted =
@@ -173,7 +173,7 @@ impl Router for ScheduledRouter<'_> {
         reports.push(event.clone());
     }
 
-    fn advance(&mut self, world: &World<'_>) {
+    fn advance(&mut self, world: &World) {
         for replica in 0..self.replicas.len() {
             if !self.replicas[replica].reports.is_empty() && self.replicas[replica].reports_at <= world.now {
                 self.deliver_reports(world.now, replica);

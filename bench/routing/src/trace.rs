@@ -9,6 +9,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use flate2::read::MultiGzDecoder;
+use kvindex_demo::model::{Job, saved_tokens};
 use serde::Deserialize;
 
 /// Tokens per hash in the published traces.
@@ -38,6 +39,11 @@ pub struct Request {
 }
 
 impl Request {
+    pub(crate) fn job(&self) -> Job {
+        let Self { number, tokens, output, .. } = *self;
+        Job { number, tokens, output, blocks: self.blocks[..].into(), ..Job::default() }
+    }
+
     /// Returns the number of blocks of prompt and answer, including partial ones.
     pub fn all_blocks(&self) -> usize {
         usize::try_from((self.tokens + self.output).div_ceil(BLOCK_TOKENS)).unwrap_or(usize::MAX)
@@ -52,11 +58,9 @@ impl Request {
         self.blocks.iter().zip(&other.blocks).take_while(|(one, other)| one == other).count()
     }
 
-    /// Returns the prompt tokens that need no computation if `held` blocks are cached. The last token is always
-    /// computed, because it yields the first token of the answer.
+    /// Returns the prompt tokens that need no computation if `held` blocks are cached.
     pub fn saved_by(&self, held: usize) -> u64 {
-        let most = self.tokens.saturating_sub(1) / BLOCK_TOKENS;
-        (held as u64).min(most) * BLOCK_TOKENS
+        saved_tokens(self.tokens, held, BLOCK_TOKENS)
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use crate::engine::prefill_s;
 use crate::setup::Setup;
 use crate::trace::Request;
+use kvindex_demo::model::prefill_s;
 
 /// Sessions start within the ramp, and are measured after the warm-up. In seconds.
 const RAMP_S: f64 = 600.0;

@@ -14,7 +14,7 @@ use kvindex_server::hits::{
 };
 
 use index_feed::{IndexFeed, MODEL, NodeStatistics, prompt_of};
-use kvindex_routing_bench::engine::{Engine, EngineEvent};
+use kvindex_demo::model::{EngineEvent, EngineModel};
 use kvindex_routing_bench::replay::{EVENT_LAG_S, Observer, replay};
 use kvindex_routing_bench::setup::{Peer, Routing, Setup};
 use kvindex_routing_bench::trace::{self, Request};
@@ -76,8 +76,8 @@ struct HitObserver {
 }
 
 impl Observer for HitObserver {
-    fn routed(&mut self, now: f64, request: &Request, engine: usize, engines: &[Engine<'_>]) {
-        let held = |engine: &Engine<'_>| request.saved_by(engine.prefix(&request.blocks));
+    fn routed(&mut self, now: f64, request: &Request, engine: usize, engines: &[EngineModel]) {
+        let held = |engine: &EngineModel| request.saved_by(engine.prefix(&request.blocks));
         let seen =
             request.saved_by(request.blocks.iter().take_while(|block| self.seen.contains(block)).count());
         let best = engines.iter().map(held).max().unwrap_or(0);
@@ -103,7 +103,7 @@ impl Observer for HitObserver {
         self.report(now, request.number, engine, None);
     }
 
-    fn handle_event(&mut self, now: f64, engine: usize, event: &EngineEvent, engines: &[Engine<'_>]) {
+    fn handle_event(&mut self, now: f64, engine: usize, event: &EngineEvent, engines: &[EngineModel]) {
         self.feed.iter_mut().for_each(|feed| feed.publish(now, engine, event));
         match event {
             EngineEvent::FirstToken { request, saved } => {
@@ -305,7 +305,7 @@ pub(crate) fn run(args: &HitsArgs) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvindex_recording::splitmix64;
+    use kvindex_demo::recording::splitmix64;
     use kvindex_routing_bench::trace::BLOCK_TOKENS;
 
     #[test]

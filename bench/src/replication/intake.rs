@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use kvindex_demo::recording::Pace;
 use kvindex_faults::cluster::Cluster;
 use kvindex_faults::progress;
-use kvindex_recording::Pace;
 
 use super::engines::Engines;
 use super::{Bench, NODES};

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use kvindex_demo::recording::Pace;
 use kvindex_faults::cluster::Cluster;
 use kvindex_proto::v1;
 use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
-use kvindex_recording::Pace;
 
 use super::engines::Engines;
 use super::intake::started;

@@ -7,8 +7,8 @@ use std::process::{Command as Program, Stdio};
 use std::time::{Duration, Instant};
 
 use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerSpec};
+use kvindex_demo::recording::{Publisher, PublisherOptions, Recording, Truth};
 use kvindex_ingest::decode::decode;
-use kvindex_recording::{Publisher, PublisherOptions, Recording, Truth};
 
 /// Number of messages that are played of each recording, at most.
 const MAX_MESSAGES: usize = 1_000;
@@ -77,7 +77,7 @@ fn check(case: &Path) -> usize {
 
 #[test]
 fn example_follows_every_recording() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../recording/cases");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../demo/cases");
     let names =
         std::fs::read_dir(&folder).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
     let cases = names.filter_map(|name| Some(folder.join(name.strip_suffix(".kvrec.gz")?)));

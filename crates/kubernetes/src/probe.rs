@@ -79,7 +79,7 @@ mod tests {
         // This listener sends nothing first, like an HTTP server.
         let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
         assert_eq!(probe(&other.local_addr().unwrap().to_string()).await, PortState::Closed);
-        let closed = kvindex_recording::ReservedPort::new().unwrap();
+        let closed = kvindex_demo::ReservedPort::new().unwrap();
         assert_eq!(probe(&closed.address().to_string()).await, PortState::Closed);
         // With a full queue the kernel drops attempts to connect, as a firewall does.
         let socket = TcpSocket::new_v4().unwrap();

@@ -11,8 +11,8 @@ use std::process::ExitCode;
 
 use kvindex_client::Client;
 
-use crate::args::{Output, ServerArgs};
-use crate::connect::with_client;
+use crate::connect::{ServerArgs, with_client};
+use crate::output::Output;
 use crate::{failure, output};
 use plan::{Change, Plan};
 use view::ClusterView;

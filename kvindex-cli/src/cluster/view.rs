@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-use crate::args::ServerArgs;
+use crate::connect::ServerArgs;
 use crate::{connect, failure};
 
 /// Time limit for the response of another node.

@@ -15,8 +15,9 @@ use kvindex_server::config::{Config, ConfigError, Flags};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::args::{Output, ServerArgs};
+use crate::connect::ServerArgs;
 use crate::output;
+use crate::output::Output;
 use finding::{Finding, Findings};
 
 /// Check a node's configuration, machine, network and engines for problems.

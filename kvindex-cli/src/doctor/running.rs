@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 use ureq::http::Response;
 
 use super::finding::{Finding, Findings};
-use crate::args::ServerArgs;
 use crate::connect;
+use crate::connect::ServerArgs;
 
 /// Maximum difference between the clocks. More makes timestamps in logs and `explain` misleading; answers do not depend
 /// on it.

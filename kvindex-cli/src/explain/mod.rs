@@ -11,8 +11,8 @@ use std::io::BufRead;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::args::{Output, ServerArgs};
-use crate::connect::with_client;
+use crate::connect::{ServerArgs, with_client};
+use crate::output::Output;
 use crate::paint::OutputStyle;
 use crate::prompt::{self, FilterArgs, PromptArgs, PromptInput, QueryPrompt, WithEstimate};
 use crate::{failure, output, tables};

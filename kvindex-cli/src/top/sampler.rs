@@ -6,7 +6,7 @@ use kvindex_client::{CallError, Client};
 use std::time::{Duration, Instant};
 
 use super::page::MetricsPage;
-use crate::args::ServerArgs;
+use crate::connect::ServerArgs;
 use crate::{connect, failure};
 
 /// Time limit for the metrics page. If it takes longer, the sample has none.

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::node::{Folder, run};
 
 pub(crate) fn case(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../recording/cases").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases").join(name)
 }
 
 fn demo(case: &Path) -> (i32, String) {
@@ -25,9 +25,15 @@ fn last_line(out: &str) -> &str {
 }
 
 #[test]
-fn bundled_recording_gives_equal_answers() {
+fn scheduler_hits_more_than_round_robin_and_the_bundled_recording_gives_equal_answers() {
     let (code, out, err) = run(&["demo"]);
-    assert_eq!((code, last_line(&out), err.as_str()), (0, "7408 of 7408 equal", ""));
+    assert!(code == 0 && err.is_empty() && out.ends_with(": 7408 of 7408 equal\n"), "{out}{err}");
+    let hits = |routing| {
+        let row = out.lines().find_map(|line| line.trim().strip_prefix(routing)).unwrap();
+        row.split_whitespace().next().unwrap().parse::<u32>().unwrap()
+    };
+    assert!(hits("kvindex") > hits("round robin"), "{out}");
+    let (_, out) = demo(&case("hot-a"));
     assert!(out.contains("engine's own answer") && out.contains("live"), "{out}");
 }
 

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use kvindex_recording::{Checkpoint, Recording, Truth};
+use kvindex_demo::recording::{Checkpoint, Recording, Truth};
 use serde_json::Value;
 
 use crate::demo_cases::case;

@@ -1,7 +1,7 @@
 //! `kvindex hits` on a simulated fleet with planted faults. Each fault has its own model on one real node.
 
 use kvindex_client::{Client, ClientConfig, v1};
-use kvindex_recording::splitmix64;
+use kvindex_demo::recording::splitmix64;
 use std::time::{Duration, Instant};
 
 use crate::node::Node;

@@ -1,7 +1,7 @@
 //! Tests of the commands that show why prompts miss: queries that cannot match, `explain --prompts`, text, and `clear`.
 
-use kvindex_gateway::engine::EngineOptions;
-use kvindex_gateway::testbed::Testbed;
+use kvindex_demo::engine::EngineOptions;
+use kvindex_demo::testbed::Testbed;
 use serde_json::{Value, json};
 
 use crate::node::{Node, run_with_input};

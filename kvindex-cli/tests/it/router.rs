@@ -1,7 +1,7 @@
 //! The router as a process: its index, and its shutdown on SIGTERM.
 
-use kvindex_gateway::engine::EngineOptions;
-use kvindex_gateway::testbed::{EngineSpec, Reply, Testbed, post};
+use kvindex_demo::engine::EngineOptions;
+use kvindex_demo::testbed::{EngineSpec, Reply, Testbed, post};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -90,7 +90,7 @@ async fn stage() -> Testbed {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_of_a_list_is_enough() {
-    let (stage, dead) = (stage().await, kvindex_recording::ReservedPort::new().unwrap());
+    let (stage, dead) = (stage().await, kvindex_demo::ReservedPort::new().unwrap());
     let index = format!("{},{}", dead.address(), stage.index_url().unwrap());
     Program::with_index(&index, "1").is_up(&stage).await;
 }

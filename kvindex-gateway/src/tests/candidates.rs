@@ -4,8 +4,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use std::sync::atomic::Ordering;
 
-use super::rig::{ENGINE, FRONTS, Front, Rig, prompt, until, with};
-use crate::testbed::gateway_options;
+use super::rig::{ENGINE, FRONTS, Front, Rig, gateway_options, prompt, until, with};
 
 const KEY: &str = "Bearer key";
 const SERVER_ERROR: (u16, &str) = (500, "");

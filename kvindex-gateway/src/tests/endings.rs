@@ -5,10 +5,9 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::ext_proc::{GatewayConnection, request_headers, request_piece, response_headers, response_piece};
-use super::rig::{Front, PATH, Rig, WRONG_KEY, prompt, until, wait_until_idle, with};
+use super::rig::{Front, PATH, Rig, WRONG_KEY, gateway_options, prompt, until, wait_until_idle, with};
 use crate::budget::IDLE_TIMEOUT;
 use crate::server::CONNECTION_BYTES;
-use crate::testbed::gateway_options;
 
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 enum Point {

@@ -10,13 +10,13 @@ use std::net::SocketAddr;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-use super::rig::{Front, PATH, Rig, prompt, with};
+use super::rig::{Front, PATH, Rig, gateway_options, prompt, with};
 use crate::headers::DESTINATION;
 use crate::picker::PROCESS_PATH;
 use crate::picker::wire::processing_request::Request as ToPicker;
 use crate::picker::wire::processing_response::Response as FromPicker;
 use crate::picker::wire::{self, ProcessingRequest, ProcessingResponse};
-use crate::testbed::{self, Reply, gateway_options};
+use kvindex_demo::testbed::{self, Reply};
 
 /// Closes the connection when dropped.
 pub(super) struct GatewayConnection {

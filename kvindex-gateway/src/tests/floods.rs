@@ -5,11 +5,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::ext_proc::{GatewayConnection, request_headers, request_piece, response_headers, response_piece};
-use super::rig::{FRONTS, Front, PATH, Rig, prompt, until, wait_until_idle, with};
+use super::rig::{FRONTS, Front, PATH, Rig, gateway_options, prompt, until, wait_until_idle, with};
 use crate::GatewayOptions;
 use crate::budget::CLIENT_TIMEOUT;
 use crate::pipeline::MAX_QUERY_TOKENS;
-use crate::testbed::gateway_options;
 
 const BUDGET: usize = 4 << 20;
 

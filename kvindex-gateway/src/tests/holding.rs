@@ -4,10 +4,10 @@ use kvindex_client::{PromptTokens, v1};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::rig::{ENGINE, FRONTS, Front, Rig, prompt, until};
+use super::rig::{ENGINE, FRONTS, Front, Rig, gateway_options, prompt, until};
 use crate::GatewayOptions;
 use crate::budget::CLIENT_TIMEOUT;
-use crate::testbed::{STEP_TIMEOUT, gateway_options};
+use kvindex_demo::testbed::STEP_TIMEOUT;
 
 async fn drain_only(rig: &Rig, position: usize) {
     let (drained, other) = (&rig.engines[position], &rig.engines[1 - position]);

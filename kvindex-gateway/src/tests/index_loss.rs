@@ -4,8 +4,7 @@ use kvindex_net::listen;
 use kvindex_server::App;
 use kvindex_server::config::Config;
 
-use super::rig::{FRONTS, Front, Rig, prompt, until};
-use crate::testbed::gateway_options;
+use super::rig::{FRONTS, Front, Rig, gateway_options, prompt, until};
 
 async fn run(front: Front) {
     let mut rig = Rig::start(front, gateway_options()).await;

@@ -4,9 +4,9 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::rig::{ENGINE, FRONTS, Rig, prompt, until};
+use super::rig::{ENGINE, FRONTS, Rig, gateway_options, prompt, until};
 use crate::GatewayOptions;
-use crate::testbed::{Reply, gateway_options};
+use kvindex_demo::testbed::Reply;
 
 const KEY: &str = "Bearer key";
 

@@ -4,9 +4,9 @@ use kvindex_engines::HIDDEN_FIELDS;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-use super::rig::{ENGINE, FRONTS, PATH, Rig, WRONG_KEY, prompt, with};
+use super::rig::{ENGINE, FRONTS, PATH, Rig, WRONG_KEY, gateway_options, prompt, with};
 use crate::GatewayOptions;
-use crate::testbed::{Reply, gateway_options};
+use kvindex_demo::testbed::Reply;
 
 const KEY: &str = "Bearer key";
 /// Four blocks.

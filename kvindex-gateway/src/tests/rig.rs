@@ -8,8 +8,8 @@ use axum::routing::{get, post};
 use axum::{Json, Router as Routes};
 use futures_util::stream;
 use kvindex_client::{Client, ClientConfig, v1};
+use kvindex_demo::ReservedPort;
 use kvindex_net::listen;
-use kvindex_recording::ReservedPort;
 use kvindex_server::config::Config;
 use kvindex_server::{App, RunningApp};
 use serde_json::{Value, json};
@@ -25,8 +25,8 @@ use tokio::task::JoinHandle;
 use super::ext_proc::GatewayConnection;
 use crate::budget::Budget;
 use crate::picker::{Picker, PickerOptions};
-use crate::testbed::{self, Reply, STEP_TIMEOUT, gateway_options};
 use crate::{Fleet, GatewayOptions, Router, RouterOptions};
+use kvindex_demo::testbed::{self, Reply, STEP_TIMEOUT};
 
 pub(super) const PATH: &str = "/v1/completions";
 /// The engines refuse this credential, and accept all others.
@@ -171,6 +171,11 @@ async fn start_front(
         Arc::clone(&router.pipeline)
     };
     (address, Arc::clone(&pipeline.budget), Arc::clone(&pipeline.fleet))
+}
+
+/// Returns options with which a busy machine does not change the routing, and responses explain it.
+pub(super) fn gateway_options() -> GatewayOptions {
+    GatewayOptions { tokenize_timeout: STEP_TIMEOUT, explain_headers: true, ..GatewayOptions::default() }
 }
 
 /// Returns a request for a text.

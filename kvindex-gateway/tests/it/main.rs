@@ -4,8 +4,8 @@
 mod forwarding;
 
 use kvindex_client::{Answer, Client, PromptTokens};
-use kvindex_gateway::engine::{Engine, EngineOptions};
-use kvindex_gateway::testbed::{EngineSpec, Reply, Testbed, post, registration};
+use kvindex_demo::engine::{Engine, EngineOptions};
+use kvindex_demo::testbed::{EngineSpec, Reply, Testbed, post, registration};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -120,7 +120,7 @@ async fn repeated_prompt_returns_to_its_data_parallel_rank() {
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_prompts_share_an_engine_before_its_first_event() {
     // The prompt takes about two seconds, so both requests are routed before any event.
-    let options = EngineOptions { prefill: Duration::from_millis(5), ..EngineOptions::default() };
+    let options = EngineOptions { slowness: 60.0, ..EngineOptions::default() };
     let stage = Testbed::start(&ONE_AND_TWO, options).await.unwrap();
     let chat = stage.chat(&story("Hans"), false);
     let tokens = stage.tokens(&chat).await.unwrap();

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvindex_core::replication::{Transport, TransportError};
-use kvindex_recording::ReservedPort;
+use kvindex_demo::ReservedPort;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};

@@ -245,7 +245,7 @@ async fn panic_fails_only_its_own_call() {
 
 #[tokio::test]
 async fn restarted_server_is_reachable_again() {
-    let port = kvindex_recording::ReservedPort::new().unwrap();
+    let port = kvindex_demo::ReservedPort::new().unwrap();
     let mut server = Server::at(port.address()).await;
     let transport = new_transport();
     for _ in 0..3 {

@@ -5,6 +5,7 @@ use axum::Router;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
+use kvindex_net::PAGE_STYLE;
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
 use std::sync::LazyLock;
@@ -24,9 +25,6 @@ const HEADERS: [(HeaderName, &str); 6] = [
     (HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
     (header::CACHE_CONTROL, "no-cache"),
 ];
-
-/// The style sheet of the status page. The picker's page uses it too.
-pub const PAGE_STYLE: &str = include_str!("style.css");
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 

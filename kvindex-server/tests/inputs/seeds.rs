@@ -1,13 +1,13 @@
 //! Valid inputs to start from.
 
+use kvindex_demo::recording::Recording;
 use kvindex_proto::v1;
-use kvindex_recording::Recording;
 use prost::Message;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::path::Path;
 
-const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../recording/cases");
+const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/demo/cases");
 
 /// Call numbers used by the entry points.
 const MATCH: u8 = 0;

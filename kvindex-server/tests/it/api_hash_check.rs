@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use kvindex_demo::recording::{Publisher, PublisherOptions};
 use kvindex_proto::v1;
-use kvindex_recording::{Publisher, PublisherOptions};
 
 use crate::api_server::{Server, worker};
 use crate::ingest_rig::recording;
@@ -83,9 +83,9 @@ async fn hash_profiles_are_checked_against_engine_events() {
 
 /// Returns a prompt that the recorded engine holds at the end.
 fn recording_prompt() -> v1::Prompt {
-    let cases = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../recording/cases");
-    let last = kvindex_recording::Truth::open(&cases.join("basic")).unwrap().last().unwrap().unwrap();
-    let plain = |query: &&kvindex_recording::Query| {
+    let cases = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases");
+    let last = kvindex_demo::recording::Truth::open(&cases.join("basic")).unwrap().last().unwrap().unwrap();
+    let plain = |query: &&kvindex_demo::recording::Query| {
         query.lora.is_none() && query.salt.is_none() && query.mm.is_empty() && query.engines[0].hit_tokens > 0
     };
     let token_ids = last.queries.iter().find(plain).unwrap().tokens.clone();

@@ -61,6 +61,8 @@ fn no_crate_has_two_types_with_one_name() {
         "kvindex-gateway",
         "crates/engines",
         "crates/ingest",
+        "crates/kubernetes",
+        "crates/demo",
         "crates/net",
         "crates/scheduler",
     ] {
@@ -93,13 +95,23 @@ fn read_imports(folder: &Path, parent: &str, depth: usize, module: Option<&str>,
             let code: Vec<_> = code.filter(|line| !line.trim_start().starts_with("//")).collect();
             let levels = if name == "mod" { depth } else { depth + 1 };
             let code = code.join("\n").replace(&"super::".repeat(levels), parent);
-            let names = code.split(parent).skip(1);
-            let names =
-                names.map(|rest| rest.split(|c: char| c != '_' && !c.is_alphanumeric()).next().unwrap());
+            let names = code.split(parent).skip(1).flat_map(first_names);
             let others = names.filter(|name| *name != module).map(str::to_owned);
             imports.entry(module.to_owned()).or_default().extend(others);
         }
     }
+}
+
+/// Returns the first name of a path, or of each path in a list in braces.
+fn first_names(code: &str) -> Vec<&str> {
+    let paths = match code.strip_prefix('{') {
+        Some(list) => list.split('}').next().unwrap().split(',').collect(),
+        None => vec![code],
+    };
+    let names = paths
+        .into_iter()
+        .filter_map(|path| path.trim().split(|c: char| c != '_' && !c.is_alphanumeric()).next());
+    names.filter(|name| !name.is_empty()).collect()
 }
 
 /// Returns modules of which each imports the next and the last imports the first, if there are any.
@@ -131,6 +143,20 @@ fn modules_do_not_import_each_other() {
     assert_eq!(cycle(imports.clone()), None, "each module imports the next, and the last imports the first");
     imports.get_mut("node").unwrap().insert("api".into());
     assert!(cycle(imports).is_some(), "api imports node");
+}
+
+#[test]
+fn modules_of_the_command_line_do_not_import_each_other() {
+    let mut imports = Imports::new();
+    read_imports(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-cli/src"),
+        "crate::",
+        0,
+        None,
+        &mut imports,
+    );
+    assert!(imports["command"].contains("serve"), "{imports:?}");
+    assert_eq!(cycle(imports), None, "each module imports the next, and the last imports the first");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! A node stops while engines publish, and another one continues at the same position. No batch is lost, although the
 //! engines have no replay socket.
 
+use kvindex_demo::recording::{EngineEndpoints, Pace, Publisher, PublisherOptions};
 use kvindex_proto::v1;
-use kvindex_recording::{EngineEndpoints, Pace, Publisher, PublisherOptions};
 use kvindex_server::node::TrustState;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

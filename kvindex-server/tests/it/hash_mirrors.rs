@@ -4,10 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use kvindex_core::mirror::{HashProfile, MirrorItem, MirrorLora, MirrorPrompt, VllmProfile};
-use kvindex_recording::{EngineHeader, EngineKind, Header, Query, Recording, Truth};
+use kvindex_demo::recording::{EngineHeader, EngineKind, Header, Query, Recording, Truth};
 
 fn cases() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../recording/cases")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases")
 }
 
 fn profile(header: &Header, engine: &EngineHeader) -> HashProfile {
@@ -26,7 +26,7 @@ fn profile(header: &Header, engine: &EngineHeader) -> HashProfile {
 
 fn mirrored(profile: &HashProfile, query: &Query, size: u32) -> Vec<u64> {
     let tokens: Vec<u64> = query.tokens.iter().copied().map(u64::from).collect();
-    let item = |item: &kvindex_recording::MmItem| (item.offset as usize, item.length as usize);
+    let item = |item: &kvindex_demo::recording::MmItem| (item.offset as usize, item.length as usize);
     let items: Vec<MirrorItem<'_>> = query
         .mm
         .iter()

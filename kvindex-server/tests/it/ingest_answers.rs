@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use kvindex_core::ids::Generation;
-use kvindex_engines::workers::{RawStream, RawWorker};
-use kvindex_recording::{
+use kvindex_demo::recording::{
     Faults, Publisher, PublisherOptions, Recording, ReplayFault, ReplayFrames, SeqRange,
 };
+use kvindex_engines::workers::{RawStream, RawWorker};
 use kvindex_server::node::TrustState;
 
 use crate::ingest_node::{Follower, checkpoints, free_ports, worker};

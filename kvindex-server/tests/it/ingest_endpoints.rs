@@ -4,9 +4,9 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
 
+use kvindex_demo::recording::{Publisher, PublisherOptions};
 use kvindex_ingest::sequencer::Phase;
 use kvindex_proto::v1;
-use kvindex_recording::{Publisher, PublisherOptions};
 use kvindex_server::node::TrustState;
 
 use crate::api_server::{Server, worker as api_worker};

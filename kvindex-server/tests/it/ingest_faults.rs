@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
+use kvindex_demo::recording::{Faults, Publisher, PublisherOptions, ReplayFault, SeqRange};
 use kvindex_ingest::sequencer::Phase;
 use kvindex_ingest::{Resume, StartMode};
-use kvindex_recording::{Faults, Publisher, PublisherOptions, ReplayFault, SeqRange};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ingest_node::free_ports;

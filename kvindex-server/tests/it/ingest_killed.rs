@@ -2,7 +2,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use kvindex_recording::{Faults, Publisher, PublisherOptions, Recording, ReplayFault, SeqRange};
+use kvindex_demo::recording::{Faults, Publisher, PublisherOptions, Recording, ReplayFault, SeqRange};
 use kvindex_server::node::TrustState;
 
 use crate::ingest_node::{Follower, checkpoints, free_ports, worker};

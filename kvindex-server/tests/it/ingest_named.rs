@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvindex_recording::{Publisher, PublisherOptions};
+use kvindex_demo::recording::{Publisher, PublisherOptions};
 
 use crate::ingest_node::free_ports;
 use crate::ingest_rig::{LED, Rig, assert_exact, quick, recording, subscription};

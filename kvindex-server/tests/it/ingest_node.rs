@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use kvindex_core::command::GapPolicy;
 use kvindex_core::query::Tokens;
 use kvindex_core::{DpRank, EngineBlockHash, Filter, Prompt, Query, StreamId, WorkerId};
+use kvindex_demo::recording::{Checkpoint, EngineEndpoints, Header, Truth};
 use kvindex_engines::workers::{RawStream, RawWorker};
-use kvindex_recording::{Checkpoint, EngineEndpoints, Header, Truth};
 use kvindex_server::cluster::WorkerError;
 use kvindex_server::config::Config;
 use kvindex_server::node::{Node, Trust, TrustState, WorkerOrigin};
@@ -226,7 +226,7 @@ pub(crate) fn worker(name: &str, endpoint: &str, replay_endpoint: &str) -> RawWo
 }
 
 pub(crate) fn case(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../recording/cases").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases").join(name)
 }
 
 /// Returns every checkpoint of a case.

@@ -12,11 +12,11 @@ use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::Registration;
 use kvindex_core::{Command, DpRank, StreamId, WorkerId};
+use kvindex_demo::recording::{Publisher, PublisherOptions, Recording};
 use kvindex_ingest::{
     CommandSink, Ingest, IngestConfig, IngestCounters, IngestError, Rejected, Resume, StartMode,
     StreamStatus, Subscription, decode, sequencer,
 };
-use kvindex_recording::{Publisher, PublisherOptions, Recording};
 use parking_lot::Mutex;
 
 use crate::patience::PATIENCE;
@@ -240,7 +240,7 @@ impl Rig {
 }
 
 pub(crate) fn recording(case: &str) -> Recording {
-    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../recording/cases");
+    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases");
     Recording::open(&cases.join(case)).unwrap()
 }
 

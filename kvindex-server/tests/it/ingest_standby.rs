@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use kvindex_core::{Command, KvIndex, StreamId, WorkerSpec};
+use kvindex_demo::recording::{Pace, Publisher, PublisherOptions};
 use kvindex_ingest::sequencer::Phase;
 use kvindex_ingest::{CommandSink, Rejected, Resume, StartMode, StreamStatus};
-use kvindex_recording::{Pace, Publisher, PublisherOptions};
 use parking_lot::Mutex;
 
 use crate::ingest_rig::{

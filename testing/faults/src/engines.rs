@@ -10,11 +10,11 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::ingest_service_client::IngestServiceClient;
+use kvindex_demo::recording::{Checkpoint, Pace, Publisher, PublisherOptions, Record, Recording, Truth};
 use kvindex_faults::cluster::Channel;
 use kvindex_faults::progress::Batch;
-use kvindex_recording::{Checkpoint, Pace, Publisher, PublisherOptions, Record, Recording, Truth};
 
-use crate::MODEL;
+use kvindex_demo::check::MODEL;
 
 /// Time in which all nodes must have subscribed to all engines.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -130,7 +130,7 @@ impl Engines {
     /// Returns each worker's first batch after `position` records and before `end`.
     pub(crate) fn next_batches(&self, position: usize, end: usize) -> Vec<Batch> {
         let coming = self.case.recording.records.get(position..end).unwrap_or(&[]);
-        let first = |(engine, header): (u32, &kvindex_recording::EngineHeader)| {
+        let first = |(engine, header): (u32, &kvindex_demo::recording::EngineHeader)| {
             let record = coming.iter().find(|record| record.engine == engine)?;
             Some(Batch { worker: header.name.clone(), seq: record.seq })
         };
@@ -140,7 +140,7 @@ impl Engines {
     /// Returns each worker's last batch within the first `end` records.
     pub(crate) fn last_batches(&self, end: usize) -> Vec<Batch> {
         let played = self.case.recording.records.get(..end).unwrap_or(&[]);
-        let last = |(engine, header): (u32, &kvindex_recording::EngineHeader)| {
+        let last = |(engine, header): (u32, &kvindex_demo::recording::EngineHeader)| {
             let record = played.iter().rev().find(|record| record.engine == engine)?;
             Some(Batch { worker: header.name.clone(), seq: record.seq })
         };

@@ -14,20 +14,6 @@ mod soak;
 mod stage;
 mod truth;
 
-// Shared with `kvindex demo`, so that both compare answers in the same way.
-#[allow(dead_code, reason = "only the demo uses all of it")]
-#[path = "../../../kvindex-cli/src/demo/ask.rs"]
-mod ask;
-#[allow(dead_code, reason = "only the demo uses all of it")]
-#[path = "../../../kvindex-cli/src/demo/doubts.rs"]
-mod doubts;
-#[allow(dead_code, reason = "only the demo uses all of it")]
-#[path = "../../../kvindex-cli/src/demo/tally.rs"]
-mod tally;
-#[allow(dead_code, reason = "only the demo uses all of it")]
-#[path = "../../../kvindex-cli/src/demo/verdict.rs"]
-mod verdict;
-
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -42,9 +28,6 @@ use kvindex_faults::program;
 use engines::Case;
 use rows::Fault;
 use stage::{NODES, TestSettings};
-
-/// Model name that workers are registered with.
-const MODEL: &str = "faults-model";
 
 /// Inject faults into a cluster of three real processes and print the effect on clients
 #[derive(Debug, Parser)]
@@ -111,7 +94,7 @@ fn main() -> anyhow::Result<ExitCode> {
 
 fn play(args: &Args) -> anyhow::Result<TestSettings> {
     let program = args.program.clone().map_or_else(program::find, Ok)?;
-    let bundled = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../recording/cases").join("conv-a");
+    let bundled = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/demo/cases").join("conv-a");
     let case = Case::open(args.recording.as_deref().unwrap_or(&bundled))?;
     let network = args.namespaces.clone().map_or(Network::Loopback, Network::Namespaces);
     Ok(TestSettings {

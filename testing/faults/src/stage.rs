@@ -8,13 +8,14 @@ use anyhow::Context;
 use kvindex_client::v1;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::shard_of;
+use kvindex_demo::recording::Checkpoint;
 use kvindex_faults::cluster::{Channel, Cluster, Options};
 use kvindex_faults::progress;
-use kvindex_recording::Checkpoint;
 
 use crate::clients::{ClientResults, Clients};
 use crate::engines::{Case, Engines};
-use crate::{ask, truth};
+use crate::truth;
+use kvindex_demo::check::ask;
 
 /// Number of nodes.
 pub(crate) const NODES: usize = 3;

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::query_service_client::QueryServiceClient;
+use kvindex_demo::recording::{Baseline, Checkpoint, Header};
 use kvindex_faults::cluster::Channel;
-use kvindex_recording::{Baseline, Checkpoint, Header};
 use tonic::Code;
 
-use crate::ask;
-use crate::tally::{Comparison, Tally};
-use crate::verdict::Verdict;
+use kvindex_demo::check::ask;
+use kvindex_demo::check::tally::{Comparison, Tally};
+use kvindex_demo::check::verdict::Verdict;
 
 /// Maximum time that a node may reject queries as overloaded, and the pause between attempts.
 const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(30);

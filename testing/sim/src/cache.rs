@@ -1,7 +1,7 @@
-//! Simulated engine cache: chains of blocks with a capacity and LRU eviction of leaves, an offload tier, duplicate
-//! copies, and the events that the engine publishes about them.
+//! Random events of an engine: the simulated engine's cache, with clears, duplicate copies and an offload tier.
 
 use kvindex_core::{BlockRemoved, BlockStored, EngineBlockHash, KvEvent, Tier};
+use kvindex_demo::model::BlockCache;
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -11,12 +11,6 @@ use crate::rng::Rng;
 /// Number of copies of each block on each tier.
 pub(crate) type Truth = BTreeMap<(Tier, EngineBlockHash), u32>;
 
-#[derive(Debug, Clone, Copy)]
-struct CachedBlock {
-    used: u64,
-    copies: u32,
-}
-
 /// Cache of one run of an engine.
 #[derive(Debug)]
 pub(crate) struct Cache {
@@ -24,7 +18,9 @@ pub(crate) struct Cache {
     capacity: usize,
     /// True if a clear also empties the offload tier.
     clears_all: bool,
-    device: BTreeMap<Vec<u8>, CachedBlock>,
+    eviction: BlockCache,
+    /// Number of copies of each block.
+    device: BTreeMap<Vec<u8>, u32>,
     host: BTreeMap<Vec<u8>, u64>,
     clock: u64,
 }
@@ -34,7 +30,7 @@ impl Cache {
     #[must_use]
     pub(crate) fn new(salt: u64, capacity: usize, clears_all: bool) -> Self {
         let (device, host) = (BTreeMap::new(), BTreeMap::new());
-        Self { salt, capacity, clears_all, device, host, clock: 0 }
+        Self { salt, capacity, clears_all, eviction: BlockCache::new(capacity), device, host, clock: 0 }
     }
 
     fn engine_hash(&self, path: &[u8]) -> EngineBlockHash {
@@ -45,7 +41,7 @@ impl Cache {
     #[must_use]
     pub(crate) fn truth(&self) -> Truth {
         let device =
-            self.device.iter().map(|(path, held)| ((Tier::Device, self.engine_hash(path)), held.copies));
+            self.device.iter().map(|(path, copies)| ((Tier::Device, self.engine_hash(path)), *copies));
         let host = self.host.keys().map(|path| ((Tier::Host, self.engine_hash(path)), 1));
         device.chain(host).collect()
     }
@@ -57,6 +53,7 @@ impl Cache {
         match rng.below(100) {
             0..2 => {
                 self.device.clear();
+                self.eviction = BlockCache::new(self.capacity);
                 if self.clears_all {
                     self.host.clear();
                 }
@@ -78,18 +75,14 @@ impl Cache {
 
     fn request(&mut self, path: &[u8], events: &mut Vec<KvEvent>) {
         let path = &path[..path.len().min(self.capacity)];
-        let hit = (1..=path.len()).take_while(|len| self.device.contains_key(&path[..*len])).count();
-        for len in 1..=hit {
-            if let Some(held) = self.device.get_mut(&path[..len]) {
-                held.used = self.clock;
-            }
-        }
+        let blocks = Vec::from_iter((1..=path.len()).map(|len| self.engine_hash(&path[..len]).0));
+        let hit = self.eviction.prefix(&blocks);
         let mut gone = Vec::new();
-        while self.device.len() + path.len() - hit > self.capacity {
-            let Some(leaf) = self.oldest_leaf(&path[..hit]) else { break };
-            if let Some(held) = self.device.remove(&leaf) {
-                gone.extend((0..held.copies).map(|_| self.engine_hash(&leaf)));
-            }
+        for evicted in self.eviction.touch(&blocks).into_iter().map(EngineBlockHash) {
+            let path = self.device.keys().find(|path| self.engine_hash(path) == evicted).cloned();
+            let copies =
+                path.and_then(|path| self.device.remove(&path)).expect("an evicted block was stored");
+            gone.extend((0..copies).map(|_| evicted));
         }
         if !gone.is_empty() {
             events.push(removed(gone, Tier::Device));
@@ -97,29 +90,16 @@ impl Cache {
         if hit < path.len() {
             events.push(self.stored(path, hit, Tier::Device));
             for len in hit + 1..=path.len() {
-                self.device.insert(path[..len].to_vec(), CachedBlock { used: self.clock, copies: 1 });
+                self.device.insert(path[..len].to_vec(), 1);
             }
         }
-    }
-
-    /// Returns the least recently used block that has no children and is not on the path `spared`.
-    fn oldest_leaf(&self, spared: &[u8]) -> Option<Vec<u8>> {
-        let mut paths = self.device.iter().peekable();
-        let mut best: Option<(u64, &Vec<u8>)> = None;
-        while let Some((path, held)) = paths.next() {
-            let leaf = paths.peek().is_none_or(|(next, _)| !next.starts_with(path));
-            if leaf && !spared.starts_with(path) && best.is_none_or(|(used, _)| held.used < used) {
-                best = Some((held.used, path));
-            }
-        }
-        best.map(|(_, path)| path.clone())
     }
 
     /// Stores a duplicate of a chain, as an engine does that computes the same prompt twice at once.
     fn copy(&mut self, rng: &mut Rng) -> Option<KvEvent> {
         let path = self.any(rng)?;
         for len in 1..=path.len() {
-            self.device.get_mut(&path[..len])?.copies += 1;
+            *self.device.get_mut(&path[..len])? += 1;
         }
         Some(self.stored(&path, 0, Tier::Device))
     }

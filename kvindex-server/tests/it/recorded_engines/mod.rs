@@ -20,7 +20,7 @@ use replay::Setting;
 use run::replay;
 
 fn cases_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../recording/cases")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases")
 }
 
 macro_rules! cases {

@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::ingest_service_client::IngestServiceClient;
+use kvindex_demo::recording::splitmix64;
 use kvindex_faults::cluster::Channel;
 use kvindex_faults::secrets::TENANT;
-use kvindex_recording::splitmix64;
 
 use super::RunFlag;
 

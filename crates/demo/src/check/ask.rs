@@ -1,0 +1,175 @@
+//! Turns a recorded query into requests to the node, and extracts its answers for comparison with the engines' own.
+
+use std::collections::BTreeMap;
+
+use crate::recording::{Answer, EngineHeader, EngineKind, Header, Query, Version};
+use kvindex_client::v1;
+
+use super::MODEL;
+
+/// First versions whose events contain the name of the LoRA adapter.
+const VLLM_LORA_NAME_SINCE: Version = Version { major: 0, minor: 14, patch: 0 };
+const SGLANG_LORA_NAME_SINCE: Version = Version { major: 0, minor: 5, patch: 22 };
+
+/// How a query identifies the prompt, and which tier it is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum QueryMode {
+    /// By token IDs, for device memory.
+    Tokens,
+    /// By the engines' own block hashes, for device memory.
+    Hashes,
+    /// By the engines' own block hashes, for the host tier of engines that have one.
+    Host,
+}
+
+impl QueryMode {
+    /// All ways, in the order of the output.
+    pub const ALL: [Self; 3] = [Self::Tokens, Self::Hashes, Self::Host];
+
+    /// Returns the name for text output.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Tokens => "by tokens",
+            Self::Hashes => "by engine block hashes",
+            Self::Host => "on the host tier by engine block hashes",
+        }
+    }
+
+    /// Returns the name for JSON output.
+    pub fn key(self) -> &'static str {
+        match self {
+            Self::Tokens => "by_tokens",
+            Self::Hashes => "by_hashes",
+            Self::Host => "host_by_hashes",
+        }
+    }
+
+    /// Returns the tier to query. Engines with one tier are queried without it, as by a router.
+    fn tier(self, query: &Query) -> Option<String> {
+        let has_host_tier = query.engines.iter().any(|answer| answer.present_cpu.is_some());
+        match self {
+            Self::Host => Some("host".into()),
+            Self::Tokens | Self::Hashes => has_host_tier.then(|| "device".into()),
+        }
+    }
+
+    /// Returns the number of tokens that the engine itself has cached. From the host tier it can load only a prefix of
+    /// the prompt.
+    pub fn engine_tokens(self, answer: &Answer, engine: &EngineHeader) -> u64 {
+        match self {
+            Self::Tokens | Self::Hashes => answer.expected_tokens(),
+            Self::Host => answer.host_prefix().unwrap_or(0) * u64::from(engine.hash_block_size()),
+        }
+    }
+}
+
+/// A request whose response is compared with one or more engines.
+#[derive(Debug)]
+pub struct DemoQuery {
+    /// How it identifies the prompt.
+    pub mode: QueryMode,
+    /// Index of the query in its checkpoint.
+    pub query: usize,
+    /// Indexes of the engines to compare with.
+    pub engines: Vec<usize>,
+    /// The request, or `None` for a prompt without a full block, which no engine can have cached.
+    pub request: Option<v1::MatchRequest>,
+}
+
+/// Returns the requests that cover a query for all engines: by tokens, and by hashes if there are any, for each tier.
+pub fn build_queries(header: &Header, query_index: usize, query: &Query) -> Vec<DemoQuery> {
+    // Adapter names and hash block sizes can differ between engines. Engines with the same share a request.
+    let mut by_lora: BTreeMap<Option<&str>, Vec<usize>> = BTreeMap::new();
+    let mut by_block_size: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
+    for (index, engine) in header.engines.iter().enumerate() {
+        by_lora.entry(lora_name(header, engine, query)).or_default().push(index);
+        by_block_size.entry(engine.hash_block_size()).or_default().push(index);
+    }
+    let by_tokens = by_lora.into_iter().map(|(lora, engines)| {
+        let prompt = (!query.tokens.is_empty()).then(|| by_tokens(query, lora));
+        (QueryMode::Tokens, engines, prompt)
+    });
+    let with_host = |engines: &[usize]| {
+        engines.iter().any(|i| query.engines.get(*i).is_some_and(|answer| answer.present_cpu.is_some()))
+    };
+    let by_hashes = by_block_size.into_iter().flat_map(|(block_size, engines)| {
+        let hashes = query.block_hashes_for(block_size);
+        let prompt = hashes.filter(|hashes| !hashes.is_empty()).map(|hashes| by_hashes(hashes, block_size));
+        let modes = [
+            (QueryMode::Hashes, hashes.is_some()),
+            (QueryMode::Host, hashes.is_some() && with_host(&engines)),
+        ];
+        let enabled = modes.into_iter().filter(|(_, enabled)| *enabled);
+        enabled.map(move |(mode, _)| (mode, engines.clone(), prompt.clone())).collect::<Vec<_>>()
+    });
+    let build = |(mode, engines, prompt): (QueryMode, Vec<usize>, Option<v1::Prompt>)| {
+        let candidates = if engines.len() == header.engines.len() {
+            Vec::new()
+        } else {
+            engines.iter().filter_map(|&i| Some(header.engines.get(i)?.name.clone())).collect()
+        };
+        let request = prompt.map(|prompt| v1::MatchRequest {
+            prompt: Some(prompt),
+            candidates,
+            tier: mode.tier(query),
+            ..v1::MatchRequest::default()
+        });
+        DemoQuery { mode, query: query_index, engines, request }
+    };
+    by_tokens.chain(by_hashes).map(build).collect()
+}
+
+fn by_tokens(query: &Query, lora: Option<&str>) -> v1::Prompt {
+    let item = |item: &crate::recording::MmItem| v1::PromptItem {
+        identifier: item.identifier.clone(),
+        offset: item.offset.into(),
+        length: item.length.into(),
+    };
+    v1::Prompt {
+        model: MODEL.into(),
+        lora_name: lora.map(String::from),
+        cache_salt: query.salt.clone(),
+        token_ids_le: query.tokens.iter().flat_map(|token| token.to_le_bytes()).collect::<Vec<u8>>().into(),
+        items: query.mm.iter().map(item).collect(),
+        ..v1::Prompt::default()
+    }
+}
+
+fn by_hashes(hashes: &[u64], block_size: u32) -> v1::Prompt {
+    v1::Prompt {
+        model: MODEL.into(),
+        engine_block_hashes: hashes.to_vec(),
+        block_size,
+        ..v1::Prompt::default()
+    }
+}
+
+/// Returns the adapter's name as in this engine's events, which routers use as well.
+fn lora_name<'a>(header: &Header, engine: &'a EngineHeader, query: &'a Query) -> Option<&'a str> {
+    match header.engine {
+        EngineKind::Vllm if header.version >= VLLM_LORA_NAME_SINCE => {
+            query.lora.as_ref().map(|l| l.name.as_str())
+        }
+        EngineKind::Sglang if header.version >= SGLANG_LORA_NAME_SINCE => {
+            let key = query.extra_key.as_ref()?;
+            engine.lora_names.get(key).map(String::as_str)
+        }
+        EngineKind::Vllm | EngineKind::Sglang => None,
+    }
+}
+
+/// The node's answer about one worker.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeAnswer {
+    /// Number of cached tokens.
+    pub tokens: u64,
+    /// Names of the doubts that flag the answer as uncertain.
+    pub doubts: Vec<String>,
+}
+
+/// Returns the answer about a worker. A worker that is not listed has nothing cached.
+pub fn node_answer(answer: Option<&v1::MatchResponse>, worker: &str) -> NodeAnswer {
+    let workers = answer.map_or(&[][..], |answer| &answer.workers);
+    let found = workers.iter().filter(|w| w.worker_id == worker).max_by_key(|w| w.matched_tokens);
+    found.map(|w| NodeAnswer { tokens: w.matched_tokens, doubts: w.doubts.clone() }).unwrap_or_default()
+}

@@ -1,0 +1,99 @@
+//! Plays recorded engines over real ZeroMQ sockets into a node, and compares every answer with the engines' own.
+
+pub mod ask;
+mod doubts;
+mod play;
+mod processes;
+mod registration;
+mod setup;
+mod show;
+mod source;
+mod stay;
+pub mod tally;
+pub mod verdict;
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+pub use play::progress_bar;
+pub use registration::register;
+use setup::DemoSetup;
+use source::Case;
+pub use source::without_suffix;
+
+/// Model name of the demo's workers.
+pub const MODEL: &str = "demo-model";
+
+/// A recording, and the nodes that follow its engines. Its methods block; do not call them inside a runtime.
+pub struct RecordingCheck {
+    case: Case,
+    setup: DemoSetup,
+    commands: Option<stay::SampleCommands>,
+}
+
+/// The result of a [`RecordingCheck`].
+#[derive(Debug)]
+pub struct CheckReport {
+    /// False if an answer is wrong without being flagged as uncertain, or if more answers differ than in the reference
+    /// model.
+    pub is_good: bool,
+    /// One line, such as `7408 of 7408 equal`.
+    pub summary: String,
+    /// Sample answers and differences. The last line is the summary.
+    pub text: String,
+    /// The same for programs.
+    pub json: serde_json::Value,
+}
+
+impl RecordingCheck {
+    /// Opens a recording, or the bundled one. Starts one node in this process, or a cluster of several as child processes
+    /// of the running program, which must be `kvindex`.
+    ///
+    /// # Errors
+    /// Returns an error if the recording cannot be read, or a node does not start.
+    pub fn start(recording: Option<&Path>, listen: SocketAddr, nodes: u16) -> anyhow::Result<Self> {
+        let case = Case::open(recording)?;
+        Ok(Self { setup: DemoSetup::start(&case, listen, nodes)?, case, commands: None })
+    }
+
+    /// Returns a sentence about the recording and the nodes.
+    #[must_use]
+    pub fn intro(&self) -> String {
+        show::intro(&self.case, &self.setup)
+    }
+
+    /// Plays the recording. With `suggests_commands`, the report has commands to try at the running node.
+    ///
+    /// # Errors
+    /// Returns an error if a node fails, or the nodes of a cluster disagree.
+    pub fn run(&mut self, suggests_commands: bool) -> anyhow::Result<CheckReport> {
+        let Self { case, setup, commands } = self;
+        let checked = play::play_and_check(case, setup)?;
+        let verdict =
+            verdict::Verdict::of(&checked.tally, crate::recording::Baseline::of(&case.header().case));
+        *commands = suggests_commands.then(|| stay::SampleCommands::write(&checked, setup)).transpose()?;
+        let mut text = show::as_text(case, &checked, &verdict, commands.as_ref());
+        let mut json = show::as_json(case, &checked, &verdict, commands.as_ref());
+        if let Some(cluster) = setup.verdict()? {
+            text = format!("\n{}\n{text}", cluster.text());
+            json["cluster"] = cluster.json();
+        }
+        Ok(CheckReport { is_good: verdict.is_good(), summary: verdict.summary(), text, json })
+    }
+
+    /// Serves until Ctrl-C.
+    ///
+    /// # Errors
+    /// Returns an error if the signal cannot be handled.
+    pub fn wait_for_ctrl_c(&self) -> anyhow::Result<()> {
+        self.setup.wait_for_ctrl_c()
+    }
+
+    /// Stops the nodes and the engines.
+    ///
+    /// # Errors
+    /// Returns an error if they do not stop cleanly.
+    pub fn shutdown(self) -> anyhow::Result<()> {
+        self.setup.shutdown()
+    }
+}

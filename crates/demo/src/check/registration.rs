@@ -1,0 +1,62 @@
+//! Registers recorded engines as workers of a node, one worker for each engine.
+
+use crate::recording::{EngineEndpoints, EngineHeader, GroupHeader, Header};
+use anyhow::Context;
+use kvindex_client::v1;
+use kvindex_client::v1::ingest_service_client::IngestServiceClient;
+use tonic::transport::Channel;
+
+/// Registers every engine of a recording and returns the worker IDs. Repeating a registration is not an error.
+pub async fn register(
+    channel: Channel,
+    header: &Header,
+    endpoints: &[EngineEndpoints],
+    model: &str,
+) -> anyhow::Result<Vec<String>> {
+    let mut client = IngestServiceClient::new(channel);
+    let mut workers = Vec::with_capacity(endpoints.len());
+    for (engine, recorded) in endpoints.iter().zip(&header.engines) {
+        let request = registration(header, recorded, engine, model);
+        client.register(request).await.with_context(|| format!("cannot register {}", engine.name))?;
+        workers.push(engine.name.clone());
+    }
+    Ok(workers)
+}
+
+fn registration(
+    header: &Header,
+    recorded: &EngineHeader,
+    engine: &EngineEndpoints,
+    model: &str,
+) -> v1::RegisterRequest {
+    let stream = v1::StreamSource {
+        dp_rank: engine.dp_rank,
+        endpoint: engine.publish.clone(),
+        replay_endpoint: engine.replay.clone(),
+        topic: engine.topic.clone(),
+    };
+    v1::RegisterRequest {
+        worker_id: engine.name.clone(),
+        model: model.to_owned(),
+        engine: header.engine.to_string(),
+        engine_version: Some(header.version.to_string()),
+        streams: vec![stream],
+        groups: groups(header, recorded),
+        offload_chunk: header.offload_chunk().filter(|blocks| *blocks > 1).unwrap_or(0),
+        // A restarted replay has the same workers at other ports.
+        replace: true,
+        ..v1::RegisterRequest::default()
+    }
+}
+
+/// Returns the KV-cache groups as an operator would configure them, or none if the events contain them.
+fn groups(header: &Header, recorded: &EngineHeader) -> Vec<v1::KvCacheGroup> {
+    let group = |(group_idx, group): (u32, &GroupHeader)| v1::KvCacheGroup {
+        group_idx,
+        kind: group.event_kind().unwrap_or_default().to_owned(),
+        block_size: group.block_size,
+        sliding_window: group.sliding_window.unwrap_or(0),
+    };
+    let needs_groups = header.lacks_group_kinds();
+    (0..).zip(&recorded.groups).filter(|_| needs_groups).map(group).collect()
+}

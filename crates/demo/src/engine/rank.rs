@@ -1,0 +1,109 @@
+//! One data-parallel rank: runs an [`EngineModel`] in real time, and publishes its events.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::EngineOptions;
+use super::events::{Event, Events};
+use crate::model::{EngineEvent, EngineModel, Job};
+
+const DEVICE: &str = "GPU";
+
+/// Handle of a rank's task, which ends when this is dropped.
+pub(super) struct Rank {
+    block_size: usize,
+    prompts: mpsc::Sender<OpenPrompt>,
+}
+
+struct OpenPrompt {
+    job: Job,
+    tokens: Vec<u32>,
+    cached_tokens: oneshot::Sender<u64>,
+}
+
+struct RankTask {
+    block_size: usize,
+    model: EngineModel,
+    events: Arc<Events>,
+    open: HashMap<usize, OpenPrompt>,
+}
+
+impl Rank {
+    pub(super) fn start(options: &EngineOptions, events: Arc<Events>) -> Self {
+        let (block_size, (prompts, received)) = (options.block_size.max(1), mpsc::channel(1));
+        // The response paces its own tokens, so that it ends when its client leaves.
+        let model = EngineModel::new(options.blocks, block_size as u64, false, options.slowness);
+        tokio::spawn(RankTask { block_size, model, events, open: HashMap::new() }.run(received));
+        Self { block_size, prompts }
+    }
+
+    /// Computes `tokens` as the prompt of `job`. Returns the number of those that were cached.
+    pub(super) async fn compute(&self, job: Job, tokens: Vec<u32>) -> Option<u64> {
+        let blocks = tokens.chunks_exact(self.block_size).scan(0, |hash, block| {
+            *hash = xxh3_64_with_seed(&Vec::from_iter(block.iter().flat_map(|id| id.to_le_bytes())), *hash);
+            Some(*hash)
+        });
+        let job = Job { tokens: tokens.len() as u64, blocks: blocks.collect(), ..job };
+        let (cached_tokens, computed) = oneshot::channel();
+        self.prompts.send(OpenPrompt { job, tokens, cached_tokens }).await.ok()?;
+        computed.await.ok()
+    }
+}
+
+impl RankTask {
+    async fn run(mut self, mut prompts: mpsc::Receiver<OpenPrompt>) {
+        let started = Instant::now();
+        loop {
+            let step_end = Duration::try_from_secs_f64(self.model.next_time()).unwrap_or(Duration::MAX);
+            tokio::select! {
+                biased;
+                () = sleep(step_end.saturating_sub(started.elapsed())) => self.end_step(),
+                prompt = prompts.recv() => {
+                    let Some(prompt) = prompt else { return };
+                    self.model.submit(started.elapsed().as_secs_f64(), prompt.job.clone());
+                    self.open.insert(prompt.job.number, prompt);
+                }
+            }
+        }
+    }
+
+    fn end_step(&mut self) {
+        let mut batch = Vec::new();
+        for event in self.model.end_steps() {
+            match event {
+                EngineEvent::Stored { blocks, parent } => batch.push(self.stored(blocks, parent)),
+                EngineEvent::Removed(block_hashes) => {
+                    batch.push(Event::BlockRemoved { block_hashes, medium: DEVICE });
+                }
+                EngineEvent::FirstToken { request, saved } => {
+                    if let Some(prompt) = self.open.remove(&request) {
+                        // Fails if the client has left.
+                        let _ = prompt.cached_tokens.send(saved);
+                    }
+                }
+                EngineEvent::Finished(_) => {}
+            }
+        }
+        self.events.publish(batch);
+    }
+
+    fn stored(&self, blocks: Vec<u64>, parent: Option<u64>) -> Event {
+        let token_ids = self.open.values().find_map(|prompt| {
+            let end = 1 + prompt.job.blocks.iter().position(|block| Some(block) == blocks.last())?;
+            Some(prompt.tokens[(end - blocks.len()) * self.block_size..end * self.block_size].to_vec())
+        });
+        Event::BlockStored {
+            block_hashes: blocks,
+            parent_block_hash: parent,
+            token_ids: token_ids.expect("a prompt's blocks are stored before its first token"),
+            block_size: self.block_size,
+            lora_id: None,
+            medium: DEVICE,
+            lora_name: None,
+        }
+    }
+}

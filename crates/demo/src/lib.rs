@@ -1,0 +1,26 @@
+//! Engines for demos, tests and benchmarks. None needs a GPU or a model.
+//!
+//! - [`recording`]: events and answers of real engines, and their player.
+//! - [`model`]: the one simulated engine, as a state machine without a clock.
+//!
+//! The feature `testbed` adds the parts that run a node or a gateway:
+//!
+//! - `engine`: the simulated engine in real time, behind vLLM's HTTP API and event sockets.
+//! - `testbed`: a node, such engines and a router in one process.
+//! - `comparison`, `check` and `try_out`: the demos of the command line.
+
+#[cfg(feature = "testbed")]
+pub mod check;
+#[cfg(feature = "testbed")]
+pub mod comparison;
+#[cfg(feature = "testbed")]
+pub mod engine;
+pub mod model;
+mod port;
+pub mod recording;
+#[cfg(feature = "testbed")]
+pub mod testbed;
+#[cfg(feature = "testbed")]
+pub mod try_out;
+
+pub use port::ReservedPort;

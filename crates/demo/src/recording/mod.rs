@@ -1,0 +1,45 @@
+//! Recorded KV events of real engines, the engines' own answers to queries, and a publisher that replays a recording
+//! over ZeroMQ like the engines did.
+//!
+//! ```
+//! use std::path::Path;
+//! use std::time::Duration;
+//! use kvindex_demo::recording::{Baseline, Publisher, PublisherOptions, Recording, Truth};
+//!
+//! let case = Path::new(env!("CARGO_MANIFEST_DIR")).join("cases/restart");
+//! let recording = Recording::open(&case)?;
+//! let first = Truth::open(&case)?.next().expect("a recording has checkpoints")?;
+//!
+//! let publisher = Publisher::start(recording, PublisherOptions::default())?;
+//! for engine in publisher.endpoints() {
+//!     println!("{} publishes on {}, replays on {}", engine.name, engine.publish, engine.replay);
+//! }
+//! // This example has no subscriber, so the messages are lost.
+//! assert!(!publisher.wait_for_subscribers(Duration::from_millis(10)));
+//! publisher.play_until(first.pos)?;
+//! for query in &first.queries {
+//!     for (engine, answer) in query.engines.iter().enumerate() {
+//!         println!("engine {engine} has {} tokens of this prompt cached", answer.expected_tokens());
+//!     }
+//! }
+//! assert_eq!(publisher.position(), first.pos);
+//! assert_eq!(Baseline::of("restart").and_then(|baseline| baseline.by_hash).map(|counts| counts.mismatches), Some(0));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+mod baseline;
+mod container;
+mod header;
+mod publisher;
+mod tokens;
+mod truth;
+
+pub use baseline::{Baseline, BaselineCounts};
+pub use container::{Record, Recording, RecordingError};
+pub use header::{EngineHeader, EngineKind, GroupHeader, Header, Version};
+pub use publisher::{
+    EngineEndpoints, Faults, Pace, Publisher, PublisherError, PublisherOptions, PublisherStats, ReplayFault,
+    ReplayFrames, SeqRange,
+};
+pub use tokens::{MAX_PROMPT_TOKENS, PromptSpec, TokenRule, splitmix64};
+pub use truth::{Answer, BlockHashes, Checkpoint, Lora, MmItem, Query, Truth, TruthError};

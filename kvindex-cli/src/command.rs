@@ -1,0 +1,99 @@
+//! The commands of the command line.
+
+use clap::{Parser, Subcommand};
+
+use crate::output::Output;
+use crate::{
+    ask, cluster, config, demo, discover, doctor, dump, explain, hits, man, picker, pool, replay, router,
+    serve, token, top, watch, workers,
+};
+
+/// KV-cache index for LLM inference routers: shows how much of a prompt each worker has cached.
+#[derive(Debug, Parser)]
+#[command(name = "kvindex", version, about, after_help = EXIT_CODES)]
+pub(crate) struct Cli {
+    /// Output format
+    #[arg(
+        long,
+        global = true,
+        value_enum,
+        default_value = "table",
+        env = "KVINDEX_OUTPUT",
+        value_name = "FORMAT"
+    )]
+    pub(crate) output: Output,
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+const EXIT_CODES: &str =
+    "Exit codes: 0 success, 1 failure, 2 wrong usage, 3 server unreachable, 4 query cannot match.";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Run a node: index KV events and answer queries
+    ///
+    /// Each key can be set in the configuration file, in the environment and as a flag. `--discovery-namespace` is
+    /// KVINDEX_DISCOVERY_NAMESPACE, and `namespace` in the file's section `[discovery]`. `--listen` is KVINDEX_LISTEN,
+    /// and `listen` in `[server]`. Flags override the environment, which overrides the file.
+    Serve(Box<serve::ServeArgs>),
+    /// Compare round robin with kvindex, and check it on recorded engines
+    Demo(demo::DemoArgs),
+    /// Show how much of a prompt each worker has cached
+    Match(Box<ask::MatchArgs>),
+    /// Show where each worker's match ends, and why
+    Explain(Box<explain::ExplainArgs>),
+    /// Explain the cache hit rate of all traffic, and what would raise it
+    ///
+    /// Sorts the prompt tokens of all nodes' queries by what became of them. Without queries, shows how many computed
+    /// tokens were cached at another worker. The numbers are estimates from samples.
+    Hits(hits::HitsArgs),
+    /// Show live statistics of a node's workers, shards and queries
+    Top(Box<top::TopArgs>),
+    /// List registered workers and their event streams
+    Workers(workers::WorkersArgs),
+    /// Register an engine as a worker
+    ///
+    /// The node asks the engine at HOST:PORT for its model, version and event endpoints, and asks again when the engine
+    /// restarts. Flags override these. A worker with both an ID and --model is registered as written.
+    Register(Box<workers::RegisterArgs>),
+    /// Unregister a worker and remove its blocks from the index
+    Unregister(workers::OneWorkerArgs),
+    /// Remove a worker's blocks after its engine slept or loaded new weights
+    ///
+    /// The worker stays registered, and its later events are applied. It is `rebuilding` until its engine announces a
+    /// cleared cache or restarts. The engine itself is not changed.
+    Clear(workers::OneWorkerArgs),
+    /// Tell routers to send no new requests to a worker
+    ///
+    /// Running requests finish, and the worker's blocks stay in the index. The engine itself is not changed.
+    Drain(workers::OneWorkerArgs),
+    /// Let routers use a drained worker again
+    Undrain(workers::OneWorkerArgs),
+    /// Show or change the nodes of a cluster
+    Cluster(cluster::ClusterArgs),
+    /// Show or check the configuration of a node, or list all keys
+    Config(config::ConfigArgs),
+    /// Check a node's configuration, machine, network and engines
+    Doctor(Box<doctor::DoctorArgs>),
+    /// Check the settings of a Mooncake pool against its keys
+    Pool(Box<pool::PoolArgs>),
+    /// Show which pods Kubernetes discovery accepts as engines
+    Discover(Box<discover::DiscoverArgs>),
+    /// Print changes of the index as they happen
+    Watch(watch::WatchArgs),
+    /// Run the endpoint picker for Kubernetes gateways
+    Picker(picker::PickerArgs),
+    /// Run the router or simulated engines
+    Router(router::RouterArgs),
+    /// Publish a recording over ZeroMQ, as live engines would
+    Replay(replay::ReplayArgs),
+    /// Print the blocks in the data directory of a stopped node
+    Dump(dump::DumpArgs),
+    /// Create an access token
+    Token(token::TokenArgs),
+    /// Generate a completion script for a shell
+    Completions(man::CompletionsArgs),
+    /// Generate the manual pages
+    Man(man::ManArgs),
+}
