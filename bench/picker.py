@@ -84,7 +84,7 @@ def cpu_ms_per_request(picker, envoy, request):
 
 def measure_requests(title, *flags):
     # A slow index or engine must not make picks blind, which would be cheaper.
-    engines, picker = pool(8, "--match-timeout", 5000, "--tokenize-timeout", 5000, *flags)
+    engines, picker = pool(8, "--match-timeout", "5s", "--tokenize-timeout", "5s", *flags)
     envoy = Envoy([picker], engines)
     alone, picked = timer(Envoy([], engines)), timer(envoy)
     print(f"{title}, in milliseconds:\n")

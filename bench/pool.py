@@ -19,7 +19,7 @@ stored, absent = prompts[:PROMPTS], prompts[PROMPTS:]
 
 
 def fleet(pools=""):
-    node = node_with_pools("compat.infernex = true" + pools)
+    node = node_with_pools("compat.dialects = 'infernex'" + pools)
     for i, pod in enumerate(PODS):
         node.add_worker(pod, "m", stored[i % PROMPTS][: 256 * (i + 1)], 128, address=f"{pod}:8000")
     return node

@@ -30,7 +30,7 @@ struct RequestFormat {
 /// Prints medians and ratios.
 pub(crate) async fn run(tokens: usize, rounds: usize) -> anyhow::Result<()> {
     let mut config = Config::defaults();
-    (config.dialects.mooncake, config.dialects.dynamo) = (Some(MooncakeJson::Rfc), true);
+    (config.dialects.served.mooncake, config.dialects.served.dynamo) = (Some(MooncakeJson::Rfc), true);
     let server = App::start(config, TcpListener::bind("127.0.0.1:0").await?).await?;
     let ids = some_tokens(tokens);
     fill(&server, &ids).await?;

@@ -26,6 +26,8 @@ enum ConfigCommand {
     Check(ReadArgs),
     /// Print all keys with defaults and descriptions, as Markdown
     Keys,
+    /// Print the JSON Schema of the keys, for editors and charts
+    Schema,
 }
 
 #[derive(Debug, Args)]
@@ -33,7 +35,7 @@ struct ShowArgs {
     /// Show only values that differ from the defaults
     #[arg(long)]
     changed: bool,
-    /// Show only these keys, such as limits.max_batch
+    /// Show only these keys, such as limits.max_workers
     #[arg(value_name = "KEY")]
     keys: Vec<String>,
     #[command(flatten)]
@@ -64,6 +66,7 @@ pub(crate) fn run(args: &ConfigArgs, output: Output) -> anyhow::Result<ExitCode>
                 eprintln!("warning: unknown environment variable {variable}; check its spelling");
             }
         }
+        ConfigCommand::Schema => output::json_line(&schema())?,
         ConfigCommand::Keys => output::write(keys().as_bytes())?,
     }
     Ok(ExitCode::SUCCESS)
@@ -99,6 +102,17 @@ fn show(args: &ShowArgs, output: Output) -> anyhow::Result<()> {
             output::line(&tables::lines(&rows))
         }
     }
+}
+
+fn schema() -> serde_json::Value {
+    let mut sections = json!({});
+    for key in Key::all() {
+        let section = &mut sections[key.section()];
+        (section["type"], section["additionalProperties"]) = ("object".into(), false.into());
+        section["properties"][key.key()] = key.schema.clone();
+        section["properties"][key.key()]["description"] = key.help.into();
+    }
+    json!({"$schema": "http://json-schema.org/draft-07/schema#", "type": "object", "properties": sections})
 }
 
 /// Returns the reference page of all keys. It is generated from their definitions, so that it cannot differ from them.

@@ -6,7 +6,7 @@ use kvindex_client::{Client, ClientConfig};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::failure;
+use crate::{failure, units};
 
 /// Default address of `kvindex serve`.
 pub(crate) const DEFAULT_SERVER: &str = "http://127.0.0.1:9590";
@@ -54,16 +54,16 @@ pub(crate) struct ServerArgs {
     /// Host name to expect in the node's certificate [default: the host of --server]
     #[arg(long, value_name = "NAME", env = "KVINDEX_SERVER_NAME", help_heading = "Server")]
     pub(crate) server_name: Option<String>,
-    /// Time to wait for a response, in milliseconds
+    /// Time to wait for a response
     #[arg(
-        long = "timeout",
-        value_name = "MS",
-        env = "KVINDEX_TIMEOUT_MS",
-        default_value_t = 5000,
-        value_parser = clap::value_parser!(u64).range(1..=600_000),
+        long,
+        value_name = "DURATION",
+        env = "KVINDEX_TIMEOUT",
+        default_value = "5s",
+        value_parser = units::duration::<1, 600_000>,
         help_heading = "Server"
     )]
-    pub(crate) timeout_ms: u64,
+    pub(crate) timeout: Duration,
 }
 
 impl ServerArgs {
@@ -112,7 +112,7 @@ pub(crate) fn nodes(addresses: &str) -> ClientConfig {
 
 /// Returns the client configuration for the server flags.
 pub(crate) fn config(server: &ServerArgs) -> anyhow::Result<ClientConfig> {
-    let timeout = Duration::from_millis(server.timeout_ms);
+    let timeout = server.timeout;
     let mut config = nodes(&server.server).routing_timeout(timeout).admin_timeout(timeout);
     if let Some(ca) = &server.ca {
         config = config.ca(read("--ca", ca)?);

@@ -34,7 +34,7 @@ const EXAMPLES: [(&[&str], &str); 40] = [
          kvindex explain --model llama --tokens-file prompt.json --worker vllm-0 --table\n  \
          kvindex explain --model llama --prompts requests.jsonl",
     ),
-    (&["hits"], "kvindex hits\n  kvindex hits --model llama --minutes 1440 --output json"),
+    (&["hits"], "kvindex hits\n  kvindex hits --model llama --last 24h --output json"),
     (&["top"], "kvindex top --sort lag\n  kvindex top --once --filter suspect"),
     (&["picker"], "kvindex picker try"),
     (&["picker", "try"], "kvindex picker try"),
@@ -64,7 +64,7 @@ const EXAMPLES: [(&[&str], &str); 40] = [
     (&["pool"], "kvindex pool check --config kvindex.toml --request chat.json"),
     (&["pool", "check"], "kvindex pool check --config kvindex.toml --request chat.json"),
     (&["watch"], "kvindex watch --worker vllm-0 --count 10"),
-    (&["replay"], "kvindex replay crates/demo/cases/basic --linger 600 --register http://127.0.0.1:9590"),
+    (&["replay"], "kvindex replay crates/demo/cases/basic --linger 600s --register http://127.0.0.1:9590"),
     (&["dump"], "kvindex dump --data-dir data --totals"),
     (&["token"], "kvindex token new --name router --tenants acme --rights read"),
     (&["token", "new"], "kvindex token new --name router --tenants acme --rights read"),

@@ -9,7 +9,7 @@ use crate::connect::{ServerArgs, with_client};
 use crate::output::Output;
 use crate::paint::OutputStyle;
 use crate::tables::{cell, lines, table};
-use crate::{output, printable};
+use crate::{output, printable, units};
 
 /// Columns of a bar for all tokens.
 const BAR_WIDTH: f64 = 24.0;
@@ -22,15 +22,16 @@ pub(crate) struct HitsArgs {
     /// Show only models of this tenant
     #[arg(long)]
     tenant: Option<String>,
-    /// How far to look back, up to 1440
-    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..=1440))]
-    minutes: u32,
+    /// How far to look back, in whole minutes up to 24h
+    #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = units::duration::<60_000, 86_400_000>)]
+    last: std::time::Duration,
     #[command(flatten)]
     server: ServerArgs,
 }
 
 pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
-    let HitsArgs { model, tenant, minutes, server } = args;
+    let HitsArgs { model, tenant, last, server } = args;
+    let minutes = last.as_secs().div_ceil(60) as u32;
     let response = with_client(&server, async |client| {
         Ok(client.hits(v1::HitsRequest { model, tenant, minutes }).await?)
     })?;

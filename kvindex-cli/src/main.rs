@@ -15,6 +15,7 @@ mod failure;
 mod hash_args;
 mod help;
 mod hits;
+mod logs;
 mod man;
 mod output;
 mod paint;
@@ -28,6 +29,7 @@ mod serve;
 mod tables;
 mod token;
 mod top;
+mod units;
 mod watch;
 mod workers;
 

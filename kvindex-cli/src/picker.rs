@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::output::Output;
 use crate::router::{GatewayArgs, ShutdownSignals};
-use crate::{connect, output};
+use crate::{connect, output, units};
 
 #[derive(Debug, Args)]
 pub(crate) struct PickerArgs {
@@ -61,8 +61,8 @@ struct PickerServeArgs {
     #[arg(long)]
     test_headers: bool,
     /// Minimum time to keep serving after SIGTERM, so that gateways notice; a second signal stops immediately
-    #[arg(long, value_name = "SECONDS", default_value_t = 5)]
-    drain_delay: u64,
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = units::wait)]
+    drain_delay: Duration,
     #[command(flatten)]
     gateway: GatewayArgs,
 }
@@ -77,7 +77,7 @@ pub(crate) fn run(args: PickerArgs, format: Output) -> anyhow::Result<ExitCode> 
 }
 
 async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
-    args.gateway.start_logging(format)?;
+    let _logs = args.gateway.start_logging("kvindex-picker", format)?;
     let (mut stop, mut abort) = (ShutdownSignals::listen()?, ShutdownSignals::listen()?);
     let client = args.gateway.connect()?;
     let tls = match (&args.tls_cert, &args.tls_key) {
@@ -96,7 +96,7 @@ async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
         fallbacks: args.fallbacks,
         sheddable: args.sheddable,
         test_headers: args.test_headers,
-        drain_delay: Duration::from_secs(args.drain_delay),
+        drain_delay: args.drain_delay,
         gateway: args.gateway.options(),
     };
     let second_signal = async {

@@ -15,6 +15,7 @@ use tonic::transport::Channel;
 
 use crate::failure::{self, Failure};
 use crate::output::{self, Output};
+use crate::units;
 
 /// Arguments of `kvindex replay`.
 #[derive(Debug, clap::Args)]
@@ -24,12 +25,12 @@ pub(crate) struct ReplayArgs {
     case: PathBuf,
     #[command(flatten)]
     play: PlayArgs,
-    /// Seconds to wait until each engine has a subscriber; 0 to start at once
-    #[arg(long, value_name = "SECS", default_value_t = 60)]
-    wait: u64,
-    /// Seconds to keep answering replay requests after the last batch
-    #[arg(long, value_name = "SECS", default_value_t = 5)]
-    linger: u64,
+    /// Time to wait until each engine has a subscriber; 0 to start at once
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = units::wait)]
+    wait: Duration,
+    /// Time to keep answering replay requests after the last batch
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = units::wait)]
+    linger: Duration,
     /// Register the engines as workers of this node, such as http://127.0.0.1:9590
     #[arg(long, value_name = "URL")]
     register: Option<String>,
@@ -101,15 +102,15 @@ pub(crate) fn run(args: ReplayArgs, output: Output) -> anyhow::Result<ExitCode> 
             format!("registered {} workers of model {model} at {server}", workers.len())
         })?;
     }
-    if wait > 0 && !publisher.wait_for_subscribers(Duration::from_secs(wait)) {
-        bail!("not every engine got a subscriber within {wait} s; --wait 0 plays without waiting");
+    if !wait.is_zero() && !publisher.wait_for_subscribers(wait) {
+        bail!("not every engine got a subscriber within {wait:?}; --wait 0 plays without waiting");
     }
     let records = publisher.recording().records.len();
     let bar = check::progress_bar(records as u64, "event batches");
     let played = publisher.play_until_with(records, |pos| bar.set_position(pos as u64))?;
     bar.finish_and_clear();
     show_end(output, played, &publisher.stats())?;
-    std::thread::sleep(Duration::from_secs(linger));
+    std::thread::sleep(linger);
     publisher.stop()?;
     Ok(ExitCode::SUCCESS)
 }

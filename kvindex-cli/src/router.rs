@@ -6,25 +6,24 @@ use kvindex_client::{Client, v1};
 use kvindex_demo::engine::{Engine, EngineOptions, EventEndpoints};
 use kvindex_demo::{testbed, try_out};
 use kvindex_engines::EngineAddress;
-use kvindex_gateway::{
-    DEFAULT_MAX_HOLD, GatewayOptions, IDLE_TIMEOUT, MAX_HELD_BYTES, Policy, Router, RouterOptions,
-    TOKENIZE_TIMEOUT,
-};
+use kvindex_gateway::{GatewayOptions, IDLE_TIMEOUT, Policy, Router, RouterOptions};
 use kvindex_net::HostPort;
+use kvindex_server::config::{LogConfig, LogFormat};
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tracing_subscriber::EnvFilter;
 
 use crate::connect::ServerArgs;
+use crate::logs::Logs;
 use crate::output::Output;
-use crate::{connect, failure};
+use crate::{connect, failure, units};
 
 /// Maximum lag of an index node. The gateway uses a node with more lag only if no other node is current. Readiness does
 /// not show the lag: a node stays ready while it is cut off from its cluster.
 const MAX_ANSWER_AGE: Duration = Duration::from_secs(2);
+const MAX_ANSWER_MS: u64 = IDLE_TIMEOUT.as_millis() as u64;
 
 /// Flags that picker and router share.
 #[derive(Debug, Args)]
@@ -33,29 +32,27 @@ pub(crate) struct GatewayArgs {
     #[arg(long, value_name = "NAME", default_value = "cost")]
     policy: Policy,
     /// Time for which a long prompt may wait for a free engine; 0 turns holding off
-    #[arg(long, value_name = "SECONDS", default_value_t = DEFAULT_MAX_HOLD as u64, value_parser = clap::value_parser!(u64).range(..=300))]
-    hold_timeout: u64,
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = units::duration::<0, 300_000>)]
+    hold_timeout: Duration,
     /// Send even short prompts through a prefill engine, for decode engines or proxies that need one
     #[arg(long)]
     always_split: bool,
-    /// Time for which a short prompt waits for its token IDs, in milliseconds; 10 more for each 1,000 tokens
-    #[arg(long, value_name = "MS", default_value_t = TOKENIZE_TIMEOUT.as_millis() as u64,
-        value_parser = clap::value_parser!(u64).range(1..=60_000))]
-    tokenize_timeout: u64,
-    /// Time for which a request waits for the index, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=60_000))]
-    match_timeout: u64,
+    /// Time for which a short prompt waits for its token IDs; 10 ms more for each 1,000 tokens
+    #[arg(long, value_name = "DURATION", default_value = "150ms", value_parser = units::duration::<1, 60_000>)]
+    tokenize_timeout: Duration,
+    /// Time for which a request waits for the index
+    #[arg(long, value_name = "DURATION", default_value = "20ms", value_parser = units::duration::<1, 60_000>)]
+    match_timeout: Duration,
     /// Service that renders requests in place of the engines, such as `vllm launch render`
     #[arg(long, value_name = "HOST:PORT", value_parser = EngineAddress::parse)]
     render_service: Option<EngineAddress>,
     /// Allow response headers that explain a pick. They show clients the engines and which prefixes are cached
     #[arg(long)]
     explain_headers: bool,
-    /// Memory for connections, requests and unread responses, in MiB; when it is full, the request that has held the
+    /// Memory for connections, requests and unread responses; when it is full, the request that has held the
     /// most for the longest time is ended
-    #[arg(long, value_name = "MIB", default_value_t = (MAX_HELD_BYTES >> 20) as u32,
-        value_parser = clap::value_parser!(u32).range(1..))]
-    max_held: u32,
+    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = units::memory)]
+    max_held: usize,
     /// Log level; info logs every request. `--output json` selects JSON logs
     #[arg(long, value_name = "FILTER", default_value = "info")]
     log_filter: String,
@@ -66,12 +63,12 @@ pub(crate) struct GatewayArgs {
 impl GatewayArgs {
     pub(crate) fn options(&self) -> GatewayOptions {
         GatewayOptions {
-            tokenize_timeout: Duration::from_millis(self.tokenize_timeout),
+            tokenize_timeout: self.tokenize_timeout,
             render_service: self.render_service.clone(),
             explain_headers: self.explain_headers,
-            max_held_bytes: (self.max_held as usize) << 20,
+            max_held_bytes: self.max_held,
             policy: self.policy,
-            max_hold: Duration::from_secs(self.hold_timeout),
+            max_hold: self.hold_timeout,
             always_split: self.always_split,
         }
     }
@@ -81,7 +78,7 @@ impl GatewayArgs {
         let mut config = connect::config(&self.server)?
             .every_address()
             .max_age(MAX_ANSWER_AGE)
-            .routing_timeout(Duration::from_millis(self.match_timeout));
+            .routing_timeout(self.match_timeout);
         if let Some(path) = &self.server.token_file {
             // Reloaded when it changes.
             config = config.token_file(path);
@@ -89,16 +86,9 @@ impl GatewayArgs {
         Client::connect(config).map_err(|error| failure::usage(format!("--server: {error}")))
     }
 
-    pub(crate) fn start_logging(&self, format: Output) -> anyhow::Result<()> {
-        let filter = EnvFilter::try_new(&self.log_filter)
-            .map_err(|error| failure::usage(format!("--log-filter: {error}")))?;
-        let logs =
-            tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false);
-        match format {
-            Output::Json => logs.json().init(),
-            Output::Table => logs.init(),
-        }
-        Ok(())
+    pub(crate) fn start_logging(&self, service: &'static str, format: Output) -> anyhow::Result<Logs> {
+        let format = if format == Output::Json { LogFormat::Json } else { LogFormat::Text };
+        Logs::start(service, &LogConfig { format, filter: self.log_filter.clone() })
     }
 }
 
@@ -131,11 +121,11 @@ struct RouterServeArgs {
     #[arg(long, value_name = "HOST:PORT", value_parser = HostPort::parse)]
     proxy: Option<HostPort>,
     /// Maximum time until the first byte of an engine's answer; after it, one other engine is tried
-    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..=IDLE_TIMEOUT.as_secs()))]
-    answer_timeout: u64,
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = units::duration::<1000, MAX_ANSWER_MS>)]
+    answer_timeout: Duration,
     /// Maximum time to finish open responses after SIGTERM or Ctrl-C; a second signal stops the router immediately
-    #[arg(long, value_name = "SECONDS", default_value_t = 25)]
-    drain: u64,
+    #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = units::wait)]
+    drain: Duration,
     #[command(flatten)]
     gateway: GatewayArgs,
 }
@@ -217,7 +207,7 @@ impl ShutdownSignals {
 }
 
 async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
-    args.gateway.start_logging(format)?;
+    let _logs = args.gateway.start_logging("kvindex-router", format)?;
     let mut signals = ShutdownSignals::listen()?;
     let client = args.gateway.connect()?;
     let listener =
@@ -231,7 +221,7 @@ async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
     );
     let options = RouterOptions {
         proxy: args.proxy,
-        answer_timeout: Duration::from_secs(args.answer_timeout),
+        answer_timeout: args.answer_timeout,
         gateway: args.gateway.options(),
     };
     let (end, ended) = tokio::sync::oneshot::channel::<()>();
@@ -243,8 +233,8 @@ async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
     }
     tokio::select! {
         served = serving => served,
-        () = tokio::time::sleep(Duration::from_secs(args.drain)) => {
-            eprintln!("open responses closed after the drain time of {} s", args.drain);
+        () = tokio::time::sleep(args.drain) => {
+            eprintln!("open responses closed after the drain time of {:?}", args.drain);
             Ok(())
         }
         () = signals.next() => Ok(()),
@@ -277,4 +267,18 @@ async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
     signals.next().await;
     client.unregister(id).await.context("cannot unregister the engine from the index")?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use clap::FromArgMatches;
+
+    #[test]
+    fn flags_have_the_defaults_of_the_library() {
+        let matches = GatewayArgs::augment_args(clap::Command::new("gateway")).get_matches_from(["gateway"]);
+        let options = GatewayArgs::from_arg_matches(&matches).unwrap().options();
+        assert_eq!(format!("{options:?}"), format!("{:?}", GatewayOptions::default()));
+    }
 }

@@ -4,6 +4,8 @@ use kvindex_proto::v1;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tonic::codegen::http::HeaderMap;
+use tonic::metadata::MetadataMap;
 
 use crate::balancer::{CallChannel, Health};
 use crate::calls::{QuerySize, Retry};
@@ -65,7 +67,18 @@ impl Client {
         &self,
         request: impl Into<v1::ScheduleRequest>,
     ) -> Result<(v1::ScheduleResponse, Reservation), CallError> {
-        let request = request.into();
+        self.schedule_with_headers(request.into(), HeaderMap::new()).await
+    }
+
+    /// Like [`schedule`](Self::schedule), with further headers on the first call, such as a trace's `traceparent`.
+    ///
+    /// # Errors
+    /// The same as for `schedule`.
+    pub async fn schedule_with_headers(
+        &self,
+        request: v1::ScheduleRequest,
+        headers: HeaderMap,
+    ) -> Result<(v1::ScheduleResponse, Reservation), CallError> {
         let (model, tenant) =
             request.prompt.as_ref().map(|it| (it.model.clone(), it.tenant.clone())).unwrap_or_default();
         let mut reservation =
@@ -80,6 +93,11 @@ impl Client {
         let call = |channel| {
             let (mut service, mut request) = (self.schedule_service(channel), request.clone());
             request.skip_hits = is_repeated.swap(true, Ordering::Relaxed);
+            let request = tonic::Request::from_parts(
+                MetadataMap::from_headers(headers.clone()),
+                Default::default(),
+                request,
+            );
             async move { service.schedule(request).await }
         };
         let age = |response: &v1::ScheduleResponse| age_of_freshness(response.freshness.as_ref());

@@ -22,7 +22,6 @@ mod ui;
 mod workers;
 
 pub use access::{AccessError, NewToken, RandomError, check_access};
-pub use api::CALL_TARGET;
 pub use app::{
     App, AppError, ListenError, Listeners, RunningApp, StartError, StopError, UnprotectedListener,
     read_data_dir, unprotected,

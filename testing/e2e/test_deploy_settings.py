@@ -38,11 +38,25 @@ def assert_accepted(variables):
     assert {name for name in variables if name.startswith("KVINDEX_")} - OTHER_VARIABLES <= origins
 
 
-def test_chart_offers_or_derives_each_setting(keys):
-    sections = json.loads((chart.CHART / "values.schema.json").read_text())["properties"]["config"]["properties"]
-    offered = {f"{name}.{key}" for name, section in sections.items() for key in section["properties"]}
-    assert offered | DERIVED_KEYS == set(keys)
-    assert not offered & DERIVED_KEYS
+def config_schema():
+    """Returns the schema of the chart's `config`: the binary's, without the keys that the chart derives."""
+    sections = json.loads(processes.run(KVINDEX, "config", "schema").stdout)["properties"]
+    for key in DERIVED_KEYS:
+        section, name = key.split(".")
+        del sections[section]["properties"][name]
+    # YAML parses an unquoted off as false.
+    sections["discovery"]["properties"]["source"]["enum"].append(False)
+    offered = {name: section for name, section in sections.items() if section["properties"]}
+    return {"type": "object", "additionalProperties": False, "properties": offered}
+
+
+def test_charts_schema_is_generated_from_the_settings(request):
+    path = chart.CHART / "values.schema.json"
+    if request.config.getoption("--write"):
+        generated = json.dumps(config_schema(), indent=2).replace("\n", "\n    ")
+        path.write_text(re.sub(r'(?s)(?<=\n    "config": ).*?\n    }', lambda _: generated, path.read_text()))
+    written = json.loads(path.read_text())["properties"]["config"]
+    assert written == config_schema(), "run `testing/e2e/run test_deploy_settings.py --write`"
 
 
 def test_chart_knows_which_settings_need_no_restart(keys):
@@ -88,7 +102,7 @@ def test_cluster_with_the_charts_file_follows_the_engines_of_pods():
     events, replays = [next(ports), next(ports)], [next(ports), next(ports)]
     api = Kubefake([infernex_pod(number, events[number], replays[number]) for number in range(2)])
     recording = ROOT / "crates/demo/cases/basic"
-    flags = ["--port", events[0], "--replay-port", replays[0], "--linger", 600]
+    flags = ["--port", events[0], "--replay-port", replays[0], "--linger", "600s"]
     processes.start("engines", KVINDEX, "replay", recording, *flags)
     with gzip.open(f"{recording}.requests.jsonl.gz") as lines:
         prompt = [row["tokens"] for row in map(json.loads, lines) if len(row.get("tokens", [])) > 64][-1]

@@ -349,7 +349,7 @@ class Deployment:
         return outcome, int(response.headers.get("x-kvindex-matched-tokens", 0)), answer
 
     def match_request(self, body, **options):
-        flags = ["--request", "-", "--output", "json", "--timeout", 60_000]
+        flags = ["--request", "-", "--output", "json", "--timeout", "60s"]
         return self.node.command("match", *flags, input=json.dumps(body), **options)
 
 

@@ -146,7 +146,7 @@ def prometheus():
     nodes = start_cluster(*discovery, env={"KUBECONFIG": Kubefake([]).kubeconfig})
     picker = Picker(nodes[0], "--plaintext", *PATIENT)
     prometheus = Prometheus({"kvindex-peers": [node.address for node in nodes], "kvindex-picker": [picker.admin]})
-    flags = ["--rate", 5, "--linger", 600, "--register", f"http://{nodes[0].address}"]
+    flags = ["--rate", 5, "--linger", "600s", "--register", f"http://{nodes[0].address}"]
     processes.start("replay", KVINDEX, "replay", ROOT / "crates/demo/cases/basic", *flags)
     SimulatedEngine(nodes[0])
     picker.wait("endpoints", 1)

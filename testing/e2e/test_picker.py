@@ -289,7 +289,7 @@ def test_no_response_of_a_fast_engine_is_cut(by):
 
 
 def test_a_second_picker_takes_over_after_sigterm_without_a_failed_request():
-    gateway = Gateway([EchoEngine()], flags=[*PATIENT, "--drain-delay", 1], replicas=2)
+    gateway = Gateway([EchoEngine()], flags=[*PATIENT, "--drain-delay", "1s"], replicas=2)
     held = [gateway.send(headers=HOLD) for _ in range(4)]
     leaving = max(gateway.pickers, key=lambda picker: picker.metric("running_requests")).process
     deadline = time.monotonic() + 60
@@ -325,7 +325,7 @@ def test_without_a_picker_only_fail_open_serves():
 
 
 def test_picks_go_on_blind_while_the_index_is_frozen_or_gone():
-    gateway = Gateway(flags=["--tokenize-timeout", 30_000, "--match-timeout", 500])
+    gateway = Gateway(flags=["--tokenize-timeout", "30s", "--match-timeout", "500ms"])
     for fault in [signal.SIGSTOP, signal.SIGKILL]:
         gateway.node.process.send_signal(fault)
         until("a pick is blind", lambda: gateway.explain() == ("same_conversation", "index_unavailable"))
@@ -342,7 +342,7 @@ def test_an_engine_that_serves_without_events_is_suspect(node):
 
 
 def test_only_one_request_waits_for_each_tokenizer_that_hangs():
-    gateway = Gateway(flags=["--tokenize-timeout", 2000, "--match-timeout", 30_000])
+    gateway = Gateway(flags=["--tokenize-timeout", "2s", "--match-timeout", "30s"])
     prompts = (chat(f"{i}{STORY}") for i in count())
     gateway.engines[0].tokenizer_hangs = True
     reasons = [gateway.explain(next(prompts))[1] for _ in range(10)]

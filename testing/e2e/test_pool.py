@@ -92,7 +92,7 @@ def test_after_each_change_of_the_store_the_node_finds_what_a_client_finds():
 
 def test_a_frozen_or_killed_master_makes_only_the_pool_unknown():
     master, tokens = Master(), prompt(2000, 40)
-    node = node_with_pools("compat.infernex = true" + pool_config(master, "m", VLLM, timeout="20ms"))
+    node = node_with_pools("compat.dialects = 'infernex'" + pool_config(master, "m", VLLM, timeout="20ms"))
     node.add_worker("w", "m", tokens[:128], address="127.0.0.7:8000")
 
     def assert_unknown(reasons):
@@ -257,7 +257,7 @@ def test_hermes_routers_scores_equal_the_engines_and_the_stores_answers(l3, role
     queries = [it for it in truth["queries"] if len(it["tokens"]) >= 128 and not it.keys() & {"salt", "lora", "mm"}]
     event_port, _, replay_port, _ = (next(ports) for _ in range(4))
     sockets = ["--host", "0.0.0.0", "--port", event_port, "--replay-port", replay_port]
-    processes.start("engines", KVINDEX, "replay", RECORDING, *sockets, "--wait", 0, "--linger", 600)
+    processes.start("engines", KVINDEX, "replay", RECORDING, *sockets, "--wait", 0, "--linger", "600s")
     master = Master()
     client = StoreClient(master, POOL_HOST)
     for query in queries[::2]:
@@ -265,8 +265,8 @@ def test_hermes_routers_scores_equal_the_engines_and_the_stores_answers(l3, role
     # Role and recorded engine by address.
     pods = {f"127.0.0.{11 + 2 * i + engine}": (role, engine) for i, role in enumerate(roles) for engine in (0, 1)}
     api = Kubefake([infernex_pod(ip, *pod, event_port, replay_port) for ip, pod in pods.items()])
-    flags = ["--discovery-kubeconfig", api.kubeconfig, "--data-dir", folder / "data"]
-    node = node_with_pools(infernex_config(master, l3), *flags)
+    env = {"KUBECONFIG": api.kubeconfig}
+    node = node_with_pools(infernex_config(master, l3), "--data-dir", folder / "data", env=env)
     last_batches = {f"{role}-{engine}": truth["next_seq"][engine] - 1 for role, engine in pods.values()}
     until(
         "all events are applied",

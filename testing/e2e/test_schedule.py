@@ -55,7 +55,7 @@ def until_requests(node, *expected):
 @pytest.mark.parametrize(("first", "second"), [("picker", "router"), ("router", "picker")])
 def test_long_prompt_waits_for_that_of_another_replica(node, first, second):
     (engine,) = start_engines(node, 1)
-    fronts = Fronts(node, [engine], *PATIENT, "--hold-timeout", 300)
+    fronts = Fronts(node, [engine], *PATIENT, "--hold-timeout", "300s")
     running = begin(fronts.addresses[first], LONG, "before")
     until_requests(node, 1, 0)
 
@@ -96,7 +96,7 @@ def test_plain_http_call_waits_until_other_clients_turn_holding_off(node):
 def test_no_request_fails_when_the_scheduling_node_is_lost(cluster, fault, record):
     engines, seconds = start_engines(cluster[0], 2), []
     fronts = Fronts(
-        SimpleNamespace(address=",".join(node.address for node in cluster)), engines, "--match-timeout", 200
+        SimpleNamespace(address=",".join(node.address for node in cluster)), engines, "--match-timeout", "200ms"
     )
     streams = [begin(address, 100, "during").getresponse() for address in [*fronts.addresses.values()] * 10]
     until_requests(cluster[0], len(streams), 0)

@@ -76,7 +76,7 @@ def fleet():
     """Three nodes with recorded engines, a simulated one and one that is unreachable, and with hot prefixes."""
     nodes = node, *_ = start_cluster()
     for model, pace in [("chat", ["--rate", 5]), ("offload", [])]:
-        flags = ["--register", f"http://{node.address}", "--model", model, "--linger", 3600, *pace]
+        flags = ["--register", f"http://{node.address}", "--model", model, "--linger", "3600s", *pace]
         processes.start(f"replay-{model}", KVINDEX, "replay", RECORDINGS[model], *flags)
     node.call("/v1/workers", {"worker_id": "not-there", "model": "chat", "endpoint": "tcp://127.0.0.1:9"})
     until("events arrive", lambda: sum(stream["blocks"] for it in node.workers() for stream in it["streams"]) > 600)

@@ -18,8 +18,6 @@ pub(super) enum Topology {
     Alone,
     /// Three nodes with their log on disk (`fsync`) or in `memory`.
     Three(&'static str),
-    /// Three nodes with `standby = false`, so that followers do not subscribe to the engines; `memory`.
-    NoStandby,
     /// Three nodes with one shard, so that one node leads everything; `memory`.
     OneShard,
 }
@@ -64,7 +62,6 @@ impl Topology {
         let (name, flags): (_, &[&str]) = match self {
             Self::Alone => return Cluster::standalone(bench.options(&[]), "alone"),
             Self::Three(log) => (log, &[]),
-            Self::NoStandby => ("no-standby", &["--cluster-standby", "false"]),
             Self::OneShard => ("one-shard", &["--cluster-shards", "1"]),
         };
         let mut cluster = Cluster::start(bench.options(flags), name, NODES)?;
@@ -92,8 +89,7 @@ pub(super) async fn round(bench: &Bench, takers: Topology, fleets: usize) -> any
     let cluster = started(takers.cluster(bench)?, nodes).await?;
     let load = bench.case.fleets(fleets);
     let blocks = load.blocks;
-    let listeners = if takers == Topology::NoStandby { 1 } else { nodes };
-    let engines = Engines::start(load, Pace::Unpaced, listeners)?;
+    let engines = Engines::start(load, Pace::Unpaced, nodes)?;
     engines.register(cluster.channel(0)?).await?;
     engines.until_subscribed().await?;
     if nodes > 1 && bench.scale.balanced {

@@ -134,13 +134,7 @@ struct ReplicationResults {
 
 /// Returns the configurations. The first is the single node that the others are compared with.
 fn settings(scale: &Scale) -> Vec<Topology> {
-    let all = [
-        Topology::Alone,
-        Topology::Three("memory"),
-        Topology::Three("fsync"),
-        Topology::NoStandby,
-        Topology::OneShard,
-    ];
+    let all = [Topology::Alone, Topology::Three("memory"), Topology::Three("fsync"), Topology::OneShard];
     all.into_iter().take(if scale.whole { all.len() } else { 2 }).collect()
 }
 

@@ -119,7 +119,6 @@ fn setting(takers: Topology) -> &'static str {
         Topology::Alone => "one node, `memory`",
         Topology::Three("fsync") => "three nodes, `fsync`",
         Topology::Three(_) => "three nodes, `memory`",
-        Topology::NoStandby => "three nodes, `memory`, `cluster.standby = false`",
         Topology::OneShard => "three nodes, `memory`, one shard",
     }
 }
@@ -191,10 +190,7 @@ fn own_machines(page: &mut String, rounds: &[Vec<IngestRound>]) {
     if rounds.iter().any(|row| row.len() > 2) {
         let _ = write!(page, " and **{}** with `fsync`", ratio(2).show(2));
     }
-    page.push_str(
-        ". This is an estimate, not a measurement. The difference to `cluster.standby = false` is the cost of the followers' \
-         own subscriptions to the engines, which prevent losses at a failover.\n",
-    );
+    page.push_str(". This is an estimate, not a measurement.\n");
 }
 
 fn query_section(page: &mut String, bench: &Bench, asked: &[QueryRound]) {

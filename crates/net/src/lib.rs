@@ -22,6 +22,8 @@ mod server;
 #[path = "../../../testing/support/test_clock.rs"]
 mod test_clock;
 mod tls;
+#[cfg(feature = "trace")]
+pub mod trace;
 
 #[cfg(test)]
 #[path = "../../../testing/support/certificates.rs"]

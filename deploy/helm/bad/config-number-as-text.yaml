@@ -1,2 +1,2 @@
 # refused with: got string, want integer
-config: {limits: {max_streams: "1024"}}
+config: {limits: {max_workers: "1024"}}

@@ -1,2 +1,2 @@
 # refused with: maximum: got 99,999, want 65,536
-config: {limits: {max_streams: 99999}}
+config: {limits: {max_workers: 99999}}

@@ -8,7 +8,7 @@ service:
   port: 8080
 config:
   compat:
-    infernex: true
+    dialects: [infernex]
 # For l3_hit_ratio, describe the Mooncake store. `kvindex pool check` corrects these values: see docs/pools.md.
 # pools:
 #   - id: mooncake

@@ -11,4 +11,4 @@
 config:
   discovery:
     pod_selector: app.kubernetes.io/part-of=llminferenceservice,kserve.io/component=workload
-    label_role: llm-d.ai/role
+    labels: role=llm-d.ai/role

@@ -3,7 +3,7 @@
 config:
   discovery:
     pod_selector: openfuyao.com/engine in (vllm,sglang),openfuyao.com/pdRole in (prefill,decode)
-    replay_port_name: zmq-replay
+    replay_port: zmq-replay
 networkPolicy:
   enginePorts:
     - {from: 5557, to: 5572}      # 16 data-parallel ranks

@@ -10,8 +10,8 @@ config:
     namespace: "*"
     service_selector: openfuyao.com/engine=vllm
     resync: 30s
-  trace:
-    endpoint: http://collector.tracing:4317
+tracing:
+  endpoint: http://collector.tracing:4317
 staticWorkers:
   - worker_id: lab-0
     model: llama-3-8b

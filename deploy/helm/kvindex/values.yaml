@@ -138,6 +138,11 @@ networkPolicy:
   extraIngress: []
   extraEgress: []
 
+# Traces of nodes and pickers.
+tracing:
+  endpoint: ""    # a collector for OTLP over gRPC, such as http://otel-collector:4317
+  share: 0.01     # of the requests without a trace context
+
 monitoring:
   serviceMonitor:
     enabled: false

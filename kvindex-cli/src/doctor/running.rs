@@ -96,7 +96,7 @@ async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Findings) 
 
 /// Returns the node's response to a request without a token, or `None` if there is none or the node uses TLS.
 async fn http_get(server: &ServerArgs, path: &str) -> Option<Response<String>> {
-    let (url, timeout) = (format!("{}{path}", server.url()), Duration::from_millis(server.timeout_ms));
+    let (url, timeout) = (format!("{}{path}", server.url()), server.timeout);
     if !url.starts_with("http://") {
         return None;
     }

@@ -1,6 +1,5 @@
 //! `kvindex serve`: runs a node until a signal stops it.
 
-mod logs;
 mod reload;
 
 use anyhow::Context;
@@ -11,8 +10,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::logs::Logs;
 use crate::{failure, output};
-use logs::Logs;
 use reload::Reload;
 
 /// Run a node: index the KV events of engines and answer queries of routers.
@@ -35,8 +34,9 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
         output::write(loaded.print_config().as_bytes())?;
         return Ok(ExitCode::SUCCESS);
     }
+    // One thread for each query. One more would take over all sockets, and then wait for a core while queries run.
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(loaded.config.access.threads())
+        .worker_threads(loaded.config.access.running_queries)
         .enable_all()
         .build()
         .context("cannot start the async runtime")?;
@@ -49,7 +49,7 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn serve(args: &ServeArgs, loaded: LoadedConfig) -> anyhow::Result<()> {
-    let logs = Logs::start(&loaded.config)?;
+    let logs = Logs::start("kvindex", &loaded.config.log)?;
     for variable in &loaded.unknown_variables {
         tracing::warn!(variable, "unknown environment variable ignored; check its spelling");
     }
@@ -78,9 +78,7 @@ async fn serve(args: &ServeArgs, loaded: LoadedConfig) -> anyhow::Result<()> {
             () = reload.run(hang_up) => {}
         }
     };
-    let ended = running.run_until(shutdown).await;
-    logs.shutdown();
-    Ok(ended?)
+    Ok(running.run_until(shutdown).await?)
 }
 
 async fn wait(interrupt: &mut Signal, terminate: &mut Signal) {

@@ -7,7 +7,7 @@ use kvindex_server::node::Metrics;
 use std::path::PathBuf;
 use tokio::signal::unix::Signal;
 
-use super::logs::{self, Logs};
+use crate::logs::{self, Logs};
 
 /// Sources of the configuration, and the components that use it.
 pub(super) struct Reload<'a> {

@@ -19,7 +19,7 @@ use std::time::Duration;
 use crate::connect::{ServerArgs, with_client};
 use crate::output::Output;
 use crate::paint::OutputStyle;
-use crate::{failure, output};
+use crate::{failure, output, units};
 use board::Dashboard;
 use sampler::Sampler;
 use view::View;
@@ -27,8 +27,8 @@ use view::View;
 /// Show live statistics of a node's workers, shards and queries.
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
-    /// Seconds between updates
-    #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = interval)]
+    /// Time between updates
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = units::duration::<200, 3_600_000>)]
     interval: Duration,
     /// Print the statistics once and exit, after one interval to measure rates
     #[arg(long)]
@@ -45,15 +45,6 @@ pub(crate) struct TopArgs {
     filter: String,
     #[command(flatten)]
     server: ServerArgs,
-}
-
-fn interval(text: &str) -> Result<Duration, String> {
-    let seconds: f64 =
-        text.parse().map_err(|_| "must be a number of seconds, such as 2 or 0.5".to_owned())?;
-    if !(0.2..=3600.0).contains(&seconds) {
-        return Err("must be 0.2 to 3600 seconds".into());
-    }
-    Ok(Duration::from_secs_f64(seconds))
 }
 
 pub(crate) fn run(args: &TopArgs, format: Output) -> anyhow::Result<ExitCode> {

@@ -15,7 +15,7 @@ fn usage_errors_name_the_flag_and_the_limit() {
         (&["match", "--model", "m", "--tokens", "1", "--block-size", "0"], &["--block-size", "1..=4096"]),
         (&["match", "--model", "m", "--tokens", "1", "--block-size", "5000"], &["--block-size", "1..=4096"]),
         (&["match", "--model", "m", "--tokens", "1", "--top", "0"], &["--top", "1.."]),
-        (&["match", "--model", "m", "--tokens", "1", "--timeout", "0"], &["--timeout", "1..=600000"]),
+        (&["match", "--model", "m", "--tokens", "1", "--timeout", "0"], &["--timeout", "from 1ms to 10m"]),
         (&["match", "--model", "m", "--tokens", "1", "--item", "a:1"], &["--item", "ID:OFFSET:LENGTH"]),
         (&["match", "--model", "m", "--tokens", "1", "--label", "a"], &["--label", "KEY=VALUE"]),
         (&["match", "--model", "m", "--sequence-hashes", "1"], &["--block-size"]),

@@ -23,7 +23,7 @@ impl Drop for Replay {
 /// Plays a case into a node. Returns after the last batch is published, with the line that reports it.
 fn replay(node: &Node, name: &str, flags: &[&str]) -> (Replay, Value) {
     let path = case(name);
-    let basic = ["replay", path.to_str().unwrap(), "--output", "json", "--linger", "600"];
+    let basic = ["replay", path.to_str().unwrap(), "--output", "json", "--linger", "600s"];
     let mut command = kvindex(&basic);
     command.args(["--register", &node.server, "--model", "llama"]).args(flags);
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
@@ -144,7 +144,7 @@ fn replay_rejects_invalid_options() {
         (&["--drop-fraction", "1.5"], 1, "not within 0 to 1"),
         (&["--replay-frames", "4"], 2, "2..=3"),
         (&["--register", "http://127.0.0.1:1"], 3, "cannot reach"),
-        (&["--wait", "1"], 1, "not every engine got a subscriber"),
+        (&["--wait", "1s"], 1, "not every engine got a subscriber"),
     ] {
         let (found, _, err) = run(&[&["replay", path], flags].concat());
         assert_eq!(found, code, "{flags:?}: {err}");

@@ -154,8 +154,7 @@ fn errors_name_the_cause_and_the_remedy() {
     let (code, _, err) = kube.discover(&selector);
     assert!(code == 3 && err.contains("NetworkPolicy"), "{err}");
     std::fs::remove_file(&kube.kubeconfig).unwrap();
-    let (code, _, err) =
-        kube.discover(&["--discovery-pod-selector", "app=vllm", "--discovery-kubeconfig", "/none"]);
+    let (code, _, err) = kube.discover(&["--discovery-pod-selector", "app=vllm"]);
     assert_eq!(code, 2);
-    assert!(err.contains("/none"), "{err}");
+    assert!(err.contains(kube.kubeconfig.to_str().unwrap()), "{err}");
 }

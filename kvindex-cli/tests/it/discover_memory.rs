@@ -48,14 +48,10 @@ fn memory_does_not_grow_over_100_rounds_of_pods() {
     let _inside = runtime.enter();
     let kubeconfig = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("discover-memory.kubeconfig");
     fake.write_kubeconfig(&kubeconfig, NAMESPACE, None).unwrap();
-    let node = Node::start(&[
-        "--discovery-source",
-        "kubernetes",
-        "--discovery-pod-selector",
-        "app=vllm",
-        "--discovery-kubeconfig",
-        kubeconfig.to_str().unwrap(),
-    ]);
+    let node = Node::start_with_env(
+        &["--discovery-source", "kubernetes", "--discovery-pod-selector", "app=vllm"],
+        &[("KUBECONFIG", kubeconfig.to_str().unwrap())],
+    );
     let workers = || node.json(&["workers"])["workers"].as_array().map_or(0, Vec::len);
     let mut resident = Vec::new();
     for round in 1..=ROUNDS {

@@ -109,10 +109,10 @@ fn correct_setup_has_no_failed_checks() {
 #[test]
 fn configuration_and_machine_faults_are_reported() {
     let folder = Folder::new("doctor-machine");
-    let path = file(&folder, "max_bacth = 3\n");
+    let path = file(&folder, "max_wrokers = 3\n");
     assert_contains(
         &wrong(examined(&["--config", &path], as_is), "configuration"),
-        &["max_bacth", "did you mean max_batch in [limits]?"],
+        &["max_wrokers", "did you mean max_workers in [limits]?"],
     );
 
     let path = file(&folder, "");
@@ -253,8 +253,11 @@ fn discovery_faults_are_reported() {
     let kube = Kube::start("doctor-discovery");
     let ask = |selector: &str| {
         let kubeconfig = kube.kubeconfig.to_str().unwrap();
-        let flags = ["--offline", "--discovery-source", "kubernetes", "--discovery-kubeconfig", kubeconfig];
-        examined(&[&flags[..], &["--discovery-pod-selector", selector]].concat(), as_is)
+        let flags = ["--offline", "--discovery-source", "kubernetes"];
+        examined(&[&flags[..], &["--discovery-pod-selector", selector]].concat(), |mut command| {
+            command.env("KUBECONFIG", kubeconfig);
+            command
+        })
     };
     let (code, found) = ask("app=vllm");
     assert_eq!(code, 0, "{found:#?}");

@@ -69,7 +69,12 @@ pub(crate) struct Node {
 
 impl Node {
     pub(crate) fn start(flags: &[&str]) -> Self {
-        Self::start_as(kvindex(&["serve", "--listen", "127.0.0.1:0", "--log-filter", "warn"]).args(flags))
+        Self::start_with_env(flags, &[])
+    }
+
+    pub(crate) fn start_with_env(flags: &[&str], variables: &[(&str, &str)]) -> Self {
+        let mut command = kvindex(&["serve", "--listen", "127.0.0.1:0", "--log-filter", "warn"]);
+        Self::start_as(command.args(flags).envs(variables.iter().copied()))
     }
 
     /// Starts a node at a given address.
@@ -83,12 +88,13 @@ impl Node {
         Self::start_as(kvindex(&["serve", "--listen", "127.0.0.1:0"]).args(flags).stderr(log))
     }
 
-    fn start_as(command: &mut Command) -> Self {
+    /// Starts a server that prints its URL first.
+    pub(crate) fn start_as(command: &mut Command) -> Self {
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        let server = line.trim().rsplit(' ').next().unwrap().to_owned();
+        let server = line.split_whitespace().find(|word| word.contains("://")).unwrap_or_default().to_owned();
         assert!(server.contains("://127.0.0.1:"), "{line:?}");
         Self { child, server }
     }

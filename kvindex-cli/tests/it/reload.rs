@@ -44,7 +44,7 @@ fn valid_changes_apply_and_invalid_files_are_rejected() {
     assert_eq!(worker_ids(&node), ["a", "b"]);
 
     // The node detects the changed content.
-    replace(&path, format!("server.drain = \"2s\"\nlimits.max_batch = 5\n{}", workers(&["b", "c"])));
+    replace(&path, format!("server.drain = \"2s\"\nlimits.max_connections = 5\n{}", workers(&["b", "c"])));
     wait_for_metric(&node, "kvindex_config_reloads_total{result=\"taken\"} 1");
     wait_for_metric(&node, "kvindex_config_waiting_keys 1");
     wait_for_metric(&node, "kvindex_index_workers 2");

@@ -92,14 +92,14 @@ async fn stage() -> Testbed {
 async fn any_node_of_a_list_is_enough() {
     let (stage, dead) = (stage().await, kvindex_demo::ReservedPort::new().unwrap());
     let index = format!("{},{}", dead.address(), stage.index_url().unwrap());
-    Program::with_index(&index, "1").is_up(&stage).await;
+    Program::with_index(&index, "1s").is_up(&stage).await;
 }
 
 /// Regression test: SIGTERM, which Kubernetes sends to stop a pod, cut every response.
 #[tokio::test(flavor = "multi_thread")]
 async fn open_responses_finish_after_sigterm() {
     let stage = stage().await;
-    let program = Program::start(&stage, "60");
+    let program = Program::start(&stage, "60s");
     program.is_up(&stage).await;
     let (reply, status) = program.terminate_during(&stage, 30).await;
     assert_eq!(reply.unwrap().events().unwrap().len(), 31, "30 words and the usage");
@@ -109,7 +109,7 @@ async fn open_responses_finish_after_sigterm() {
 #[tokio::test(flavor = "multi_thread")]
 async fn long_responses_are_cut_after_the_drain_time() {
     let stage = stage().await;
-    let program = Program::start(&stage, "1");
+    let program = Program::start(&stage, "1s");
     program.is_up(&stage).await;
     let began = Instant::now();
     // About seven minutes.

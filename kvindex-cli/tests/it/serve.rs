@@ -24,16 +24,16 @@ fn next_start_has_the_index_after_any_signal() {
 fn print_config_shows_each_value_and_its_origin() {
     let folder = Folder::new("print-config");
     let path = folder.file("kvindex.toml");
-    std::fs::write(&path, "[limits]\nmax_batch = 7\n[server]\ndrain = \"3s\"\n").unwrap();
+    std::fs::write(&path, "[limits]\nmax_connections = 7\n[server]\ndrain = \"3s\"\n").unwrap();
     let mut command = kvindex(&["serve", "--config", &path, "--drain", "4s", "--print-config"]);
     let output = command.env("KVINDEX_MAX_WORKERS", "9").output().unwrap();
     assert!(output.status.success());
     let out = String::from_utf8(output.stdout).unwrap();
     for (line, origin) in [
-        ("max_batch = 7  # ", "kvindex.toml"),
+        ("max_connections = 7  # ", "kvindex.toml"),
         ("drain = \"4s\"  # ", "--drain"),
         ("max_workers = 9  # ", "KVINDEX_MAX_WORKERS"),
-        ("watch_buffer = 4096  # ", "default"),
+        ("ui = true  # ", "default"),
     ] {
         let found = out.lines().find(|found| found.starts_with(line));
         assert!(found.is_some_and(|found| found.contains(origin)), "{line}{origin}: {out}");
@@ -56,15 +56,15 @@ fn every_setting_has_a_flag() {
         }
     }
     let essential = help.find("--data-dir").unwrap();
-    assert!(essential < help.find("--max-batch").unwrap(), "essential flags come first: {help}");
-    assert!(short.contains("--data-dir") && !short.contains("--max-batch"), "{short}");
+    assert!(essential < help.find("--max-connections").unwrap(), "essential flags come first: {help}");
+    assert!(short.contains("--data-dir") && !short.contains("--max-connections"), "{short}");
 }
 
 #[test]
 fn invalid_settings_exit_with_2_and_name_the_valid_range() {
     let cases: [(&[&str], &[&str]); 5] = [
         (&["--listen", "nowhere"], &["listen", "nowhere", "--listen", "127.0.0.1:9590"]),
-        (&["--max-batch", "0"], &["max_batch = 0", "--max-batch", "from 1 to 65536"]),
+        (&["--max-connections", "0"], &["max_connections = 0", "--max-connections", "from 1 to 1048576"]),
         (&["--ingest-gap-policy", "keep"], &["gap_policy", "purge, keep_as_suspect"]),
         (&["--config", "/nonexistent/kvindex.toml"], &["/nonexistent/kvindex.toml"]),
         (&["--listen", "127.0.0.1:0", "--log-filter", "kvindex=loud"], &["log_filter", "loud"]),
@@ -91,32 +91,40 @@ fn used_port_exits_with_1_and_suggests_a_remedy() {
 fn config_show_lists_changes_and_config_check_finds_errors() {
     let folder = Folder::new("config-show");
     let path = folder.file("kvindex.toml");
-    std::fs::write(&path, "limits.max_batch = 7\n").unwrap();
+    std::fs::write(&path, "limits.max_connections = 7\n").unwrap();
     let (code, out, _) = run(&["config", "show", "--changed", "--config", &path, "--drain", "4s"]);
     assert_eq!(code, 0);
     let has_cap = |line: &str| line.contains("limits.max_index") && line.contains("1/4 of the memory");
     assert!(out.lines().any(has_cap), "{out}");
-    // Whether the other two follow from the memory depends on the machine.
-    let derived = ["limits.max_index", "limits.max_workers", "limits.max_backlog"];
+    // Whether the other one follows from the memory depends on the machine.
+    let derived = ["limits.max_index", "limits.max_workers"];
     let mut rows: Vec<Vec<&str>> =
         out.lines().skip(1).map(|line| line.split_whitespace().collect()).collect();
     rows.retain(|row| !derived.contains(&row[0]));
     assert_eq!(rows.len(), 2, "{out}");
     assert_eq!(rows[0], ["server.drain", "\"4s\"", "--drain"]);
-    assert!(rows[1][..2] == ["limits.max_batch", "7"] && rows[1][2].ends_with("kvindex.toml"), "{out}");
+    assert!(rows[1][..2] == ["limits.max_connections", "7"] && rows[1][2].ends_with("kvindex.toml"), "{out}");
 
-    let (_, out, _) =
-        run(&["config", "show", "limits.max_batch", "metrics_listen", "--config", &path, "--output", "json"]);
+    let (_, out, _) = run(&[
+        "config",
+        "show",
+        "limits.max_connections",
+        "metrics_listen",
+        "--config",
+        &path,
+        "--output",
+        "json",
+    ]);
     let shown: serde_json::Value = serde_json::from_str(&out).unwrap();
-    assert_eq!(shown["limits.max_batch"]["value"], 7);
+    assert_eq!(shown["limits.max_connections"]["value"], 7);
     assert_eq!(shown["server.metrics_listen"], serde_json::json!({"value": "", "origin": "default"}));
     assert_eq!(shown.as_object().unwrap().len(), 2);
 
     let (code, out, err) = run(&["config", "check", "--config", &path]);
     assert_eq!((code, out.as_str(), err.as_str()), (0, "", ""));
-    std::fs::write(&path, "limits.max_batch = 0\n").unwrap();
+    std::fs::write(&path, "limits.max_connections = 0\n").unwrap();
     let (code, _, err) = run(&["config", "check", "--config", &path]);
-    assert!(code == 2 && err.contains("max_batch = 0") && err.contains("from 1 to 65536"), "{err}");
+    assert!(code == 2 && err.contains("max_connections = 0") && err.contains("from 1 to 1048576"), "{err}");
     let (code, _, err) = run(&["config", "show", "max_bach"]);
     assert!(code == 2 && err.contains("max_bach"), "{err}");
 }

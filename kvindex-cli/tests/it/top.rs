@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 #[test]
 fn once_prints_the_workers_and_their_numbers() {
     let node = filled(&[]);
-    let out = node.ok(&["top", "--once", "--interval", "0.2"]);
+    let out = node.ok(&["top", "--once", "--interval", "0.2s"]);
     let first = out.lines().next().unwrap();
     assert!(first.contains(concat!("kvindex ", env!("CARGO_PKG_VERSION"))), "{out}");
     assert!(first.contains(&node.server), "{out}");
@@ -34,7 +34,7 @@ fn rates_cover_the_time_between_two_samples() {
     let node = filled(&[]);
     let measure = || {
         std::thread::scope(|scope| {
-            let top = scope.spawn(|| node.json(&["top", "--once", "--interval", "3"]));
+            let top = scope.spawn(|| node.json(&["top", "--once", "--interval", "3s"]));
             // Queries during the whole interval, because the times of the samples are not known.
             while !top.is_finished() {
                 std::thread::sleep(std::time::Duration::from_millis(100));
@@ -59,7 +59,7 @@ fn batch_rates_are_counted_per_worker() {
     let mut seq = 0;
     let measure = || {
         std::thread::scope(|scope| {
-            let top = scope.spawn(|| node.json(&["top", "--once", "--interval", "3"]));
+            let top = scope.spawn(|| node.json(&["top", "--once", "--interval", "3s"]));
             while !top.is_finished() {
                 seq += 1;
                 let event = v1::PublishEvent { r#type: "cleared".into(), ..v1::PublishEvent::default() };
@@ -79,10 +79,10 @@ fn batch_rates_are_counted_per_worker() {
 #[test]
 fn filter_and_sort_order_are_applied() {
     let node = filled(&[]);
-    let out = node.ok(&["top", "--once", "--interval", "0.2", "--sort", "blocks", "--filter", "live"]);
+    let out = node.ok(&["top", "--once", "--interval", "0.2s", "--sort", "blocks", "--filter", "live"]);
     let at = |id: &str| out.lines().position(|line| line.starts_with(&format!("{id} "))).unwrap();
     assert!(at("a") < at("b") && out.contains("by blocks") && out.contains("/live"), "{out}");
-    let out = node.ok(&["top", "--once", "--interval", "0.2", "--filter", "nobody"]);
+    let out = node.ok(&["top", "--once", "--interval", "0.2s", "--filter", "nobody"]);
     assert!(out.contains("0 of 2 streams"), "{out}");
 }
 
@@ -94,12 +94,12 @@ fn errors_suggest_a_remedy() {
     let node = Node::start(&[]);
     let (code, _, err) = node.run(&["top"]);
     assert!(code == 2 && err.contains("--once"), "{err}");
-    let (code, _, err) = node.run(&["top", "--once", "--interval", "0.01"]);
-    assert!(code == 2 && err.contains("0.2 to 3600"), "{err}");
+    let (code, _, err) = node.run(&["top", "--once", "--interval", "0.01s"]);
+    assert!(code == 2 && err.contains("200ms to 1h"), "{err}");
     let (code, _, err) = node.run(&["top", "--once", "--metrics", "https://127.0.0.1:1/metrics"]);
     assert!(code == 2 && err.contains("--metrics"), "{err}");
     let elsewhere = format!("{}/metrics", nowhere());
-    let out = node.ok(&["top", "--once", "--interval", "0.2", "--metrics", &elsewhere]);
+    let out = node.ok(&["top", "--once", "--interval", "0.2s", "--metrics", &elsewhere]);
     assert!(out.contains("no metrics: ") && out.contains("p50 -") && out.contains("batches 0.0/s"), "{out}");
 }
 
@@ -143,7 +143,7 @@ fn token_is_sent_only_to_the_nodes_host() {
             let page = format!("http://{}/metrics", listener.local_addr().unwrap());
             let asked = refusing(listener);
             let out =
-                node.ok(&["top", "--once", "--interval", "0.2", "--token-file", &token, "--metrics", &page]);
+                node.ok(&["top", "--once", "--interval", "0.2s", "--token-file", &token, "--metrics", &page]);
             (asked, out)
         };
         let (asked, out) = measured(measure, |(_, out)| !out.contains("timeout"));

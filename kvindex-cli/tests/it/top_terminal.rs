@@ -36,7 +36,7 @@ impl Terminal {
     fn sized(size @ (rows, columns): (u16, u16), name: &str, server: &str) -> Self {
         let folder = Folder::new(name);
         let process_file = folder.file("process");
-        let top = kvindex(&["top", "--interval", "0.5", "--server", server]);
+        let top = kvindex(&["top", "--interval", "0.5s", "--server", server]);
         let program = top.get_program().to_str().unwrap();
         let arguments: Vec<&str> = top.get_args().map(|argument| argument.to_str().unwrap()).collect();
         let arguments = arguments.join(" ");

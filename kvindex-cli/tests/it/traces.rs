@@ -1,5 +1,6 @@
 //! Test of spans: they reach a collector by OTLP as part of the caller's trace, and contain nothing of a prompt.
 
+use kvindex_demo::engine::{Engine, EngineOptions};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
@@ -7,10 +8,12 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
 use opentelemetry_proto::tonic::trace::v1::Span;
+use serde_json::json;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::{Duration, Instant};
 use tokio_stream::wrappers::TcpListenerStream;
 
-use crate::node::Node;
+use crate::node::{Node, kvindex};
 
 /// Receives spans like a collector.
 struct Collector(SyncSender<Span>);
@@ -50,13 +53,45 @@ fn collector() -> (String, Receiver<Span>) {
     (address, taken)
 }
 
+/// Only a caller starts a trace.
+fn variables(collector: &str) -> [(&str, &str); 2] {
+    [("OTEL_EXPORTER_OTLP_ENDPOINT", collector), ("OTEL_TRACES_SAMPLER", "parentbased_always_off")]
+}
+
+#[test]
+fn trace_runs_from_the_router_to_the_node() {
+    let (address, taken) = collector();
+    let node = Node::start_with_env(&[], &variables(&address));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let engine = runtime.block_on(Engine::start(EngineOptions::default())).unwrap();
+    let worker = json!({"worker_id": "a", "model": "simulated", "address": engine.address()});
+    ureq::post(format!("{}/v1/workers", node.server)).send_json(worker).unwrap();
+    let mut command = kvindex(&["router", "serve", "--listen", "127.0.0.1:0", "--match-timeout", "1m"]);
+    let router = Node::start_as(command.args(["--server", &node.server]).envs(variables(&address)));
+    let parent = format!("00-{}-{}-01", "07".repeat(16), "09".repeat(8));
+    let request = || ureq::post(format!("{}/v1/completions", router.server)).header("traceparent", &parent);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while let Err(error) = request().send_json(json!({"model": "simulated", "prompt": [1]})) {
+        assert!(Instant::now() < deadline, "{error}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    assert!(router.end("-TERM").success() && node.end("-TERM").success());
+    let spans: Vec<Span> = taken.try_iter().collect();
+    let schedule = spans.iter().find(|span| span.name == "schedule").unwrap();
+    let route = spans.iter().find(|span| span.span_id == schedule.parent_span_id).unwrap();
+    assert_eq!(
+        (&*route.name, &*route.parent_span_id, &*schedule.trace_id),
+        ("route", &[9; 8][..], &[7; 16][..])
+    );
+}
+
 #[test]
 fn call_is_a_span_of_the_callers_trace() {
     let (address, taken) = collector();
-    let node = Node::start(&["--trace-endpoint", &address, "--trace-share", "0"]);
+    let node = Node::start_with_env(&[], &variables(&address));
     let ask = || ureq::post(format!("{}/v1/match", node.server)).header("content-type", "application/json");
     let question = r#"{"prompt": {"model": "secret-model", "token_ids": [4711, 4712]}}"#;
-    // With --trace-share 0 a call starts no trace, but the caller's decision takes precedence.
+    // A call starts no trace, but the caller's decision takes precedence.
     let _ = ask().send(question).unwrap();
     let trace = "0af7651916cd43dd8448eb211c80319c";
     let parent = format!("00-{trace}-b7ad6b7169203331-01");

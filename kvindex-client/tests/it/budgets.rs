@@ -18,7 +18,11 @@ use crate::several::{SOON, ask_until, config, nodes, prompt};
 /// Returns the node's counter of finished match calls.
 async fn matches_at(node: &RunningApp) -> u64 {
     let mut http = TcpStream::connect(node.local_addr()).await.unwrap();
-    http.write_all(b"GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").await.unwrap();
+    http.write_all(
+        b"GET /metrics HTTP/1.1\r\nhost: node\r\nauthorization: Bearer abc\r\nconnection: close\r\n\r\n",
+    )
+    .await
+    .unwrap();
     let mut text = String::new();
     http.read_to_string(&mut text).await.unwrap();
     let counted = text.lines().filter(|line| line.starts_with("kvindex_api_calls_total{method=\"match\""));
@@ -124,12 +128,11 @@ fn write(folder: &TempDir, file: &str, text: &str) -> PathBuf {
 /// Starts a node with one access token, `abc`.
 async fn guarded(folder: &TempDir, more: &str) -> RunningApp {
     let entry = format!(
-        "[[tokens]]\nname = \"router\"\nsha256 = \"{ABC}\"\nrights = [\"read\"]\ntenants = [\"*\"]\n{more}"
+        "[[tokens]]\nname = \"router\"\nsha256 = \"{ABC}\"\nrights = [\"read\", \"metrics\"]\ntenants = [\"*\"]\n{more}"
     );
     let mut config = Config::defaults();
     config.drain = Duration::from_millis(500);
     config.access.file = Some(write(folder, "access.toml", &entry));
-    config.access.metrics_open = true;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     App::start(config, listener).await.unwrap()
 }

@@ -44,10 +44,13 @@ pub(crate) struct ClientRequest {
     pub(super) owner: Option<Destination>,
     pub(crate) id: Option<String>,
     pub(crate) arrived: Instant,
+    /// Lasts as long as this value. The call to a node is its child.
+    pub(super) span: tracing::Span,
 }
 
 impl RequestHead<'_> {
-    pub(crate) const HEADERS: [&'static str; 3] = ["content-type", "content-encoding", "x-request-id"];
+    pub(crate) const HEADERS: [&'static str; 5] =
+        ["traceparent", "tracestate", "content-type", "content-encoding", "x-request-id"];
 
     fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
@@ -93,7 +96,7 @@ impl Pipeline {
         head: RequestHead<'_>,
         text: impl Fn() -> Bytes,
     ) -> Result<ClientRequest, Refusal> {
-        let arrived = Instant::now();
+        let (arrived, span) = (Instant::now(), kvindex_net::trace::span_of("route", false, head.headers));
         let is_post = head.method.map_or(head.body_bytes > 0, |method| method == "POST");
         let api_of_path = head.path.filter(|_| is_post).and_then(Api::of_path);
         let parse = || -> Result<_, Refusal> {
@@ -116,6 +119,7 @@ impl Pipeline {
             owner: None,
             id: head.header("x-request-id").filter(|id| id.len() <= MAX_REQUEST_ID_BYTES).map(str::to_owned),
             arrived,
+            span,
             body,
         };
         if let Some(id) = named_response(head.path, request.body.as_ref()) {

@@ -224,19 +224,22 @@ impl Routing<'_> {
         message: v1::ScheduleRequest,
     ) -> Result<(Route, Reservation), &'static str> {
         let lease = self.pipeline.rendering.budget.lease(2 * message.encoded_len());
-        let (response, reservation) =
-            match lease.run(self.pipeline.client.schedule(message)).await.map_err(|_| "displaced")? {
-                Ok(scheduled) => scheduled,
-                Err(CallError::Refused { code: tonic::Code::NotFound, .. }) => return Err("not_indexed"),
-                Err(error @ CallError::Refused { .. }) if self.pipeline.refused_calls.is_due() => {
-                    tracing::warn!(%error, "a node refused to schedule the request; choosing locally");
-                    return Err("index_unavailable");
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "no node has scheduled the request; choosing locally");
-                    return Err("index_unavailable");
-                }
-            };
+        let call = self
+            .pipeline
+            .client
+            .schedule_with_headers(message, kvindex_net::trace::headers_of(&self.request.span));
+        let (response, reservation) = match lease.run(call).await.map_err(|_| "displaced")? {
+            Ok(scheduled) => scheduled,
+            Err(CallError::Refused { code: tonic::Code::NotFound, .. }) => return Err("not_indexed"),
+            Err(error @ CallError::Refused { .. }) if self.pipeline.refused_calls.is_due() => {
+                tracing::warn!(%error, "a node refused to schedule the request; choosing locally");
+                return Err("index_unavailable");
+            }
+            Err(error) => {
+                tracing::debug!(%error, "no node has scheduled the request; choosing locally");
+                return Err("index_unavailable");
+            }
+        };
         if let Some(reason) = Outcome::BLIND_REASONS.into_iter().find(|reason| *reason == response.blind) {
             self.prompt.set_blind(reason);
         }

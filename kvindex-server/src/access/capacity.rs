@@ -90,15 +90,15 @@ impl Resource {
     /// Returns the unit with the setting of the limit, and the remedy if a share is used up.
     fn texts(self) -> (&'static str, &'static str) {
         match self {
-            Self::Calls => ("open calls (limits.max_open_calls)", "retry later"),
-            Self::Streams => ("open streams (limits.max_streams)", "close a stream first"),
+            Self::Calls => ("open calls", "retry later"),
+            Self::Streams => ("open streams", "close a stream first"),
             Self::TokenizeCalls => ("concurrent tokenize calls", "retry later, or send token ids"),
             Self::RequestBytes => (
-                "bytes of request bodies (limits.max_held_bodies)",
+                "bytes of request bodies (set by limits.max_body)",
                 "send smaller requests or fewer at a time, or raise the limit",
             ),
             Self::AnswerBytes => (
-                "bytes of unread answers (limits.max_held_bodies)",
+                "bytes of unread answers (set by limits.max_body)",
                 "use top_k or shorter batches, read answers sooner, or raise the limit",
             ),
         }
@@ -154,7 +154,7 @@ impl Capacity {
             Resource::TokenizeCalls => MAX_TOKENIZE_CALLS,
             Resource::RequestBytes | Resource::AnswerBytes => config.access.held_bytes,
         });
-        Arc::new(Self { limits, threads: config.access.threads(), in_flight, usage: Mutex::default() })
+        Arc::new(Self { limits, threads: config.access.running_queries, in_flight, usage: Mutex::default() })
     }
 
     fn take(&self, call: &CallBudget, resource: Resource, needed: usize) -> Result<(), ShareExceeded> {

@@ -46,7 +46,6 @@ pub(crate) struct Access {
     path: PathBuf,
     remote_changes: bool,
     hosts: Vec<String>,
-    metrics_open: bool,
     capacity: Arc<Capacity>,
     metrics: AccessMetrics,
     /// Increased with each change of the table, to notify long-lived calls.
@@ -73,7 +72,6 @@ impl Access {
             path: config.file.clone().unwrap_or_default(),
             remote_changes: config.remote_changes,
             hosts: config.hosts.clone(),
-            metrics_open: config.metrics_open,
             capacity,
             metrics,
             version: watch::Sender::new(0),
@@ -83,11 +81,6 @@ impl Access {
     /// Returns whether callers need no token.
     pub(crate) fn is_open(&self) -> bool {
         self.table.is_none()
-    }
-
-    /// Returns whether `/metrics` needs no token.
-    pub(crate) fn has_open_metrics(&self) -> bool {
-        self.metrics_open || self.is_open()
     }
 
     /// Returns the metrics of access control.

@@ -128,10 +128,7 @@ impl HttpBody for LimitedRequestBody {
             ready!(
                 this.deadline.get_or_insert_with(|| Box::pin(sleep(this.limits.timeout))).as_mut().poll(cx)
             );
-            let message = format!(
-                "the request did not arrive within {} ms (limits.body_timeout)",
-                this.limits.timeout.as_millis()
-            );
+            let message = format!("the request did not arrive within {} ms", this.limits.timeout.as_millis());
             return Poll::Ready(Some(Err(axum::Error::new(Status::deadline_exceeded(message)))));
         };
         let Some(Ok(frame)) = frame else { return Poll::Ready(frame) };

@@ -71,7 +71,7 @@ impl Api {
         request: &Request,
         connection: ConnectionInfo,
     ) -> Result<Caller, AuthError> {
-        if method.is_page() || method.is_metrics() && self.access.has_open_metrics() {
+        if method.is_page() {
             return Ok(self.access.anonymous(connection.client));
         }
         let authorization = request.headers().get(header::AUTHORIZATION).map(|value| value.as_bytes());

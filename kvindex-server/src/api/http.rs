@@ -474,7 +474,7 @@ pub(super) async fn healthz(State(api): State<Arc<Api>>) -> Response {
 }
 
 fn healthy(api: &Api, text: &'static str) -> Response {
-    if api.dialects.infernex {
+    if api.dialects.served.infernex {
         Json(serde_json::json!({"status": "ok"})).into_response()
     } else {
         text.into_response()

@@ -186,16 +186,16 @@ impl MessageLimits {
 
     /// Checks the number of elements found in a field.
     pub(super) fn check_count(&self, field: &Field, found: usize) -> Result<(), ApiError> {
-        let (max, key) = match field.limit {
+        let max = match field.limit {
             Limit::Singular | Limit::Packed | Limit::TotalSize => return Ok(()),
-            Limit::Batch => (self.batch, " (limits.max_batch)"),
-            Limit::Candidates => (self.candidates, " (limits.max_candidates)"),
-            Limit::Fixed(max) => (max, ""),
+            Limit::Batch => self.batch,
+            Limit::Candidates => self.candidates,
+            Limit::Fixed(max) => max,
         };
         if found <= max {
             return Ok(());
         }
-        let message = format!("more than {max} entries, the limit is {max}{key}");
+        let message = format!("more than {max} entries, the limit is {max}");
         Err(ApiError::for_field(ApiErrorKind::TooLarge, field.name, message))
     }
 

@@ -21,7 +21,6 @@ mod routes;
 mod schedule;
 mod stream;
 mod tokenize;
-mod trace;
 mod wire_scanner;
 
 use kvindex_core::WorkerId;
@@ -50,7 +49,6 @@ use kvindex_engines::workers::WorkerDefinition;
 pub(crate) use message_limits::check_json;
 pub(crate) use observe::{CallName, CallSpec, DialectCall};
 pub(crate) use routes::Routes;
-pub use trace::CALL_TARGET;
 pub(crate) use wire_scanner::walk as walk_message;
 
 /// State shared by all calls.
@@ -104,7 +102,7 @@ impl Api {
             access,
             engines,
             render_services: config.render_services.clone(),
-            admission: AdmissionQueue::new(config.access.slots()),
+            admission: AdmissionQueue::new(config.access.running_queries),
             scrape: tokio::sync::Mutex::default(),
             descriptions: convert::DescriptionCache::default(),
             body_timeout: config.access.body_timeout,

@@ -9,9 +9,9 @@ use tracing::Instrument;
 use super::Api;
 use super::arrived::Arrived;
 use super::error::{grpc_code_name, http_code_name};
-use super::trace;
 use crate::access::Right;
 use crate::node::metrics::CallLabels;
+use kvindex_net::trace;
 
 const GRPC_PREFIX: &str = "/kvindex.v1.";
 
@@ -144,10 +144,6 @@ impl Method {
     /// Returns whether it is a known method of kvindex's own gRPC services.
     pub(super) fn is_native_grpc(self) -> bool {
         self.is_grpc && self.dialect.is_none() && self.name != OTHER
-    }
-
-    pub(super) fn is_metrics(self) -> bool {
-        self.name == "metrics"
     }
 
     /// Returns whether it contains several queries, which are charged once their number is known.

@@ -1,5 +1,5 @@
 //! Long-lived calls: match streams and watchers. Each is a task with a bounded queue to its client.
-//! `limits.max_streams` limits their number, and the queued answers count toward their caller's share of memory.
+//! `ApiLimits::streams` limits their number, and the queued answers count toward their caller's share of memory.
 
 use std::collections::HashSet;
 use std::pin::pin;

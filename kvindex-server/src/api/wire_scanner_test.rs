@@ -85,8 +85,8 @@ fn error_names_the_field_over_its_limit() {
         scan_in_pieces("match", &fits, cut).unwrap();
         scan_in_pieces("match", &[&fits[..], &fits].concat(), cut).unwrap();
         for (message, reason) in [
-            (question(5, 4, 3), "candidates: more than 3 entries, the limit is 3 (limits.max_candidates)"),
-            (question(5, 3, 4), "labels: more than 3 entries, the limit is 3 (limits.max_candidates)"),
+            (question(5, 4, 3), "candidates: more than 3 entries, the limit is 3"),
+            (question(5, 3, 4), "labels: more than 3 entries, the limit is 3"),
             (question(4097, 0, 0), "items: more than 4096 entries, the limit is 4096"),
         ] {
             assert_eq!(scan_in_pieces("match", &framed(&message.encode_to_vec()), cut).unwrap_err(), reason);
@@ -99,7 +99,7 @@ fn oversized_query_does_not_fail_its_batch() {
     let batch = |count| v1::MatchBatchRequest { requests: vec![question(5000, 4, 4); count] };
     scan_in_pieces("match_batch", &framed(&batch(4).encode_to_vec()), 4096).unwrap();
     let refused = scan_in_pieces("match_batch", &framed(&batch(5).encode_to_vec()), 4096).unwrap_err();
-    assert_eq!(refused, "requests: more than 4 entries, the limit is 4 (limits.max_batch)");
+    assert_eq!(refused, "requests: more than 4 entries, the limit is 4");
     let streamed = v1::MatchStreamRequest { id: 1, request: Some(question(5000, 4, 4)), timeout_ms: 0 };
     scan_in_pieces("match_stream", &framed(&streamed.encode_to_vec()).repeat(3), 4096).unwrap();
 }

@@ -198,7 +198,6 @@ fn cluster_deps(
             peers: config.peers.clone(),
             size: if config.listen.is_some() { config.size } else { 1 },
             shards: config.shards,
-            standby: config.standby,
             raft,
             keeps_snapshots,
             change_timeout: CHANGE_TIMEOUT,

@@ -47,16 +47,9 @@ pub fn unprotected(
         let risk = "tokens, queries and answers are sent unencrypted";
         report("public", public, true, risk, "set tls.cert and tls.key (docs/security.md)");
     }
-    match metrics {
-        Some(metrics) if no_auth || config.access.metrics_open => {
-            let risk = "every client that can connect can read the names of workers and tenants";
-            report("metrics", metrics, false, risk, "let only the scraper connect, or require a token");
-        }
-        None if !no_auth && config.access.metrics_open => {
-            let risk = "every client that can connect can read the names of workers and tenants in /metrics";
-            report("public", public, false, risk, "set server.metrics_listen, or unset access.metrics_open");
-        }
-        _ => {}
+    if let Some(metrics) = metrics.filter(|_| no_auth) {
+        let risk = "every client that can connect can read the names of workers and tenants";
+        report("metrics", metrics, false, risk, "let only the scraper connect, or require a token");
     }
     if let Some(listen) = config.cluster.listen.filter(|_| config.tls.peer.is_none()) {
         let risk = "every client that can connect can act as a node and write the log";
@@ -90,7 +83,6 @@ mod tests {
 
     const TOKENS: &str = "access.file = \"a\"";
     const TLS: &str = "tls.cert = \"c\"\ntls.key = \"k\"";
-    const METRICS: &str = "access.metrics_open = true";
     const CLUSTER: &str =
         "cluster.listen = \"[::]:2\"\ncluster.peers = \"10.0.0.1:9\"\nserver.data_dir = \"d\"";
     const PEER_TLS: &str = "tls.peer_cert = \"c\"\ntls.peer_key = \"k\"\ntls.peer_ca = \"a\"";
@@ -106,9 +98,6 @@ mod tests {
         assert_eq!(listeners(&[TOKENS, TLS], FAR, None), []);
         assert_eq!(listeners(&[], NEAR, Some(FAR)), [("metrics", false)]);
         assert_eq!(listeners(&[TOKENS, TLS], FAR, Some(FAR)), []);
-        assert_eq!(listeners(&[TOKENS, TLS, METRICS], FAR, Some(FAR)), [("metrics", false)]);
-        assert_eq!(listeners(&[TOKENS, TLS, METRICS], FAR, Some(NEAR)), []);
-        assert_eq!(listeners(&[TOKENS, TLS, METRICS], FAR, None), [("public", false)]);
         assert_eq!(listeners(&[TOKENS, TLS, CLUSTER], FAR, None), [("peer", true)]);
         assert_eq!(listeners(&[TOKENS, CLUSTER, PEER_TLS], FAR, None), open[1..]);
     }

@@ -36,7 +36,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(super) struct StreamAssignment {
     streams: Arc<dyn Streams>,
-    standby: bool,
     assignments: tokio::sync::Mutex<Assignments>,
     /// Workers that are being changed, with the number of running changes.
     paused: Mutex<BTreeMap<WorkerId, usize>>,
@@ -175,10 +174,9 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
 }
 
 impl StreamAssignment {
-    pub(super) fn new(streams: Arc<dyn Streams>, standby: bool) -> Self {
+    pub(super) fn new(streams: Arc<dyn Streams>) -> Self {
         Self {
             streams,
-            standby,
             assignments: tokio::sync::Mutex::default(),
             paused: Mutex::default(),
             subscribed_at: Mutex::default(),
@@ -199,9 +197,7 @@ impl StreamAssignment {
         let warm = |stream: &StreamId| {
             subscribed_at.get(stream).is_some_and(|since| since.elapsed() >= MIN_SUBSCRIPTION_AGE)
         };
-        // Without standby, only leaders subscribe.
-        !self.standby
-            || wanted(node).keys().filter(|stream| replica.shard_of(&stream.worker) == shard).all(warm)
+        wanted(node).keys().filter(|stream| replica.shard_of(&stream.worker) == shard).all(warm)
     }
 
     /// Stops proposing the worker's events until the returned guard is dropped.
@@ -308,13 +304,9 @@ impl StreamAssignment {
         wanted: &BTreeMap<StreamId, DesiredStream>,
         replica: &Replica,
     ) {
-        let stays = |stream: &StreamId, subscribed: &SubscribedStream, ready: &BTreeMap<ShardId, u64>| {
-            let led = ready.contains_key(&replica.shard_of(&stream.worker));
-            wanted.get(stream) == Some(&subscribed.desired) && (self.standby || led)
-        };
         let ready = assignments.ready.clone();
         let gone: Vec<StreamId> = (assignments.subscribed.iter())
-            .filter(|(stream, subscribed)| !stays(stream, subscribed, &ready))
+            .filter(|(stream, subscribed)| wanted.get(stream) != Some(&subscribed.desired))
             .map(|(stream, _)| stream.clone())
             .collect();
         for stream in gone {
@@ -336,9 +328,6 @@ impl StreamAssignment {
         leader_term: Option<u64>,
     ) {
         if !assignments.subscribed.contains_key(&stream) {
-            if leader_term.is_none() && !self.standby {
-                return;
-            }
             if let Err(error) = self.streams.subscribe(wanted.source.clone(), Arc::clone(proposer) as _) {
                 let error = error.to_string();
                 if self.failed.lock().insert(stream.clone(), error.clone()).as_ref() != Some(&error) {
@@ -432,7 +421,7 @@ mod tests {
 
     #[tokio::test]
     async fn cancelled_hold_reports_its_streams_as_fallen_back() {
-        let (assignment, one) = (StreamAssignment::new(Arc::new(Stuck), true), stream(0));
+        let (assignment, one) = (StreamAssignment::new(Arc::new(Stuck)), stream(0));
         assignment.assignments.lock().await.subscribed.insert(one.clone(), followed(&one, Some(3)));
         let gone = tokio::time::timeout(Duration::from_millis(20), assignment.pause(&one.worker)).await;
         assert!(gone.is_err() && assignment.paused.lock().is_empty());
@@ -441,7 +430,7 @@ mod tests {
 
     #[tokio::test]
     async fn round_waits_until_a_reported_stream_is_on_standby() {
-        let (assignment, one) = (StreamAssignment::new(Arc::new(Stuck), true), stream(0));
+        let (assignment, one) = (StreamAssignment::new(Arc::new(Stuck)), stream(0));
         let mut assignments = Assignments::default();
         assignments.subscribed.insert(one.clone(), followed(&one, Some(3)));
         assignment.wakeups.fell_back(one);

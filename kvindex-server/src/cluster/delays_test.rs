@@ -125,7 +125,6 @@ impl Rig {
                 peers: (1..=size).map(|number| address(number).peer).collect(),
                 size,
                 shards: Some(3),
-                standby: true,
                 raft: RaftSettings { seed: number.into(), ..RaftSettings::default() },
                 keeps_snapshots: true,
                 change_timeout: 10 * SECOND,

@@ -192,7 +192,7 @@ impl Cluster {
             deps;
         let (joined, _) = watch::channel(false);
         Arc::new(Self {
-            assignment: StreamAssignment::new(streams, settings.standby),
+            assignment: StreamAssignment::new(streams),
             schedulers: Schedulers::new(Arc::clone(&node)),
             settings,
             node,

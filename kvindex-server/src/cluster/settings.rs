@@ -16,8 +16,6 @@ pub struct ClusterSettings {
     /// Required number of shards; `None` accepts that of an existing cluster, and means
     /// [`DEFAULT_SHARDS`](crate::config::DEFAULT_SHARDS) for a new one.
     pub shards: Option<u16>,
-    /// Whether followers subscribe to the engines too, so that no event is lost when one of them becomes leader.
-    pub standby: bool,
     /// Raft timing and snapshot settings of the shards.
     pub raft: RaftSettings,
     /// False if neither a peer nor a restart can read a snapshot. Snapshots then hold nothing, and only end the log.

@@ -37,10 +37,10 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
             "/unregister",
             post(|ctx: RequestContext, request: Request| handle_registration(ctx, request, false)),
         );
-    if api.dialects().mooncake.is_some() {
+    if api.dialects().served.mooncake.is_some() {
         routes = routes.route("/services", get(services)).route("/global_view", get(global_view));
     }
-    if api.dialects().dynamo {
+    if api.dialects().served.dynamo {
         routes = routes.route("/workers", get(workers)).route("/health", get(health));
     }
     routes.with_state(Arc::clone(api))

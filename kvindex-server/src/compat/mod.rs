@@ -36,10 +36,10 @@ type Route = (&'static str, &'static str, CallSpec);
 /// Returns the calls of all enabled dialects.
 pub(crate) fn calls(config: &DialectsConfig) -> Vec<DialectCall> {
     let served: [(bool, &[Route]); 4] = [
-        (config.infernex, &infernex::ROUTES),
-        (config.mooncake.is_some(), &mooncake::ROUTES),
-        (config.dynamo, &dynamo::ROUTES),
-        (config.sglang, &sglang::ROUTES),
+        (config.served.infernex, &infernex::ROUTES),
+        (config.served.mooncake.is_some(), &mooncake::ROUTES),
+        (config.served.dynamo, &dynamo::ROUTES),
+        (config.served.sglang, &sglang::ROUTES),
     ];
     let routes = served.iter().filter(|(is_served, _)| *is_served).flat_map(|(_, routes)| *routes);
     routes.map(|(method, path, call)| (*method, (*path).to_owned(), *call)).collect()
@@ -49,13 +49,13 @@ pub(crate) fn calls(config: &DialectsConfig) -> Vec<DialectCall> {
 pub(crate) fn router(api: &Arc<Api>) -> Router {
     let config = api.dialects();
     let mut routes = Router::new();
-    if config.mooncake.is_some() || config.dynamo {
+    if config.served.mooncake.is_some() || config.served.dynamo {
         routes = routes.merge(indexer::router(api));
     }
-    if config.sglang {
+    if config.served.sglang {
         routes = routes.merge(sglang::router(api));
     }
-    if config.infernex {
+    if config.served.infernex {
         routes = routes.merge(infernex::router(api));
     }
     routes.method_not_allowed_fallback(method_not_allowed)

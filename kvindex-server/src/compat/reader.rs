@@ -114,7 +114,7 @@ fn check(
         );
     }
     if total_len > limit {
-        let message = format!("{total_len} values, the limit is {limit} (limits.max_prompt_tokens)");
+        let message = format!("{total_len} values, the limit is {limit}");
         let status = StatusCode::PAYLOAD_TOO_LARGE;
         return Err(Refusal { status, ..Refusal::of_field(name, "out_of_range", message) });
     }

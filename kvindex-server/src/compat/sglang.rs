@@ -27,7 +27,7 @@ const MATCH: &str = "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix";
 
 const NOT_SERVED: CallSpec = CallSpec { is_query: false, ..CallSpec::grpc("sglang_not_served") };
 
-/// Label with a worker's URL, if it differs from scheme and address.
+/// Label with a worker's URL, if it differs from `http://` and its address.
 const URL_LABEL: &str = "kvindex.io/url";
 
 /// Tiers known to SGLang's indexer. A match that continues on another tier ends there.
@@ -67,7 +67,7 @@ impl KvIndexer for SglangIndexer {
         let query = to_match_request(request.into_inner(), model, config)?;
         let hashes = query.prompt.as_ref().map_or(0, |prompt| prompt.engine_block_hashes.len());
         let found = self.api.find(&caller, &query, arrived).await.map_err(status)?;
-        Ok(Response::new(answer(&found.workers, hashes, config)))
+        Ok(Response::new(answer(&found.workers, hashes)))
     }
 
     async fn match_external_kv(
@@ -122,14 +122,10 @@ fn to_match_request(
 }
 
 /// Converts the result into an answer, with one entry for each URL: its rank with the longest prefix.
-fn answer(
-    workers: &[v1::WorkerMatch],
-    hashes: usize,
-    config: &DialectsConfig,
-) -> wire::MatchExternalKvPrefixResponse {
+fn answer(workers: &[v1::WorkerMatch], hashes: usize) -> wire::MatchExternalKvPrefixResponse {
     let mut matched: Vec<_> = workers
         .iter()
-        .filter_map(|worker| Some((url(worker, config)?, (blocks(worker), worker.worker_id.clone()))))
+        .filter_map(|worker| Some((url(worker)?, (blocks(worker), worker.worker_id.clone()))))
         .filter(|(_, (blocks, _))| *blocks > 0)
         .collect();
     // The native result is sorted by the tokens of all tiers. The sort is stable, so equal entries keep that order.
@@ -152,9 +148,9 @@ fn answer(
 }
 
 /// Returns the URL by which SGLang's router identifies the worker.
-fn url(worker: &v1::WorkerMatch, config: &DialectsConfig) -> Option<String> {
+fn url(worker: &v1::WorkerMatch) -> Option<String> {
     let from_label = worker.labels.get(URL_LABEL).cloned();
-    from_label.or_else(|| Some(format!("{}://{}", config.sglang_scheme, worker.address.as_ref()?)))
+    from_label.or_else(|| Some(format!("http://{}", worker.address.as_ref()?)))
 }
 
 fn blocks(worker: &v1::WorkerMatch) -> u32 {
@@ -174,15 +170,6 @@ fn status(error: ApiError) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn config() -> DialectsConfig {
-        DialectsConfig {
-            sglang_scheme: "http".into(),
-            model: "m".into(),
-            block_size: 4,
-            ..DialectsConfig::default()
-        }
-    }
 
     fn held(address: Option<&str>, dp_rank: u32, tiers: &[(&str, u64)]) -> v1::WorkerMatch {
         let tier = |(tier, prefix_blocks): &(&str, u64)| v1::TierMatch {
@@ -211,7 +198,7 @@ mod tests {
             elsewhere,
             held(None, 5, &[("device", 9)]),
         ];
-        let response = answer(&workers, 9, &config());
+        let response = answer(&workers, 9);
         let matches: Vec<_> =
             response.matches.iter().map(|m| (&*m.worker_address, m.matched_prefix_blocks)).collect();
         assert_eq!(matches, [("http://a:1", 4), ("http://b:1", 3), ("https://far/", 1)]);
@@ -219,7 +206,7 @@ mod tests {
             (response.best_prefix_blocks, response.blocks_read, &*response.matches[0].worker_id),
             (4, 9, "w2")
         );
-        let empty = answer(&[], 9, &config());
+        let empty = answer(&[], 9);
         assert_eq!((empty.best_prefix_blocks, empty.blocks_read), (0, 1));
     }
 }

@@ -74,7 +74,7 @@ fn is_msgpack(headers: &HeaderMap) -> bool {
 impl WireFormat {
     /// Returns the format that follows from the request's headers.
     pub(super) fn of(api: &Api, headers: &HeaderMap) -> Self {
-        match api.dialects().mooncake {
+        match api.dialects().served.mooncake {
             None => Self::Dynamo,
             Some(_) if is_msgpack(headers) => Self::MsgPack,
             Some(MooncakeJson::Rfc) => Self::Rfc,
@@ -85,7 +85,7 @@ impl WireFormat {
     /// Returns the format after reading the body, which shows whether it is Dynamo's.
     pub(super) fn refined_by_body(self, fields: &RequestFields, served: &DialectsConfig) -> Self {
         let is_dynamo =
-            served.dynamo && self != Self::MsgPack && fields.scalar(dynamo::MODEL_FIELD).is_some();
+            served.served.dynamo && self != Self::MsgPack && fields.scalar(dynamo::MODEL_FIELD).is_some();
         if is_dynamo { Self::Dynamo } else { self }
     }
 

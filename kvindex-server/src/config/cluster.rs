@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kvindex_core::replication::log_store::BackendKind;
 
-use super::forms::{ByteSize, Count, FilePath, Listen, OneOf, Optional, Switch, TIMEOUT, Text, ValueSyntax};
+use super::forms::{ByteSize, Count, FilePath, LIST, Listen, OneOf, Optional, TIMEOUT, Text, ValueSyntax};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 use super::{Config, ConfigError};
@@ -40,8 +40,6 @@ section! {
         pub data_dir: Option<PathBuf> = "server.data_dir", "", Optional("", FilePath), essential;
         /// Storage engine of the log in server.data_dir: segments or sled.
         pub log_store: BackendKind = "cluster.log_store", "segments", OneOf(&LOG_STORES);
-        /// Followers also receive the engines' events, so that a failover loses none.
-        pub standby: bool = "cluster.standby", "true", Switch;
         /// Interval between a leader's heartbeats; an election starts after 6 to 8 intervals without one.
         pub heartbeat: Duration = "cluster.heartbeat", "100ms", TIMEOUT;
         /// Log size after which a shard writes a snapshot.
@@ -53,7 +51,7 @@ section! {
 struct PeerList;
 
 impl ValueSyntax<Vec<String>> for PeerList {
-    const PLACEHOLDER: &'static str = "LIST";
+    const PLACEHOLDER: &'static str = LIST;
 
     fn parse(&self, text: &str) -> Result<Vec<String>, String> {
         let peers = text.split(',').map(str::trim).filter(|peer| !peer.is_empty());

@@ -31,7 +31,8 @@ fn value<'a>(loaded: &'a LoadedConfig, key: &str) -> (&'a str, &'a str) {
 fn every_key_can_be_set_in_file_environment_and_flag() {
     let defaults = Config::defaults().settings();
     assert_eq!(defaults.len(), Key::all().len());
-    assert_eq!(Config::defaults().index, IndexLimits::default());
+    assert_eq!(Config::defaults().discovery, DiscoveryConfig::default());
+    assert_eq!(Config::from_toml("").unwrap(), Config::defaults());
     assert_eq!(Key::all().iter().filter(|key| key.is_essential).count(), 11);
     for (key, default) in Key::all().iter().zip(&defaults) {
         assert_eq!(key.name, default.key);
@@ -66,8 +67,8 @@ fn flags_and_variables_are_named_after_section_and_key() {
 fn unknown_and_misplaced_keys_are_refused_with_the_nearest_key() {
     for (text, expected) in [
         (
-            "limits.max_bacth = 1",
-            "limits.max_bacth (kvindex.toml): unknown key; did you mean max_batch in [limits]?",
+            "limits.max_wrokers = 1",
+            "limits.max_wrokers (kvindex.toml): unknown key; did you mean max_workers in [limits]?",
         ),
         (
             "server.max_index = 1",
@@ -75,8 +76,8 @@ fn unknown_and_misplaced_keys_are_refused_with_the_nearest_key() {
         ),
         ("max_index = 1", "max_index (kvindex.toml): unknown key; did you mean max_index in [limits]?"),
         (
-            "limit.max_streams = 1",
-            "limit.max_streams (kvindex.toml): unknown key; did you mean max_streams in [limits]?",
+            "limit.max_workers = 1",
+            "limit.max_workers (kvindex.toml): unknown key; did you mean max_workers in [limits]?",
         ),
         ("tls_cert = 1", "tls_cert (kvindex.toml): unknown key; did you mean cert in [tls]?"),
         (
@@ -96,10 +97,10 @@ fn unknown_and_misplaced_keys_are_refused_with_the_nearest_key() {
 #[test]
 fn empty_variable_is_unset_and_unknown_one_is_reported() {
     Jail::expect_with(|jail| {
-        jail.set_env("KVINDEX_MAX_BATCH", "");
+        jail.set_env("KVINDEX_MAX_WORKERS", "");
         jail.set_env("KVINDEX_MAX_BACH", "1");
-        let loaded = load("limits.max_batch = 10", &Flags::default())?;
-        assert_eq!(loaded.config.limits.batch, 10);
+        let loaded = load("limits.max_workers = 10", &Flags::default())?;
+        assert_eq!(loaded.config.limits.workers, 10);
         assert_eq!(loaded.unknown_variables, ["KVINDEX_MAX_BACH"]);
         Ok(())
     });
@@ -112,24 +113,23 @@ fn sizes_default_to_shares_of_the_memory() {
         let load = |flags: &Flags, memory| Config::load_with_memory_limit(None, flags, &memory).unwrap();
         let none = Flags::default();
         let loaded = load(&none, memory(2048));
-        assert_eq!(value(&loaded, "limits.max_backlog"), ("\"256MiB\"", "1/8 of memory.max, 2GiB"));
+        assert_eq!(loaded.config.ingest.backlog_bytes, 256 << 20);
         let origin = "1/4 of the memory above 320MiB; memory.max is 2GiB";
         assert_eq!(value(&loaded, "limits.max_index"), ("\"432MiB\"", origin));
         assert_eq!(value(&loaded, "limits.max_workers"), ("6912", "follows from limits.max_index"));
         let small = load(&none, memory(64));
-        assert_eq!(value(&small, "limits.max_backlog").0, "\"16MiB\"", "the minimum applies");
+        assert_eq!(small.config.ingest.backlog_bytes, 16 << 20);
         assert_eq!(value(&small, "limits.max_index").0, "\"16MiB\"", "the minimum applies");
         assert_eq!(value(&small, "limits.max_workers"), ("4096", "default"));
         let cluster = flags(&["--cluster-listen", "127.0.0.1:9591", "--data-dir", "data"]);
         for flags in [&none, &cluster] {
             let machine = load(flags, MemoryLimit { bytes: 2 << 30, file: None });
-            assert_eq!(value(&machine, "limits.max_backlog"), ("\"512MiB\"", "default"));
+            assert_eq!(machine.config.ingest.backlog_bytes, 512 << 20);
             let origin = "1/4 of the memory above 320MiB; the physical memory is 2GiB";
             assert_eq!(value(&machine, "limits.max_index"), ("\"432MiB\"", origin));
         }
-        let given = flags(&["--max-backlog", "100MB", "--max-index", "1GiB", "--max-workers", "5"]);
+        let given = flags(&["--max-index", "1GiB", "--max-workers", "5"]);
         let given = load(&given, memory(2048));
-        assert_eq!(value(&given, "limits.max_backlog"), ("\"100MB\"", "--max-backlog"));
         assert_eq!(value(&given, "limits.max_index"), ("\"1GiB\"", "--max-index"));
         assert_eq!(value(&given, "limits.max_workers"), ("5", "--max-workers"));
         let off = load(&flags(&["--max-index", "0"]), memory(2048));
@@ -141,17 +141,18 @@ fn sizes_default_to_shares_of_the_memory() {
 #[test]
 fn flags_override_environment_which_overrides_the_file() {
     Jail::expect_with(|jail| {
-        jail.set_env("KVINDEX_MAX_STREAMS", "21");
-        jail.set_env("KVINDEX_MAX_CANDIDATES", "22");
-        let file = "[limits]\nmax_batch = 10\nmax_streams = 11\nmax_candidates = 12\n";
-        let loaded = load(file, &flags(&["--max-candidates", "32"]))?;
-        let limits = loaded.config.limits;
-        assert_eq!((limits.batch, limits.streams, limits.candidates), (10, 21, 32));
+        jail.set_env("KVINDEX_MAX_BODY", "21MiB");
+        jail.set_env("KVINDEX_MAX_CONNECTIONS", "22");
+        let file = "discovery.labels = 'role=a'\n[limits]\nmax_workers = 10\nmax_body = '11MiB'\nmax_connections = 12\n";
+        let loaded = load(file, &flags(&["--max-connections", "32"]))?;
+        let Config { limits, net, access, .. } = &loaded.config;
+        assert_eq!((limits.workers, limits.body_bytes, net.max_connections), (10, 21 << 20, 32));
+        assert_eq!(access.held_bytes, 8 * limits.body_bytes);
         let printed = loaded.print_config();
         for lines in [
             "[server]\nlisten = \"127.0.0.1:9590\"  # default\n",
-            "max_batch = 10  # kvindex.toml\nmax_candidates = 32  # --max-candidates\n\
-             max_streams = 21  # KVINDEX_MAX_STREAMS\n",
+            "max_body = \"21MiB\"  # KVINDEX_MAX_BODY\nmax_workers = 10  # kvindex.toml\n",
+            "max_connections = 32  # --max-connections\n",
         ] {
             assert!(printed.contains(lines), "{lines} not in\n{printed}");
         }
@@ -163,9 +164,9 @@ fn flags_override_environment_which_overrides_the_file() {
 #[test]
 fn errors_name_key_value_origin_and_accepted_values() {
     Jail::expect_with(|jail| {
-        jail.set_env("KVINDEX_MAX_BATCH", "0");
+        jail.set_env("KVINDEX_MAX_WORKERS", "0");
         let error = load("", &Flags::default()).unwrap_err();
-        assert_eq!(error, "limits.max_batch = 0 (KVINDEX_MAX_BATCH): must be from 1 to 65536");
+        assert_eq!(error, "limits.max_workers = 0 (KVINDEX_MAX_WORKERS): must be from 1 to 65536");
         Ok(())
     });
     for (given, parts) in [
@@ -180,21 +181,21 @@ fn errors_name_key_value_origin_and_accepted_values() {
             ["--drain", "10"],
             ["server.drain = 10", "from 0 to 1h, written with a unit as in 500ms, 10s or 5m"],
         ),
-        (["--max-held-bodies", "1MiB"], ["limits.max_held_bodies = 1MiB", "at least limits.max_body"]),
+        (["--discovery-labels", "rol=a"], ["discovery.labels = rol=a", "one of engine, model, role"]),
+        (["--discovery-labels", "role"], ["discovery.labels = role", "role=KEY"]),
         (["--discovery-source", "consul"], ["discovery.source = consul", "off, kubernetes"]),
         (
             ["--discovery-source", "kubernetes"],
             ["discovery.source = kubernetes", "needs discovery.pod_selector"],
         ),
         (["--discovery-pod-selector", "a=/"], ["discovery.pod_selector = a=/", "(--discovery-pod-selector)"]),
-        (["--discovery-port", "70000"], ["discovery.port = 70000", "from 0 to 65535"]),
-        (["--discovery-port-name", "a-name-that-is-too-long"], ["discovery.port_name", "15 characters"]),
-        (["--trace-endpoint", "https://a"], ["trace.endpoint = https://a", "http://otel-collector:4317"]),
+        (["--discovery-port", "70000"], ["discovery.port = 70000", "from 1 to 65535"]),
+        (["--discovery-port", "a-name-that-is-too-long"], ["discovery.port", "15 characters"]),
     ] {
         let error = Config::load(None, &flags(&given)).unwrap_err().to_string();
         assert!(parts.iter().all(|part| error.contains(part)), "{error}");
     }
-    for text in ["limits.max_batch = [1]", "limits.max_batch = 1 1", "workers = 1"] {
+    for text in ["limits.max_workers = [1]", "limits.max_workers = 1 1", "workers = 1"] {
         let error = Config::from_toml(text).unwrap_err().to_string();
         assert!(error.contains("text"), "{error}");
     }

@@ -1,9 +1,9 @@
-//! Keys for the APIs of other indexers on the public port. Each one has its own switch and is off by default.
+//! Keys for the APIs of other indexers on the public port. All are off by default.
 
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 
 use super::ConfigError;
-use super::forms::{Count, Name, OneOf, Switch, Text};
+use super::forms::{Count, LIST, OneOf, Text, ValueSyntax};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 
@@ -11,17 +11,9 @@ section! {
     /// Configuration of the APIs of other indexers.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct DialectsConfig {
-        /// Serve the Mooncake indexer's API: off, rfc (JSON as in its documents) or conductor (JSON of its C++
-        /// conductor); both also accept the conductor's MessagePack.
-        pub mooncake: Option<MooncakeJson> = "compat.mooncake", "off", OneOf(&MooncakeJson::WORDS);
-        /// Serve the API of Dynamo's standalone indexer.
-        pub dynamo: bool = "compat.dynamo", "false", Switch;
-        /// Serve the gRPC API of SGLang's KV indexer for SGLang's router; needs model and block_size.
-        pub sglang: bool = "compat.sglang", "false", Switch;
-        /// URL scheme of worker addresses in answers to SGLang's router, which compares them with its worker URLs.
-        pub sglang_scheme: String = "compat.sglang_scheme", "http", Name;
-        /// Serve POST /kv-cache/hit-rate of InferNex's cache-indexer, and its bodies of /healthz and /readyz.
-        pub infernex: bool = "compat.infernex", "false", Switch;
+        /// APIs of other indexers to serve, separated by commas: dynamo, infernex, sglang (needs model and block_size),
+        /// and mooncake (JSON as in its documents) or mooncake_conductor (JSON of its C++ conductor).
+        pub served: Dialects = "compat.dialects", "", DialectList;
         /// What InferNex's l3_hit_ratio counts: pool (the prefix in the whole pool) or segment (only in the pod's own
         /// part of it, as in InferNex).
         pub infernex_l3: L3Source =
@@ -54,27 +46,68 @@ pub enum MooncakeJson {
     Conductor,
 }
 
-impl MooncakeJson {
-    const WORDS: [(&str, Option<Self>); 3] =
-        [("off", None), ("rfc", Some(Self::Rfc)), ("conductor", Some(Self::Conductor))];
+/// The APIs that are served.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Dialects {
+    /// Mooncake's indexer. Both formats include the conductor's MessagePack.
+    pub mooncake: Option<MooncakeJson>,
+    /// Dynamo's standalone indexer.
+    pub dynamo: bool,
+    /// SGLang's KV indexer.
+    pub sglang: bool,
+    /// InferNex's cache-indexer, with its bodies of `/healthz` and `/readyz`.
+    pub infernex: bool,
+}
+
+struct DialectList;
+
+impl ValueSyntax<Dialects> for DialectList {
+    const PLACEHOLDER: &'static str = LIST;
+
+    fn parse(&self, text: &str) -> Result<Dialects, String> {
+        let mut served = Dialects::default();
+        for name in text.split(',').map(str::trim).filter(|name| !name.is_empty()) {
+            match name {
+                "dynamo" => served.dynamo = true,
+                "infernex" => served.infernex = true,
+                "sglang" => served.sglang = true,
+                "mooncake" | "mooncake_conductor" if served.mooncake.is_some() => {
+                    return Err("mooncake and mooncake_conductor have the same paths; keep one".into());
+                }
+                "mooncake" => served.mooncake = Some(MooncakeJson::Rfc),
+                "mooncake_conductor" => served.mooncake = Some(MooncakeJson::Conductor),
+                _ => {
+                    return Err(format!(
+                        "{name} must be one of dynamo, infernex, sglang, mooncake, mooncake_conductor"
+                    ));
+                }
+            }
+        }
+        Ok(served)
+    }
+
+    fn print(&self, served: &Dialects) -> String {
+        let names = [
+            served.dynamo.then_some("dynamo"),
+            served.infernex.then_some("infernex"),
+            served.sglang.then_some("sglang"),
+            served
+                .mooncake
+                .map(|json| if json == MooncakeJson::Rfc { "mooncake" } else { "mooncake_conductor" }),
+        ];
+        Vec::from_iter(names.into_iter().flatten()).join(",")
+    }
 }
 
 impl DialectsConfig {
-    /// Rejects a switch whose requests would all fail because another key is missing.
+    /// Rejects a dialect whose requests would all fail because another key is missing.
     pub(super) fn check(&self, from: &Reader) -> Result<(), ConfigError> {
-        let (no_model, no_size) = (self.model.is_empty(), self.block_size == 0);
-        let needs = [
-            (self.sglang && no_model, "compat.sglang", "compat.model, because requests contain no model"),
-            (
-                self.sglang && no_size,
-                "compat.sglang",
-                "compat.block_size, because requests contain no block size",
-            ),
-        ];
-        match needs.into_iter().find(|(lacks, _, _)| *lacks) {
-            Some((_, switch, what)) => Err(from.invalid(switch, "true", &format!("needs {what}"))),
-            None => Ok(()),
+        if self.served.sglang && (self.model.is_empty() || self.block_size == 0) {
+            let reason =
+                "sglang needs compat.model and compat.block_size, because its requests contain neither";
+            return Err(from.invalid("compat.dialects", &DialectList.print(&self.served), reason));
         }
+        Ok(())
     }
 }
 
@@ -84,10 +117,15 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn api_without_its_required_settings_is_refused() {
+    fn dialects_that_cannot_work_are_refused() {
         for (text, expected) in [
-            ("sglang = true", "compat.sglang = true (text): needs compat.model"),
-            ("sglang = true\nmodel = \"m\"", "needs compat.block_size"),
+            (
+                "dialects = 'sglang'\nblock_size = 4",
+                "compat.dialects = sglang (text): sglang needs compat.model",
+            ),
+            ("dialects = ['dynamo', 'sglang']\nmodel = 'm'", "compat.block_size"),
+            ("dialects = 'mooncake, mooncake_conductor'", "keep one"),
+            ("dialects = 'llmd'", "llmd must be one of dynamo, "),
         ] {
             let refused = Config::from_toml(&format!("[compat]\n{text}")).unwrap_err().to_string();
             assert!(refused.contains(expected), "{text}: {refused}");

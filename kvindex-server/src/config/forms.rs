@@ -11,8 +11,12 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use jiff::SignedDuration;
+use serde_json::{Value, json};
 
 use kvindex_net::HostPort;
+
+/// Placeholder of values that are separated by commas.
+pub(super) const LIST: &str = "LIST";
 
 /// Reads and prints values of type `T`.
 pub(super) trait ValueSyntax<T> {
@@ -31,12 +35,20 @@ pub(super) trait ValueSyntax<T> {
 
     /// Returns the value as text.
     fn print(&self, value: &T) -> String;
+
+    /// Returns the JSON Schema of the values in a file.
+    fn schema(&self) -> Value {
+        match Self::PLACEHOLDER {
+            LIST => json!({"type": ["string", "array"], "items": {"type": "string"}}),
+            _ => json!({"type": "string"}),
+        }
+    }
 }
 
 /// Returns a value in TOML syntax. JSON's escapes are valid in TOML.
 pub(super) fn toml<T, F: ValueSyntax<T>>(form: &F, value: &T) -> String {
     let text = form.print(value);
-    if F::IS_UNQUOTED || text == "0" { text } else { serde_json::Value::from(text).to_string() }
+    if F::IS_UNQUOTED || text == "0" { text } else { Value::from(text).to_string() }
 }
 
 /// Any text.
@@ -99,6 +111,10 @@ impl ValueSyntax<bool> for Switch {
     fn print(&self, value: &bool) -> String {
         value.to_string()
     }
+
+    fn schema(&self) -> Value {
+        json!({"type": "boolean"})
+    }
 }
 
 /// One of several words.
@@ -115,6 +131,10 @@ impl<T: Copy + PartialEq> ValueSyntax<T> for OneOf<T> {
 
     fn print(&self, value: &T) -> String {
         self.0.iter().find(|(_, known)| known == value).map_or("", |(word, _)| word).into()
+    }
+
+    fn schema(&self) -> Value {
+        json!({"enum": Vec::from_iter(self.0.iter().map(|(word, _)| word))})
     }
 }
 
@@ -134,22 +154,9 @@ impl<T: TryFrom<u64> + Display> ValueSyntax<T> for Count {
     fn print(&self, value: &T) -> String {
         value.to_string()
     }
-}
 
-/// A share from 0 to 1.
-pub(super) struct Share;
-
-impl ValueSyntax<f64> for Share {
-    const PLACEHOLDER: &'static str = "SHARE";
-    const IS_UNQUOTED: bool = true;
-
-    fn parse(&self, text: &str) -> Result<f64, String> {
-        let share = text.parse().ok().filter(|share| (0.0..=1.0).contains(share));
-        share.ok_or_else(|| "must be from 0 to 1".into())
-    }
-
-    fn print(&self, value: &f64) -> String {
-        value.to_string()
+    fn schema(&self) -> Value {
+        json!({"type": "integer", "minimum": self.0.start(), "maximum": self.0.end()})
     }
 }
 
@@ -198,6 +205,10 @@ impl<T: TryFrom<u64> + TryInto<u64> + Copy> ValueSyntax<T> for ByteSize {
     fn print(&self, value: &T) -> String {
         size((*value).try_into().unwrap_or(u64::MAX))
     }
+
+    fn schema(&self) -> Value {
+        json!({"type": "string", "pattern": "^(0|[0-9]+([kMGT]?B|[KMGT]iB))$"})
+    }
 }
 
 /// A duration in a range of milliseconds, written with a unit.
@@ -223,6 +234,26 @@ impl ValueSyntax<Duration> for Time {
         let value = SignedDuration::try_from(*value).unwrap_or(SignedDuration::MAX);
         if value.is_zero() { "0".into() } else { format!("{value:#}") }
     }
+
+    fn schema(&self) -> Value {
+        json!({"type": "string", "pattern": "^(0|[0-9]+(ms|s|m|h))$"})
+    }
+}
+
+/// Parses a duration with its unit, such as `500ms`, for a flag.
+///
+/// # Errors
+/// Returns what is accepted, unless the duration is within `millis`.
+pub fn parse_duration(text: &str, millis: RangeInclusive<u64>) -> Result<Duration, String> {
+    Time(millis).parse(text)
+}
+
+/// Parses a size with its unit, such as `64MiB`, for a flag.
+///
+/// # Errors
+/// Returns what is accepted, unless the size is within `bytes`.
+pub fn parse_size(text: &str, bytes: RangeInclusive<u64>) -> Result<usize, String> {
+    ByteSize(bytes).parse(text)
 }
 
 /// An address and port to listen on, with the default port.
@@ -249,7 +280,7 @@ impl ValueSyntax<SocketAddr> for Listen {
 pub(super) struct ModelAddresses;
 
 impl ValueSyntax<BTreeMap<String, EngineAddress>> for ModelAddresses {
-    const PLACEHOLDER: &'static str = "LIST";
+    const PLACEHOLDER: &'static str = LIST;
 
     fn parse(&self, text: &str) -> Result<BTreeMap<String, EngineAddress>, String> {
         let mut addresses = BTreeMap::new();
@@ -284,6 +315,10 @@ impl<T: FromStr<Err: Display> + Display> ValueSyntax<T> for Parsed {
     fn print(&self, value: &T) -> String {
         value.to_string()
     }
+
+    fn schema(&self) -> Value {
+        json!({"type": ["string", "integer"]})
+    }
 }
 
 /// A value, or a text that stands for none.
@@ -300,6 +335,10 @@ impl<T, F: ValueSyntax<T>> ValueSyntax<Option<T>> for Optional<F> {
     fn print(&self, value: &Option<T>) -> String {
         value.as_ref().map_or_else(|| self.0.into(), |value| self.1.print(value))
     }
+
+    fn schema(&self) -> Value {
+        self.1.schema()
+    }
 }
 
 /// A number in the inner form, or 0.
@@ -314,6 +353,10 @@ impl<T: Default, F: ValueSyntax<T>> ValueSyntax<T> for OrZero<F> {
 
     fn print(&self, value: &T) -> String {
         self.0.print(value)
+    }
+
+    fn schema(&self) -> Value {
+        self.0.schema()
     }
 }
 

@@ -4,12 +4,11 @@ use kvindex_core::command::GapPolicy;
 use std::time::Duration;
 
 use super::ConfigError;
-use super::forms::{ByteSize, Count, OneOf, TIMEOUT};
+use super::cluster::DEFAULT_SHARDS;
+use super::forms::OneOf;
 use super::keys::{Key, Section, Shown, section};
+use super::limits::cores;
 use super::load::Reader;
-
-/// Key whose default depends on the memory limit of the process.
-pub(super) const BACKLOG: &str = "limits.max_backlog";
 
 /// Minimum size of the backlog, so that a single large batch fits.
 const MIN_BACKLOG_BYTES: u64 = 16 << 20;
@@ -22,18 +21,18 @@ section! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct IngestConfig {
         /// Threads that receive events from engines.
-        pub threads: usize = "ingest.threads", "1", Count(1..=64);
+        pub threads: usize => cores().div_ceil(4).min(DEFAULT_SHARDS.into());
         /// What to do with a worker's blocks when lost events cannot be recovered: purge or keep_as_suspect. A worker's
         /// own definition takes precedence.
         pub gap_policy: GapPolicy = "ingest.gap_policy", "purge", OneOf(&GAP_POLICIES);
         /// Time without events after which an engine's last batch is requested again.
-        pub idle_poll: Duration = "ingest.idle_poll", "5s", TIMEOUT;
+        pub idle_poll: Duration => kvindex_ingest::IngestConfig::default().idle_poll;
         /// Timeout for the first and for each further batch of a replay; ten times that in total.
-        pub replay_timeout: Duration = "ingest.replay_timeout", "2s", TIMEOUT;
+        pub replay_timeout: Duration => kvindex_ingest::IngestConfig::default().replay_timeout;
         /// Maximum size of event batches that wait to be applied to the index; above it the stream with most bytes
         /// drops its oldest batches, or the connection with most unread bytes is closed. If a control group limits the
-        /// memory, the default is 1/8 of that.
-        pub backlog_bytes: usize = "limits.max_backlog", "512MiB", ByteSize(MIN_BACKLOG_BYTES..=1 << 44);
+        /// memory, it is 1/8 of that.
+        pub backlog_bytes: usize => kvindex_ingest::IngestConfig::default().budget;
     }
 }
 

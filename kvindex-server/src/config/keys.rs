@@ -7,13 +7,12 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::LazyLock;
 
-use super::forms::ValueSyntax;
+use super::forms::{LIST, ValueSyntax};
 use super::load::Reader;
 use super::{Config, ConfigError};
 
 /// Sections of the file, in the order of the reference page.
-const SECTIONS: [&str; 9] =
-    ["server", "limits", "access", "tls", "cluster", "ingest", "compat", "discovery", "trace"];
+const SECTIONS: [&str; 8] = ["server", "limits", "access", "tls", "cluster", "ingest", "compat", "discovery"];
 
 /// Sections whose names are not part of flags and variables.
 const WITHOUT_PREFIX: [&str; 2] = ["server", "limits"];
@@ -37,6 +36,8 @@ pub struct Key {
     pub is_essential: bool,
     /// Whether a running node applies a new value without a restart.
     pub is_live: bool,
+    /// JSON Schema of its values.
+    pub schema: serde_json::Value,
     default: &'static str,
     placeholder: &'static str,
     flag: String,
@@ -48,7 +49,7 @@ impl Key {
         name: &'static str,
         default: &'static str,
         help: &'static str,
-        _: &F,
+        form: &F,
         marks: &[&str],
     ) -> Self {
         let (section, key) = name.split_once('.').unwrap_or_default();
@@ -59,6 +60,7 @@ impl Key {
             help: help.trim().trim_end_matches('.'),
             is_essential,
             is_live: marks.contains(&"live"),
+            schema: form.schema(),
             default,
             placeholder: F::PLACEHOLDER,
             flag: flag.replace('_', "-"),
@@ -78,13 +80,13 @@ impl Key {
         &KEYS
     }
 
-    /// Returns the key with this section and name, such as `limits.max_batch`.
+    /// Returns the key with this section and name, such as `limits.max_workers`.
     #[must_use]
     pub fn find(name: &str) -> Option<&'static Self> {
         Self::all().iter().find(|key| key.name == name)
     }
 
-    /// Returns section and name, such as `limits.max_batch`.
+    /// Returns section and name, such as `limits.max_workers`.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
@@ -102,13 +104,13 @@ impl Key {
         self.name.split('.').next_back().unwrap_or_default()
     }
 
-    /// Returns the flag, such as `--max-batch`.
+    /// Returns the flag, such as `--max-workers`.
     #[must_use]
     pub fn flag(&self) -> String {
         format!("--{}", self.flag)
     }
 
-    /// Returns the environment variable, such as `KVINDEX_MAX_BATCH`.
+    /// Returns the environment variable, such as `KVINDEX_MAX_WORKERS`.
     #[must_use]
     pub fn variable(&self) -> String {
         format!("KVINDEX_{}", self.flag.replace('-', "_").to_ascii_uppercase())
@@ -142,6 +144,11 @@ impl Key {
             .max_by(|a, b| a.0.total_cmp(&b.0))
             .filter(|(score, _)| *score >= MIN_KEY_SIMILARITY)
             .map(|(_, key)| key)
+    }
+
+    /// Returns true if the file may have an array of strings in place of a text with commas.
+    pub(super) fn is_list(&self) -> bool {
+        self.placeholder == LIST
     }
 
     fn argument(&'static self) -> Arg {
@@ -207,8 +214,12 @@ impl<C: FromKeys> Section for C {
 }
 
 /// Defines a struct and its keys: `pub field: Type = "section.key", "default", form;`, with the marks `essential` and
-/// `live` after the form. A field without a key contains further keys.
+/// `live` after the form. `pub field: Type;` contains further keys. `pub field: Type => value;` has no key: only
+/// programs that embed a node, such as tests, change it.
 macro_rules! section {
+    (@read $from:ident, $type:ty => $fixed:expr) => { $fixed };
+    (@show $to:ident, $value:expr, $type:ty => $fixed:expr) => {};
+    (@key $to:ident, $type:ty, $help:expr => $fixed:expr) => {};
     (@read $from:ident, $type:ty) => { <$type as Section>::read($from)? };
     (@read $from:ident, $type:ty, $key:literal, $default:literal, $form:expr) => {
         $from.read::<$type, _>($key, $default, &$form)?
@@ -226,7 +237,8 @@ macro_rules! section {
         $visible:vis struct $name:ident {
             $(
                 $(#[doc = $doc:literal])+
-                $access:vis $field:ident: $type:ty $(= $key:literal, $default:literal, $form:expr $(, $mark:ident)*)?;
+                $access:vis $field:ident: $type:ty $(= $key:literal, $default:literal, $form:expr $(, $mark:ident)*)?
+                    $(=> $fixed:expr)?;
             )+
         }
     ) => {
@@ -237,15 +249,15 @@ macro_rules! section {
 
         impl Section for $name {
             fn read(from: &Reader) -> Result<Self, ConfigError> {
-                Ok(Self { $($field: section!(@read from, $type $(, $key, $default, $form)?),)+ })
+                Ok(Self { $($field: section!(@read from, $type $(, $key, $default, $form)? $(=> $fixed)?),)+ })
             }
 
             fn show(&self, to: &mut Shown) {
-                $(section!(@show to, &self.$field, $type $(, $key, $form)?);)+
+                $(section!(@show to, &self.$field, $type $(, $key, $form)? $(=> $fixed)?);)+
             }
 
             fn keys(to: &mut Vec<Key>) {
-                $(section!(@key to, $type, concat!($($doc),+) $(, $key, $default, $form $(, $mark)*)?);)+
+                $(section!(@key to, $type, concat!($($doc),+) $(, $key, $default, $form $(, $mark)*)? $(=> $fixed)?);)+
             }
         }
 

@@ -1,12 +1,12 @@
 //! Keys for access control, and for limits on requests, concurrent calls and the index.
 
-use kvindex_core::limits::{IndexLimits, MAX_PROMPT_TOKENS};
+use kvindex_core::limits::MAX_PROMPT_TOKENS;
 use std::path::PathBuf;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
 use super::ConfigError;
-use super::forms::{ByteSize, Count, FilePath, Optional, OrZero, Switch, TIMEOUT, ValueSyntax};
+use super::forms::{ByteSize, Count, FilePath, LIST, Optional, OrZero, Switch, ValueSyntax};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 use kvindex_net::Host;
@@ -15,6 +15,9 @@ use kvindex_net::Host;
 pub(super) const INDEX_CAP: &str = "limits.max_index";
 /// Key whose default depends on [`INDEX_CAP`].
 pub(super) const WORKER_LIMIT: &str = "limits.max_workers";
+
+/// Long answers need this much, however short the requests are.
+const MIN_HELD_BYTES: usize = 64 << 20;
 
 const MAX_WORKERS: u64 = 65_536;
 
@@ -29,18 +32,18 @@ section! {
     /// Limits on requests. Errors name the limit that was exceeded.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct ApiLimits {
-        /// Maximum size of a request.
+        /// Maximum size of a request. All requests in memory may take eight times as much, and so may all answers.
         pub body_bytes: usize = "limits.max_body", "64MiB", ByteSize(1024..=1 << 30);
         /// Maximum length of a prompt in tokens.
-        pub prompt_tokens: usize = "limits.max_prompt_tokens", "4194304", Count(1..=MAX_PROMPT_TOKENS as u64);
+        pub prompt_tokens: usize => MAX_PROMPT_TOKENS;
         /// Maximum queries in one batch.
-        pub batch: usize = "limits.max_batch", "256", Count(1..=65_536);
+        pub batch: usize => 256;
         /// Maximum candidates or labels in one query.
-        pub candidates: usize = "limits.max_candidates", "4096", Count(1..=65_536);
+        pub candidates: usize => 16_384;
         /// Maximum open match streams and watchers.
-        pub streams: usize = "limits.max_streams", "1024", Count(1..=65_536);
+        pub streams: usize => 1024;
         /// Changes buffered for a slow watcher before some are dropped.
-        pub watch_buffer: usize = "limits.watch_buffer", "4096", Count(16..=1 << 20);
+        pub watch_buffer: usize => 4096;
         /// Maximum registered workers. The default is higher if max_index is above 256 MiB: one worker for every
         /// 64 KiB.
         pub workers: usize = "limits.max_workers", "4096", Count(1..=MAX_WORKERS);
@@ -48,17 +51,6 @@ section! {
         /// quarter of the memory above 320 MiB: of the machine, or of the control group if that has less.
         pub index_bytes: usize = "limits.max_index", "0", OrZero(ByteSize(MIN_INDEX_BYTES..=1 << 44)), essential;
     }
-}
-
-/// The limits inside the index have no keys, because all replicas must use the same ones.
-impl Section for IndexLimits {
-    fn read(_: &Reader) -> Result<Self, ConfigError> {
-        Ok(Self::default())
-    }
-
-    fn show(&self, _: &mut Shown) {}
-
-    fn keys(_: &mut Vec<Key>) {}
 }
 
 section! {
@@ -73,17 +65,14 @@ section! {
         /// Without an access file, public DNS names by which browsers and clients on loopback may reach this node,
         /// separated by commas.
         pub hosts: Vec<String> = "access.hosts", "", HostNames;
-        /// Serve /metrics without a token even if an access file is set.
-        pub metrics_open: bool = "access.metrics_open", "false", Switch;
-        /// Maximum queries running at the same time; 0 for one per core.
-        pub running_queries: usize = "limits.max_running_queries", "0", Count(0..=1024);
+        /// Maximum queries running at the same time.
+        pub running_queries: usize => cores();
         /// Timeout for receiving a request's body, or one message of an open stream.
-        pub body_timeout: Duration = "limits.body_timeout", "30s", TIMEOUT;
+        pub body_timeout: Duration => Duration::from_secs(30);
         /// Maximum size of all request bodies in memory, and separately of all answers; one tenant gets at most half.
-        /// The default is at least four times max_body.
-        pub held_bytes: usize = "limits.max_held_bodies", "512MiB", ByteSize(1024..=1 << 44);
+        pub held_bytes: usize => 512 << 20;
         /// Maximum calls that are not completely answered yet.
-        pub open_calls: usize = "limits.max_open_calls", "4096", Count(1..=1 << 20);
+        pub open_calls: usize => 4096;
     }
 }
 
@@ -91,7 +80,7 @@ section! {
 struct HostNames;
 
 impl ValueSyntax<Vec<String>> for HostNames {
-    const PLACEHOLDER: &'static str = "LIST";
+    const PLACEHOLDER: &'static str = LIST;
 
     fn parse(&self, text: &str) -> Result<Vec<String>, String> {
         let name = |name: &str| match Host::parse(name) {
@@ -107,38 +96,13 @@ impl ValueSyntax<Vec<String>> for HostNames {
 }
 
 impl AccessConfig {
-    /// All bodies together must have space for a request of the maximum size.
-    pub(super) fn check(&mut self, body_bytes: usize, from: &Reader) -> Result<(), ConfigError> {
-        const KEY: &str = "limits.max_held_bodies";
-        if !from.is_set(KEY) {
-            self.held_bytes = self.held_bytes.max(4 * body_bytes);
-        }
-        if self.held_bytes < body_bytes {
-            return Err(from.invalid(
-                KEY,
-                &super::forms::size(self.held_bytes as u64),
-                "must be at least limits.max_body",
-            ));
-        }
-        Ok(())
-    }
-
-    /// Returns the number of threads that serve calls: one per concurrent query, but at least one per core. Each thread
-    /// polls its sockets before it runs a query. One more thread would take over all sockets, and then wait for a core
-    /// while queries run.
-    #[must_use]
-    pub fn threads(&self) -> usize {
-        self.slots().max(cores())
-    }
-
-    /// Returns the maximum number of queries running at the same time on this machine.
-    #[must_use]
-    pub fn slots(&self) -> usize {
-        if self.running_queries == 0 { cores() } else { self.running_queries }
+    /// Makes space for several requests of the maximum size.
+    pub(super) fn derive_held_bytes(&mut self, body_bytes: usize) {
+        self.held_bytes = (8 * body_bytes).max(MIN_HELD_BYTES);
     }
 }
 
-fn cores() -> usize {
+pub(super) fn cores() -> usize {
     available_parallelism().map_or(1, usize::from)
 }
 

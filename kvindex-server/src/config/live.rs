@@ -125,23 +125,23 @@ mod tests {
         let live = LiveConfig::new(load("").config);
         let new = load(
             "server.log_filter = \"debug\"\nserver.drain = \"3s\"\n\
-             limits.max_batch = 9\n",
+             limits.max_workers = 9\n",
         );
         let changes = live.apply(&new.config, &new.settings);
         let keys = |settings: &[Setting]| settings.iter().map(|s| s.key).collect::<Vec<_>>();
         let marked = Key::all().iter().filter(|key| key.is_live && key.section() == "server");
         assert_eq!(keys(&changes.applied).len(), marked.count());
-        assert_eq!(keys(&changes.needs_restart), ["limits.max_batch"]);
+        assert_eq!(keys(&changes.needs_restart), ["limits.max_workers"]);
         for (old, new) in live.get().settings().iter().zip(new.config.settings()) {
             let is_new = *old == new;
             assert!(
-                is_new || new.key == "limits.max_batch",
+                is_new || new.key == "limits.max_workers",
                 "{} is marked as live but was not applied",
                 new.key
             );
         }
         // Keys that need a restart are reported at every reload.
-        assert_eq!(keys(&live.apply(&new.config, &new.settings).needs_restart), ["limits.max_batch"]);
+        assert_eq!(keys(&live.apply(&new.config, &new.settings).needs_restart), ["limits.max_workers"]);
     }
 
     #[test]

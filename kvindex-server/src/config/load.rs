@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::forms::ValueSyntax;
-use super::ingest::BACKLOG;
 use super::keys::{Flags, Key, Section, Shown};
 use super::limits::{INDEX_CAP, WORKER_LIMIT};
 use super::memory::MemoryLimit;
@@ -24,7 +23,7 @@ const OTHER_VARIABLES: [&str; 10] = [
     "CONFIG",
     "SERVER",
     "OUTPUT",
-    "TIMEOUT_MS",
+    "TIMEOUT",
     "TOKEN",
     "TOKEN_FILE",
     "CA",
@@ -112,6 +111,9 @@ impl Reader {
         let text = match value {
             Value::String(text) => text,
             Value::Number(_) | Value::Bool(_) => value.to_string(),
+            Value::Array(items) if key.is_list() && items.iter().all(Value::is_string) => {
+                Vec::from_iter(items.iter().filter_map(Value::as_str)).join(",")
+            }
             value => {
                 let (key, value, reason) = (name.into(), value.to_string(), "must be a single value".into());
                 return Err(ConfigError::Invalid { key, value, origin, reason });
@@ -150,8 +152,8 @@ impl Reader {
 }
 
 impl Config {
-    /// Reads `file`, then `KVINDEX_*` variables, then `flags`; later ones win. Empty variables are ignored. Unless they
-    /// are set, the maximum sizes of index and backlog follow from the [`MemoryLimit`].
+    /// Reads `file`, then `KVINDEX_*` variables, then `flags`; later ones win. Empty variables are ignored. The size
+    /// of the backlog and the default size of the index follow from the [`MemoryLimit`].
     ///
     /// # Errors
     /// Returns an error if the file cannot be read, a key is unknown, or a value is not accepted.
@@ -172,14 +174,12 @@ impl Config {
             config.limits.cap_index(memory.index_bytes());
         }
         let derives_workers = config.limits.derive_workers(&reader);
-        let derives_backlog = memory.file.is_some() && !reader.is_set(BACKLOG);
-        if derives_backlog {
+        if memory.file.is_some() {
             config.ingest.limit_backlog(memory.backlog_bytes());
         }
         let settings = config.settings_from(|key| match key {
             INDEX_CAP if derives_index => memory.index_origin(),
             WORKER_LIMIT if derives_workers => format!("follows from {INDEX_CAP}"),
-            BACKLOG if derives_backlog => memory.backlog_origin(),
             _ => reader.origin(key),
         });
         Ok(LoadedConfig { config, unknown_variables: unknown_variables(), settings })

@@ -1,5 +1,5 @@
 //! Finds the memory that this process may use: that of the machine, or its limit in cgroups v1 or v2. The defaults of
-//! `limits.max_index` and `limits.max_backlog` follow from it.
+//! `limits.max_index` and `the ingest budget` follow from it.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -68,11 +68,6 @@ impl MemoryLimit {
     pub(super) fn index_origin(&self) -> String {
         let base = size(BASE_BYTES);
         format!("1/{PEAK_FACTOR} of the memory above {base}; {} is {}", self.source(), size(self.bytes))
-    }
-
-    /// Returns the origin of the backlog's maximum size, as shown in printed configurations.
-    pub(super) fn backlog_origin(&self) -> String {
-        format!("1/{BACKLOG_DIVISOR} of {}, {}", self.source(), size(self.bytes))
     }
 }
 

@@ -29,8 +29,9 @@ use kvindex_core::limits::IndexLimits;
 use kvindex_engines::EngineAddress;
 
 pub use cluster::{ClusterConfig, DEFAULT_SHARDS};
-pub use dialects::{DialectsConfig, L3Source, MooncakeJson};
+pub use dialects::{Dialects, DialectsConfig, L3Source, MooncakeJson};
 use forms::{FilePath, Listen, ModelAddresses, Optional, Time};
+pub use forms::{parse_duration, parse_size};
 pub use ingest::IngestConfig;
 pub use keys::{Flags, Key};
 use keys::{Section, Shown, section};
@@ -42,7 +43,7 @@ use load::Reader;
 pub use memory::MemoryLimit;
 pub use pools::PoolConfig;
 pub(crate) use pools::{HASH_PLACEHOLDER, PoolKeyForm, PoolKeys};
-pub use server::{LogConfig, LogFormat, NetConfig, TraceConfig};
+pub use server::{LogConfig, LogFormat, NetConfig};
 pub use tls::{PeerTlsConfig, PublicTlsConfig, TlsConfig};
 
 section! {
@@ -69,16 +70,14 @@ section! {
         pub access: AccessConfig;
         /// APIs of other indexers.
         pub dialects: DialectsConfig;
-        /// Limits on the index.
-        pub index: IndexLimits;
+        /// Limits on the index. All replicas must use the same ones.
+        pub index: IndexLimits => IndexLimits::default();
         /// Cluster membership and storage.
         pub cluster: ClusterConfig;
         /// Metrics listener, connections and status page.
         pub net: NetConfig;
         /// TLS.
         pub tls: TlsConfig;
-        /// Traces of calls; `None` if there are none.
-        pub trace: Option<TraceConfig>;
         /// Discovery of engines in Kubernetes.
         pub discovery: DiscoveryConfig;
         /// Static workers.
@@ -92,7 +91,7 @@ impl Config {
     /// Reads all values, and checks those that depend on others.
     fn checked(from: &Reader) -> Result<Self, ConfigError> {
         let mut config = Self::read(from)?;
-        config.access.check(config.limits.body_bytes, from)?;
+        config.access.derive_held_bytes(config.limits.body_bytes);
         config.dialects.check(from)?;
         config.cluster.check(&config, from)?;
         if config.workers.len() > config.limits.workers {
@@ -175,7 +174,7 @@ pub enum ConfigError {
     /// A value that is not accepted.
     #[error("{key} = {value} ({origin}): {reason}")]
     Invalid {
-        /// The key, such as `limits.max_batch` or `workers[2].endpoint`.
+        /// The key, such as `limits.max_workers` or `workers[2].endpoint`.
         key: String,
         /// The value as written.
         value: String,
@@ -189,7 +188,7 @@ pub enum ConfigError {
 /// One key with its value in effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
-    /// Section and name, such as `limits.max_batch`.
+    /// Section and name, such as `limits.max_workers`.
     pub key: &'static str,
     /// Value in TOML syntax.
     pub value: String,

@@ -1,10 +1,10 @@
-//! Keys for a node's logs, metrics listener, status page and traces.
+//! Keys for a node's logs, metrics listener and status page.
 
 use std::net::SocketAddr;
 
 use super::ConfigError;
-use super::forms::{Count, Listen, OneOf, Optional, Share, Switch, Text};
-use super::keys::{FromKeys, Key, Section, Shown, section};
+use super::forms::{Count, Listen, OneOf, Optional, Switch, Text};
+use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 
 /// Format of log lines.
@@ -42,47 +42,5 @@ section! {
         pub max_connections: usize = "limits.max_connections", "4096", Count(1..=1 << 20);
         /// Serve the status page at /ui on the public port; its data needs a token if an access file is set.
         pub ui: bool = "server.ui", "true", Switch;
-    }
-}
-
-/// Configuration of traces.
-#[derive(Debug, Clone, PartialEq)]
-pub struct TraceConfig {
-    /// URL of the collector.
-    pub endpoint: String,
-    /// Share of calls that start a trace, from 0 to 1.
-    pub share: f64,
-}
-
-// Routers send a query for each of their requests, so tracing all of them would cost more than it is worth.
-section! {
-    pub(super) struct TraceKeys {
-        /// Collector for traces by OTLP over gRPC, such as http://otel-collector:4317; without it there are no traces.
-        endpoint: String = "trace.endpoint", "", Text;
-        /// Share of calls that are traced, from 0 to 1; a request's own trace context takes precedence.
-        share: f64 = "trace.share", "0.01", Share;
-    }
-}
-
-impl FromKeys for Option<TraceConfig> {
-    type Keys = TraceKeys;
-
-    fn from_keys(keys: TraceKeys, from: &Reader) -> Result<Self, ConfigError> {
-        let TraceKeys { endpoint, share } = keys;
-        if endpoint.is_empty() {
-            return Ok(None);
-        }
-        let uri: Result<axum::http::Uri, _> = endpoint.parse();
-        if !uri.is_ok_and(|uri| uri.scheme_str() == Some("http") && uri.authority().is_some()) {
-            let reason = "must look like http://otel-collector:4317; for a collector with TLS, run an agent next to \
-                          the node";
-            return Err(from.invalid("trace.endpoint", &endpoint, reason));
-        }
-        Ok(Some(TraceConfig { endpoint, share }))
-    }
-
-    fn to_keys(&self) -> TraceKeys {
-        let defaults = || TraceKeys::default();
-        self.clone().map_or_else(defaults, |TraceConfig { endpoint, share }| TraceKeys { endpoint, share })
     }
 }

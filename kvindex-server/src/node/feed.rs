@@ -16,7 +16,7 @@ use tokio_stream::{StreamExt, StreamMap};
 
 use super::unix_ms;
 
-/// Maximum number of blocks in one event. With `limits.watch_buffer`, it bounds the memory of a queue.
+/// Maximum number of blocks in one event. With `ApiLimits::watch_buffer`, it bounds the memory of a queue.
 const MAX_EVENT_BLOCKS: usize = 4096;
 
 /// Kind of a change.

@@ -72,8 +72,6 @@ pub struct Node {
     max_workers: usize,
     /// Memory cap of the index in bytes; 0 for none.
     index_cap: usize,
-    /// Whether the node subscribes to the engines even while another node proposes their events.
-    subscribes_on_standby: bool,
     /// Empty until the shards have started.
     lags: ArcSwap<ShardLags>,
 }
@@ -95,7 +93,6 @@ impl Node {
             started_ms: unix_ms(),
             max_workers: config.limits.workers,
             index_cap: config.limits.index_bytes,
-            subscribes_on_standby: config.cluster.standby || config.cluster.listen.is_none(),
             lags: ArcSwap::default(),
         }
     }

@@ -216,7 +216,7 @@ impl Node {
         move |stream| {
             let health = match statuses(stream) {
                 Some(status) => health_of(status),
-                None if self.subscribes_on_standby && registry.has_source(stream) => StreamHealth::default(),
+                None if registry.has_source(stream) => StreamHealth::default(),
                 None => StreamHealth::PUSHED,
             };
             let cut_off =

@@ -191,9 +191,9 @@ pub(crate) fn configurations() -> Vec<Vec<u8>> {
         "[[tokens]]\nname = \"t\"\nsha256 = \"{digest}\"\nrights = [\"read\", \"admin\"]\ntenants = [\"a\"]\n\
          queries_per_s = 5\nburst = 9\nexpires = \"2030-01-31T00:00:00Z\"\n[[tenants]]\nname = \"a\"\nmax_workers = 3\n"
     );
-    let node = "[server]\nlisten = \"[::1]:9590\"\nlog_format = \"json\"\ndrain = \"3s\"\n[limits]\nmax_batch = 7\n\
-                max_index = \"1GiB\"\nmax_open_calls = 500\n[ingest]\ngap_policy = \"keep_as_suspect\"\n\
-                [access]\nfile = \"a.toml\"\nmetrics_open = true\n[[workers]]\nworker_id = \"w\"\nmodel = \"m\"\nendpoint = \"tcp://h:1\"\n";
+    let node = "[server]\nlisten = \"[::1]:9590\"\nlog_format = \"json\"\ndrain = \"3s\"\n[limits]\nmax_workers = 7\n\
+                max_index = \"1GiB\"\n[ingest]\ngap_policy = \"keep_as_suspect\"\n\
+                [access]\nfile = \"a.toml\"\n[[workers]]\nworker_id = \"w\"\nmodel = \"m\"\nendpoint = \"tcp://h:1\"\n";
     let cluster = "server.data_dir = \"d\"\n[cluster]\nlisten = \"127.0.0.1:9591\"\npeers = \"a:1,dns:b:2\"\nsize = 3\n\
                    log_store = \"sled\"\nheartbeat = \"50ms\"\n";
     [access.as_str(), node, cluster].map(|text| text.as_bytes().to_vec()).to_vec()

@@ -75,7 +75,7 @@ async fn empty_messages_are_limited() {
     let mut server = with(|c| (c.limits.body_bytes, c.limits.batch) = (1 << 20, 2)).await;
     let requests = vec![v1::MatchRequest::default(); 3];
     let status = server.query.match_batch(v1::MatchBatchRequest { requests }).await.unwrap_err();
-    is_over(&status, "more than 2 entries, the limit is 2 (limits.max_batch)");
+    is_over(&status, "more than 2 entries, the limit is 2");
     let batch = |count| v1::PublishRequest {
         worker_id: "a".into(),
         generation: 1,
@@ -151,9 +151,9 @@ async fn open_streams_are_limited() {
     let mut server = with(|c| c.limits.streams = 1).await;
     let first = server.query.watch(v1::WatchRequest::default()).await.unwrap();
     let status = server.query.watch(v1::WatchRequest::default()).await.unwrap_err();
-    is_over(&status, "the node's 1 open streams (limits.max_streams)");
+    is_over(&status, "the node's 1 open streams");
     let status = server.query.match_stream(tokio_stream::pending()).await.unwrap_err();
-    is_over(&status, "the node's 1 open streams (limits.max_streams)");
+    is_over(&status, "the node's 1 open streams");
     assert_eq!(server.http("GET", "/v1/watch", "").await.0, 429);
     drop(first);
     // The slot is free once the server has noticed the disconnect.

@@ -13,7 +13,7 @@ const PATH: &str = "/kv-cache/hit-rate";
 /// Starts a server whose engines have blocks of 16 tokens.
 async fn filled(change: impl FnOnce(&mut Config)) -> Server {
     let mut server = Server::with(config(|config| {
-        config.dialects.infernex = true;
+        config.dialects.served.infernex = true;
         change(config);
     }))
     .await;
@@ -131,7 +131,7 @@ async fn switch_enables_the_call_and_the_health_bodies() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_and_tenants_are_checked_as_in_native_calls() {
     let guarded = Guarded::with(&[("mine", "a"), ("theirs", "b")], |config| {
-        (config.dialects.infernex, config.dialects.tenant) = (true, "a".into());
+        (config.dialects.served.infernex, config.dialects.tenant) = (true, "a".into());
     })
     .await;
     for (headers, expected) in [

@@ -85,7 +85,7 @@ pub(crate) async fn server_with(
     change: impl FnOnce(&mut Config),
 ) -> Server {
     let config = config(|config| {
-        (config.dialects.mooncake, config.dialects.dynamo) = (mooncake, dynamo);
+        (config.dialects.served.mooncake, config.dialects.served.dynamo) = (mooncake, dynamo);
         change(config);
     });
     Server::with(config).await

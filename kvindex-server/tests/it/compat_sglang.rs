@@ -16,7 +16,7 @@ use crate::api_server::{BLOCK, Server, config, tokens, worker};
 use crate::compat_workers::{Guarded, blocks_of, has_counted, register_at};
 
 fn enable(config: &mut Config) {
-    config.dialects.sglang = true;
+    config.dialects.served.sglang = true;
     config.dialects.model = "llama".into();
     config.dialects.block_size = BLOCK;
 }

@@ -14,7 +14,7 @@ DESTINATION = "x-gateway-destination-endpoint"
 FORWARD_TIME = "x-forward-microseconds"
 EXPLAIN = {"x-kvindex-explain": "1"}
 # Flags of a picker or router whose picks do not depend on how busy the machine is.
-PATIENT = ("--tokenize-timeout", 30_000, "--match-timeout", 30_000)
+PATIENT = ("--tokenize-timeout", "30s", "--match-timeout", "30s")
 
 
 class InferencePool(Kubefake):

@@ -91,8 +91,8 @@ def pool_config(master, model, keys, algorithm="sha256", block_size=16, timeout=
         """
 
 
-def node_with_pools(config, *flags):
-    node = Node(*flags, config=config)
+def node_with_pools(config, *flags, env=None):
+    node = Node(*flags, config=config, env=env)
     until(
         "the node has found the masters",
         lambda: all(pool["state"] != "unknown" for pool in node.call("/v1/workers")["pools"]),

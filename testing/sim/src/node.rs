@@ -134,7 +134,6 @@ fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Run
     let plan = &world.plan;
     let mut config = Config::defaults();
     config.limits.index_bytes = plan.caps.of_node(node.number).unwrap_or(0);
-    config.cluster.standby = plan.standby;
     // The journal for `explain` would take most of such a small index.
     config.index.journal_removals = 0;
     let server = Arc::new(Server::new(&config, Metrics::new()));
@@ -149,7 +148,6 @@ fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Run
             peers: plan.peers(),
             size: plan.size_for(node.number),
             shards: Some(plan.shards),
-            standby: plan.standby,
             raft: plan.settings(node.number, process.number),
             keeps_snapshots: true,
             change_timeout: CHANGE_TIMEOUT,

@@ -51,8 +51,6 @@ pub(crate) struct Plan {
     pub link: Link,
     /// Duration of a disk write in milliseconds: minimum and exclusive maximum.
     pub disk_ms: (u64, u64),
-    /// True if followers also subscribe to the engines.
-    pub standby: bool,
     /// True if faults start during the cluster's bootstrap.
     pub faults_during_bootstrap: bool,
     /// Number of clients.
@@ -99,7 +97,6 @@ impl fmt::Display for Plan {
         let (nodes, shards, streams) = (self.nodes, self.shards, self.engines.len());
         write!(f, "{nodes} nodes, {shards} shards, {streams} streams")?;
         let options = [
-            (!self.standby, ", no standby"),
             (self.faults_during_bootstrap, ", faults during bootstrap"),
             (self.caps.0.is_some(), ", memory cap"),
         ];
@@ -127,7 +124,7 @@ impl Plan {
         let snapshot_after = [2 << 10, 8 << 10, 64 << 10][rng.below(3)];
         let (keep_entries, clients) = (rng.within(0..20), rng.within(1..4));
         let disk_ms = [(0, 1), (0, 3), (1, 8)][rng.below(3)];
-        let (standby, faults_during_bootstrap) = (rng.percent(85), rng.percent(20));
+        let faults_during_bootstrap = rng.percent(20);
         let first_fault_ms = if faults_during_bootstrap { 0 } else { FIRST_FAULT_MS };
         let faults = faults(&mut rng, only, first_fault_ms);
         let faults_end_ms = faults
@@ -144,7 +141,6 @@ impl Plan {
             prompts,
             link,
             disk_ms,
-            standby,
             faults_during_bootstrap,
             clients,
             snapshot_after,

@@ -79,7 +79,7 @@ pub(super) fn page(args: &ServiceArgs, compared: &[Compared], timed: &Timed) -> 
     let mut page = String::from("# Comparison with Dynamo's indexer\n\n");
     let _ = write!(
         page,
-        "Written by `kvindex-bench-peers service`. Two servers on loopback: `kvindex serve --compat-dynamo true`, and the \
+        "Written by `kvindex-bench-peers service`. Two servers on loopback: `kvindex serve --compat-dialects dynamo`, and the \
          standalone indexer of the crate `dynamo-kv-router` 1.6.1 with its own routes and {} indexer threads. Both \
          subscribe to the same engines over ZeroMQ and receive the same registrations and queries. The run fails if \
          an answer has a missing or an unknown field.\n\n\

@@ -69,7 +69,7 @@ its section in front, such as discovery.resync. */}}
   {{- $config = merge (dict "discovery.source" "off") $config -}}
 {{- end -}}
 {{- if and (include "kvindex.discovers" .) (not (hasKey $config "discovery.pod_selector")) (not (hasKey $config "discovery.service_selector")) (not .Values.app.serviceDiscovery.labelSelector) -}}
-  {{- if get $config "discovery.port" }}{{ fail "config.discovery.port needs config.discovery.pod_selector, or every pod would count as an engine" }}{{ end -}}
+  {{- if regexMatch "^[0-9]+$" (get $config "discovery.port" | toString) }}{{ fail "config.discovery.port needs config.discovery.pod_selector, or every pod would count as an engine" }}{{ end -}}
   {{- /* All other pods. Only those that publish KV events become workers. */ -}}
   {{- $config = merge (dict "discovery.pod_selector" (printf "app.kubernetes.io/name!=%s" (include "kvindex.name" .))) $config -}}
 {{- end -}}

@@ -56,3 +56,10 @@ podAntiAffinity:
         {{- toYaml .siblings | nindent 8 }}
   {{- end }}
 {{- end -}}
+
+{{/* OpenTelemetry's variables, for nodes and pickers. */}}
+{{- define "kvindex.tracingEnv" -}}
+- {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: {{ .Values.tracing.endpoint | quote }}}
+- {name: OTEL_TRACES_SAMPLER, value: parentbased_traceidratio}
+- {name: OTEL_TRACES_SAMPLER_ARG, value: {{ .Values.tracing.share | quote }}}
+{{- end -}}

@@ -59,11 +59,7 @@ spec:
     {{- if include "kvindex.discovers" . }}
     {{- include "kvindex.apiServerEgress" . | nindent 4 }}
     {{- end }}
-    {{- with dig "trace" "endpoint" "" .Values.config }}
-    # Traces.
-    - ports:
-        - {port: {{ regexFind ":[0-9]+(/|$)" . | trimAll ":/" | default "4317" }}, protocol: TCP}
-    {{- end }}
+    {{- with .Values.tracing.endpoint }}{{ include "kvindex.tracesEgress" . | nindent 4 }}{{ end }}
     {{- with $policy.extraEgress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
@@ -112,8 +108,14 @@ spec:
         - {protocol: TCP}
         {{- end }}
     {{- include "kvindex.apiServerEgress" . | nindent 4 }}
+    {{- with .Values.tracing.endpoint }}{{ include "kvindex.tracesEgress" . | nindent 4 }}{{ end }}
 {{- end }}
 {{- end }}
+{{- define "kvindex.tracesEgress" -}}
+# Traces.
+- ports:
+    - {port: {{ regexFind ":[0-9]+(/|$)" . | trimAll ":/" | default "80" }}, protocol: TCP}
+{{- end -}}
 {{- define "kvindex.dnsEgress" -}}
 # DNS at any address, because node-local DNS caches are not pods.
 - ports:

@@ -102,6 +102,10 @@ spec:
             {{- range $picker.extraArgs }}
             - {{ quote . }}
             {{- end }}
+          {{- if .Values.tracing.endpoint }}
+          env:
+            {{- include "kvindex.tracingEnv" . | nindent 12 }}
+          {{- end }}
           ports:
             - {name: ext-proc, containerPort: 9002}
             - {name: admin, containerPort: 9003}

@@ -84,6 +84,7 @@ spec:
             - name: KVINDEX_SERVER_NAME
               value: {{ include "kvindex.serviceName" . }}.{{ .Release.Namespace }}.svc
             {{- end }}
+            {{- if .Values.tracing.endpoint }}{{ include "kvindex.tracingEnv" . | nindent 12 }}{{ end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

@@ -65,7 +65,7 @@ fn capped(tokens: u64) -> u32 {
 fn check_candidates(sets: &[v1::CandidateSet], limits: &ApiLimits) -> Result<usize, ApiError> {
     let count = sets.iter().map(|set| set.names.len()).sum();
     if count > limits.candidates {
-        let rule = format!("{count} names, the limit is {} (limits.max_candidates)", limits.candidates);
+        let rule = format!("{count} names, the limit is {}", limits.candidates);
         return Err(ApiError::for_field(ApiErrorKind::TooLarge, "candidates", rule));
     }
     let is_valid = |set: &v1::CandidateSet| {

@@ -58,17 +58,17 @@ pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = H
         ),
         (
             "backlog_dropped",
-            "Batches dropped to keep the backlog within limits.max_backlog; lost unless they are replayed",
+            "Batches dropped to keep the backlog within the ingest budget; lost unless they are replayed",
             &counters.backlog_dropped,
         ),
         (
             "backlog_dropped_bytes",
-            "Bytes of batches dropped to keep the backlog within limits.max_backlog",
+            "Bytes of batches dropped to keep the backlog within the ingest budget",
             &counters.backlog_dropped_bytes,
         ),
         (
             "connections_closed",
-            "Connections to engines that were closed because their unread data exceeded limits.max_backlog",
+            "Connections to engines that were closed because their unread data exceeded the ingest budget",
             &counters.connections_closed,
         ),
         ("batches_too_large", "Batches too large for a log entry, which are lost", &counters.too_large),

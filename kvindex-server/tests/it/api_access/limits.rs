@@ -257,7 +257,8 @@ async fn size_limit_errors_name_the_field_and_limit() {
 /// A rate limit must not be bypassed by another HTTP method for the same call.
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_calls_accept_only_post() {
-    let node = Guarded::with(&token("root", ALL, "*", ""), |config| config.dialects.sglang = true).await;
+    let node =
+        Guarded::with(&token("root", ALL, "*", ""), |config| config.dialects.served.sglang = true).await;
     for (method, path) in [
         ("PUT", "/kvindex.v1.QueryService/Match"),
         ("GET", "/kvindex.v1.QueryService/MatchStream"),

@@ -36,7 +36,7 @@ const READS: [(&str, &str); 7] = [
 const REMOTE: [(&str, &str); 2] = [("host", "localhost"), ("x-forwarded-for", "192.0.2.1")];
 
 async fn server(settings: &str) -> Server {
-    Server::with(Config::from_toml(&format!("compat.dynamo = true\n{settings}")).unwrap()).await
+    Server::with(Config::from_toml(&format!("compat.dialects = 'dynamo'\n{settings}")).unwrap()).await
 }
 
 /// Returns the error if the call is denied.

@@ -123,7 +123,7 @@ async fn answer_above_the_share_is_refused_before_it_is_built() {
     for way in WAYS {
         let refused = node.call(way, "a", "match_batch", batch(short_query())).await.unwrap_err();
         assert!(
-            refused.message.contains("top_k") && refused.message.contains("max_held_bodies"),
+            refused.message.contains("top_k") && refused.message.contains("limits.max_body"),
             "{refused:?}"
         );
         assert_eq!(refused.retry_after, None, "a retry cannot succeed");

@@ -71,7 +71,7 @@ async fn slow_request_body_times_out_over_http1() {
     });
     let mut answer = Vec::new();
     let mut chunk = [0; 1024];
-    while !String::from_utf8_lossy(&answer).contains("limits.body_timeout") {
+    while !String::from_utf8_lossy(&answer).contains("did not arrive within") {
         let read = timeout(PATIENCE, reader.read(&mut chunk)).await.unwrap().unwrap();
         assert!(read > 0, "{}", String::from_utf8_lossy(&answer));
         answer.extend_from_slice(&chunk[..read]);
@@ -174,7 +174,7 @@ async fn unfinished_request_bodies_share_a_memory_limit() {
             open.push(socket);
             let (status, _, text) = node.raw("root", "POST", "/v1/match", body.clone()).await;
             if status != 400 {
-                assert!(status == 429 && text.contains("limits.max_held_bodies"), "{status} {text}");
+                assert!(status == 429 && text.contains("limits.max_body"), "{status} {text}");
                 return open;
             }
         }
@@ -248,7 +248,7 @@ async fn unread_responses_count_toward_the_open_call_limit() {
     for way in super::rig::WAYS {
         let refusal = node.call(way, "root", "match", question()).await.unwrap_err();
         assert_eq!(refusal.code, "resource_exhausted");
-        assert!(refusal.message.contains("the node's 3 open calls (limits.max_open_calls)"), "{refusal:?}");
+        assert!(refusal.message.contains("the node's 3 open calls"), "{refusal:?}");
     }
     assert_eq!(node.raw("", "GET", "/healthz", "").await.0, 200);
     drop((kept, stalled));
@@ -333,7 +333,7 @@ async fn unread_responses_share_a_memory_limit() {
     // Small responses to other clients still fit, or are rejected with the exhausted limit.
     let (status, _, text) = node.raw("root", "GET", "/v1/workers", "").await;
     assert!(
-        status == 429 && text.contains("unread answers") && text.contains("limits.max_held_bodies"),
+        status == 429 && text.contains("unread answers") && text.contains("limits.max_body"),
         "{status} {text}"
     );
     drop((kept, stalled));

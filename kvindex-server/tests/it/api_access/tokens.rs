@@ -94,9 +94,6 @@ async fn cluster_calls_and_metrics_need_rights_over_all_tenants() {
         assert_eq!(node.raw(name, "GET", "/metrics", "").await.0, status, "{name:?}");
     }
     assert_eq!(node.raw("scraper", "GET", "/v1/workers", "").await.0, 403);
-    let open = Guarded::with(&tokens(), |config| config.access.metrics_open = true).await;
-    assert_eq!(open.raw("", "GET", "/metrics", "").await.0, 200);
-    assert_eq!(open.raw("", "GET", "/v1/workers", "").await.0, 401);
 }
 
 #[tokio::test(flavor = "multi_thread")]

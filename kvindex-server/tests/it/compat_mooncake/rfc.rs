@@ -2,7 +2,7 @@
 
 use kvindex_core::SequenceHash;
 use kvindex_core::hash::BlockHasher;
-use kvindex_server::config::{Config, MooncakeJson};
+use kvindex_server::config::MooncakeJson;
 use serde_json::{Value, json};
 
 use super::{query, registered, registration, stored};
@@ -213,11 +213,6 @@ async fn dialects_are_off_by_default_and_have_limits() {
     for path in ["/services", "/global_view", "/workers", "/health"] {
         assert_eq!(off.http("GET", path, "").await.0, 404, "{path}");
     }
-    let misspelt = Config::from_toml("compat.mooncake = \"rcf\"").unwrap_err().to_string();
-    assert!(
-        misspelt.contains("compat.mooncake = rcf") && misspelt.contains("off, rfc, conductor"),
-        "{misspelt}"
-    );
     let small = server_with(Some(MooncakeJson::Rfc), false, |config| {
         (config.limits.body_bytes, config.limits.prompt_tokens) = (4096, 8);
     })

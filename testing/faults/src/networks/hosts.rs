@@ -125,7 +125,7 @@ impl<'a> Hosts<'a> {
         let case = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/demo/cases/conv-a");
         let mut engine = self.wires.command(2, &self.program);
         engine.arg("replay").arg(case).args(["--host", listens, "--port", &ENGINE_PORT.to_string()]);
-        engine.args(["--wait", "60"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        engine.args(["--wait", "60s"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         self.children.push(engine.spawn().context("cannot start the engine")?);
         // Give the engine time to open its socket; not part of the measurement.
         std::thread::sleep(Duration::from_millis(700));

@@ -146,7 +146,7 @@ impl ThreadMemory {
         let threads: Vec<_> = stats.map(|stat| Self { stat, faults: 0 }).collect();
         if threads.is_empty() {
             tracing::warn!(
-                "cannot find ZeroMQ's threads in /proc; limits.max_backlog may not cover its memory"
+                "cannot find ZeroMQ's threads in /proc; the ingest budget may not cover its memory"
             );
         }
         Ok(threads)

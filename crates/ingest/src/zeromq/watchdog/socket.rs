@@ -300,7 +300,7 @@ impl Meter {
         if self.cut_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             self.cut_at = Some(Instant::now());
             let bytes = self.held();
-            tracing::warn!(socket, bytes, "unread data of an engine exceeds limits.max_backlog; {outcome}");
+            tracing::warn!(socket, bytes, "unread data of an engine exceeds the ingest budget; {outcome}");
         }
     }
 

@@ -4,14 +4,18 @@
 use axum::http::HeaderMap;
 use opentelemetry::propagation::{Extractor, TextMapPropagator};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
+use std::collections::HashMap;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 /// Target of call spans. Log layers filter it out, so spans cost nothing unless traces are exported.
 pub const CALL_TARGET: &str = "kvindex::call";
+/// Longest header that is read or passed on: what W3C Trace Context asks for. Clients choose its content.
+const MAX_HEADER_BYTES: usize = 512;
 
 /// Returns the span of a call; disabled if traces are not exported.
-pub(super) fn span_of(method: &'static str, is_grpc: bool, headers: &HeaderMap) -> Span {
+#[must_use]
+pub fn span_of(method: &'static str, is_grpc: bool, headers: &HeaderMap) -> Span {
     let transport = if is_grpc { "grpc" } else { "http" };
     let span = tracing::info_span!(
         target: CALL_TARGET,
@@ -29,11 +33,23 @@ pub(super) fn span_of(method: &'static str, is_grpc: bool, headers: &HeaderMap) 
     span
 }
 
+/// Returns the headers that make another server's span a child of `span`; empty if traces are not exported.
+#[must_use]
+pub fn headers_of(span: &Span) -> HeaderMap {
+    if span.is_disabled() {
+        return HeaderMap::new();
+    }
+    let mut fields = HashMap::new();
+    TraceContextPropagator::new().inject_context(&span.context(), &mut fields);
+    fields.retain(|_, value: &mut String| !value.is_empty());
+    HeaderMap::try_from(&fields).unwrap_or_default()
+}
+
 struct Headers<'a>(&'a HeaderMap);
 
 impl Extractor for Headers<'_> {
     fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(key)?.to_str().ok()
+        self.0.get(key).filter(|value| value.len() <= MAX_HEADER_BYTES)?.to_str().ok()
     }
 
     fn keys(&self) -> Vec<&str> {

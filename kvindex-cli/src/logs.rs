@@ -1,0 +1,112 @@
+//! Writes log lines to standard error, with a filter that can change at runtime, and sends spans of calls to a
+//! collector. OpenTelemetry's standard variables configure the traces.
+
+use anyhow::{Context, ensure};
+use kvindex_net::trace::CALL_TARGET;
+use kvindex_server::config::{LogConfig, LogFormat};
+use opentelemetry::trace::TracerProvider;
+use opentelemetry_otlp::SpanExporter;
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider};
+use std::io::IsTerminal;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
+
+use crate::failure;
+
+/// Share of requests that start a trace, without `OTEL_TRACES_SAMPLER`. Tracing all costs more than it is worth.
+const DEFAULT_TRACED_SHARE: f64 = 0.01;
+
+/// Handles to change the log filter and to send the last spans.
+pub(crate) struct Logs {
+    filter: reload::Handle<EnvFilter, Registry>,
+    traces: Option<SdkTracerProvider>,
+}
+
+impl Logs {
+    /// Sets up logs and traces for the process. Call it inside the async runtime, which sends the spans.
+    pub(crate) fn start(service: &'static str, config: &LogConfig) -> anyhow::Result<Self> {
+        let (filter, handle) = reload::Layer::new(parse(&config.filter)?);
+        let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+        // No colour codes in files.
+        let lines = lines.with_ansi(std::io::stderr().is_terminal());
+        let lines = match config.format {
+            LogFormat::Text => lines.with_filter(filter).boxed(),
+            LogFormat::Json => lines.json().with_filter(filter).boxed(),
+        };
+        let provider = provider(service);
+        let traces = provider.as_ref().ok().cloned().flatten();
+        // A `Vec`, because an absent layer would enable the spans of all calls.
+        let mut layers = vec![lines];
+        layers.extend(traces.as_ref().map(|traces| {
+            let spans = tracing_opentelemetry::layer().with_tracer(traces.tracer("kvindex"));
+            spans.with_filter(Targets::new().with_target(CALL_TARGET, LevelFilter::INFO)).boxed()
+        }));
+        tracing_subscriber::registry().with(layers).init();
+        // Platforms set these variables for all pods, so they must not stop the program.
+        if let Err(error) = provider {
+            tracing::warn!("traces are off: {error:#}");
+        }
+        Ok(Self { filter: handle, traces })
+    }
+
+    /// Replaces the log filter.
+    pub(crate) fn set_filter(&self, filter: &str) -> anyhow::Result<()> {
+        self.filter.reload(parse(filter)?).context("cannot change the log filter")
+    }
+}
+
+impl Drop for Logs {
+    /// Sends the remaining spans to the collector.
+    fn drop(&mut self) {
+        if let Some(traces) = &self.traces
+            && let Err(error) = traces.shutdown()
+        {
+            tracing::warn!(%error, "cannot send the last spans to the collector");
+        }
+    }
+}
+
+/// Parses a log filter. Spans of calls are off unless the filter names them: in log lines they would repeat what
+/// metrics count.
+pub(crate) fn parse(filter: &str) -> anyhow::Result<EnvFilter> {
+    let parsed = EnvFilter::try_new(filter)
+        .map_err(|error| failure::usage(format!("server.log_filter (--log-filter) = {filter:?}: {error}")))?;
+    let silent = format!("{CALL_TARGET}=off");
+    if filter.contains(CALL_TARGET) {
+        return Ok(parsed);
+    }
+    Ok(parsed.add_directive(silent.parse().context("invalid log filter directive")?))
+}
+
+/// Returns `None` unless the environment names a collector.
+fn provider(service: &'static str) -> anyhow::Result<Option<SdkTracerProvider>> {
+    let variable =
+        |name: &str| std::env::var(format!("OTEL_{name}")).unwrap_or_default().to_ascii_lowercase();
+    let of_exporter = |name| {
+        let values = ["TRACES_", ""].map(|signal| variable(&format!("EXPORTER_OTLP_{signal}{name}")));
+        values.into_iter().find(|value| !value.is_empty())
+    };
+    let is_off = variable("SDK_DISABLED") == "true" || variable("TRACES_EXPORTER") == "none";
+    let Some(endpoint) = of_exporter("ENDPOINT").filter(|_| !is_off) else { return Ok(None) };
+    ensure!(
+        endpoint.starts_with("http://"),
+        "OTEL_EXPORTER_OTLP_ENDPOINT must look like http://otel-collector:4317; for TLS, run a local agent"
+    );
+    ensure!(
+        of_exporter("PROTOCOL").is_none_or(|name| name == "grpc"),
+        "OTEL_EXPORTER_OTLP_PROTOCOL must be grpc"
+    );
+    let mut provider =
+        SdkTracerProvider::builder().with_batch_exporter(SpanExporter::builder().with_tonic().build()?);
+    if variable("SERVICE_NAME").is_empty() && !variable("RESOURCE_ATTRIBUTES").contains("service.name=") {
+        provider = provider.with_resource(Resource::builder().with_service_name(service).build());
+    }
+    if variable("TRACES_SAMPLER").is_empty() {
+        provider = provider
+            .with_sampler(Sampler::ParentBased(Sampler::TraceIdRatioBased(DEFAULT_TRACED_SHARE).into()));
+    }
+    Ok(Some(provider.build()))
+}

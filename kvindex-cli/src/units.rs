@@ -1,0 +1,19 @@
+//! Flags with durations and sizes. They have units, as in the configuration file.
+
+use kvindex_server::config::{parse_duration, parse_size};
+use std::time::Duration;
+
+/// Parses a duration from `MIN_MS` to `MAX_MS` milliseconds.
+pub(crate) fn duration<const MIN_MS: u64, const MAX_MS: u64>(text: &str) -> Result<Duration, String> {
+    parse_duration(text, MIN_MS..=MAX_MS)
+}
+
+/// Parses a duration of up to a day, or 0.
+pub(crate) fn wait(text: &str) -> Result<Duration, String> {
+    duration::<0, 86_400_000>(text)
+}
+
+/// Parses a size of at least 1 MiB.
+pub(crate) fn memory(text: &str) -> Result<usize, String> {
+    parse_size(text, 1 << 20..=1 << 44)
+}
