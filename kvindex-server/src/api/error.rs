@@ -125,7 +125,7 @@ impl ApiError {
 }
 
 /// Leaves out the middle of a long text. Its end usually has the remedy.
-fn shortened(text: String) -> String {
+pub(crate) fn shortened(text: String) -> String {
     if text.len() <= MAX_TEXT_BYTES {
         return text;
     }

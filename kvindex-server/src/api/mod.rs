@@ -43,7 +43,7 @@ use crate::tasks::Tasks;
 pub(crate) use arrived::Arrived;
 pub(crate) use body::{parse as parse_json, read_query_body, read_small_body};
 pub(crate) use convert::{ValidatedQuery, publication, raw_worker};
-pub(crate) use error::{ApiError, ApiErrorKind};
+pub(crate) use error::{ApiError, ApiErrorKind, shortened};
 pub(crate) use grpc::{caller_and_arrival, with_message_limits};
 use kvindex_engines::workers::WorkerDefinition;
 pub(crate) use message_limits::check_json;

@@ -7,11 +7,12 @@ use kvindex_core::hash::LocalBlockHash;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS, MAX_NAME_BYTES};
 use kvindex_proto::v1;
 use serde::{Deserialize, Serialize};
+use serde_json::Number;
 use std::collections::BTreeMap;
 
-use super::fields::{RequestFields, Scalar};
+use super::body::{DialectBody, Numbers, in_range, non_empty};
 use super::fold::{INSTANCE_LABEL, RankMatches, fold};
-use super::instances::RankRegistration;
+use super::instances::{RankRegistration, engine_of};
 use super::native_query::{QueryResult, RequestContext};
 use super::refusal::Refusal;
 use super::{CallSpec, Route};
@@ -35,8 +36,37 @@ pub(super) const QUERY_BY_HASH: &str = "dynamo_query_by_hash";
 pub(super) const REGISTER: &str = "dynamo_register";
 pub(super) const UNREGISTER: &str = "dynamo_unregister";
 
-/// Field with the model, which only Dynamo's requests have.
-pub(super) const MODEL_FIELD: &str = "model_name";
+#[derive(Deserialize)]
+struct DynamoQueryBody {
+    model_name: String,
+    routing_group: Option<String>,
+    lora_name: Option<String>,
+    cache_salt: Option<String>,
+    token_ids: Option<Numbers<u32>>,
+    /// Signed or unsigned.
+    block_hashes: Option<Numbers<Number>>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct DynamoRegisterBody {
+    instance_id: u64,
+    model_name: String,
+    routing_group: Option<String>,
+    dp_rank: Option<u32>,
+    block_size: u32,
+    endpoint: String,
+    replay_endpoint: Option<String>,
+    /// The engine, as in Mooncake's API. Dynamo's own requests do not name it.
+    r#type: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct DynamoUnregisterBody {
+    instance_id: u64,
+    model_name: String,
+    routing_group: Option<String>,
+    dp_rank: Option<u32>,
+}
 
 /// An answer to a query.
 #[derive(Debug, Serialize)]
@@ -101,51 +131,53 @@ impl DynamoInstanceMatch {
 pub(super) struct DynamoQuery {
     pub(super) prompt: v1::Prompt,
     by_hash: bool,
-    is_empty: bool,
 }
 
 impl DynamoQuery {
     /// Reads a query by token ids or by local hashes. Local hashes do not depend on preceding blocks; kvindex's
     /// sequence hashes are computed from them.
-    pub(super) fn read(fields: &mut RequestFields, by_hash: bool, limit: usize) -> Result<Self, Refusal> {
-        if by_hash {
-            return Self::by_hashes(fields, limit);
+    pub(super) fn read(body: DialectBody<'_>, by_hash: bool) -> Result<Self, Refusal> {
+        let DynamoQueryBody {
+            model_name: model,
+            routing_group,
+            lora_name,
+            cache_salt,
+            token_ids,
+            block_hashes,
+        } = body.parse()?;
+        let tenant = routing_group.unwrap_or_default();
+        // Error messages repeat these names.
+        for (field, name) in [("model_name", non_empty("model_name", &model)?), ("routing_group", &tenant)] {
+            if name.len() > MAX_NAME_BYTES {
+                return Err(ApiError::over_limit(field, "bytes", name.len(), MAX_NAME_BYTES).into());
+            }
         }
-        let text = |name| Ok::<_, Refusal>(fields.text(name)?.map(str::to_owned));
-        let (lora_name, cache_salt) = (text("lora_name")?, text("cache_salt")?);
-        let (model, tenant) = model_and_group(fields)?;
-        let mut prompt = v1::Prompt { model, tenant, lora_name, cache_salt, ..v1::Prompt::default() };
-        let is_empty = fields.move_tokens("token_ids", &mut prompt, limit)?;
-        Ok(Self { prompt, by_hash, is_empty })
-    }
-
-    fn by_hashes(fields: &mut RequestFields, limit: usize) -> Result<Self, Refusal> {
-        if !matches!(fields.scalar("cache_salt"), None | Some(Scalar::Null)) {
+        if !by_hash {
+            let tokens = token_ids.ok_or_else(|| Refusal::missing("token_ids"))?.into_prompt(body.limits)?;
+            return Ok(Self {
+                prompt: v1::Prompt { model, tenant, lora_name, cache_salt, ..tokens },
+                by_hash,
+            });
+        }
+        if cache_salt.is_some() {
             let message = "cache_salt is not accepted by /query_by_hash; block_hashes must already include the \
                            intended cache salt";
             return Err(Refusal::new(StatusCode::BAD_REQUEST, "unsupported", message));
         }
-        let (model, tenant) = model_and_group(fields)?;
-        let hashes = fields.hashes("block_hashes", limit, true)?;
-        let locals = hashes.ok_or_else(|| Refusal::of_field("block_hashes", "missing", "is required"))?;
-        let mut parent = None;
-        let chained = locals.into_iter().map(|local| {
-            let hash = SequenceHash::chain(parent, LocalBlockHash(local));
-            parent = Some(hash);
-            hash.0
-        });
-        let sequence_hashes: Vec<u64> = chained.collect();
-        let is_empty = sequence_hashes.is_empty();
-        let prompt = v1::Prompt { model, tenant, sequence_hashes, ..v1::Prompt::default() };
-        Ok(Self { prompt, by_hash: true, is_empty })
+        let locals = block_hashes
+            .ok_or_else(|| Refusal::missing("block_hashes"))?
+            .list("block_hashes", body.limits)?;
+        let sequence_hashes = chain(&locals)
+            .ok_or_else(|| Refusal::of_field("block_hashes", "invalid_type", "must be 64-bit integers"))?;
+        Ok(Self { prompt: v1::Prompt { model, tenant, sequence_hashes, ..v1::Prompt::default() }, by_hash })
     }
 
     /// Runs the query. Returns the workers on which the answer is based, and the answer.
     pub(super) async fn run(self, ctx: &RequestContext) -> Result<(QueryResult, DynamoAnswer), Refusal> {
         let model = self.prompt.model.clone();
         let mut found = match self.by_hash {
-            true => query_by_hash(ctx, self.prompt, self.is_empty).await?,
-            false => ctx.query(self.prompt, self.is_empty).await?,
+            true => query_by_hash(ctx, self.prompt).await?,
+            false => ctx.query(self.prompt).await?,
         };
         // Every worker of the model is listed, with a match or without.
         if found.workers.is_empty() {
@@ -160,16 +192,15 @@ impl DynamoQuery {
     }
 }
 
-fn model_and_group(fields: &RequestFields) -> Result<(String, String), Refusal> {
-    let model = fields.required_text(MODEL_FIELD)?;
-    let group = fields.text("routing_group")?.unwrap_or_default();
-    // Error messages repeat these names.
-    for (field, name) in [(MODEL_FIELD, model), ("routing_group", group)] {
-        if name.len() > MAX_NAME_BYTES {
-            return Err(ApiError::over_limit(field, "bytes", name.len(), MAX_NAME_BYTES).into());
-        }
-    }
-    Ok((model.to_owned(), group.to_owned()))
+/// Returns the sequence hashes for local hashes; `None` if one is no integer.
+fn chain(locals: &[Number]) -> Option<Vec<u64>> {
+    let mut parent = None;
+    let chained = locals.iter().map(|local| {
+        let local = local.as_u64().or(local.as_i64().map(i64::cast_unsigned))?;
+        parent = Some(SequenceHash::chain(parent, LocalBlockHash(local)));
+        parent.map(|hash| hash.0)
+    });
+    chained.collect()
 }
 
 fn no_indexer(model: &str, group: &str) -> Refusal {
@@ -181,22 +212,19 @@ const MAX_SIZES: usize = 4;
 
 /// Runs a query by hashes. They do not contain their block size, so the one registered for the model's workers is tried
 /// first and, while nothing is found, those in the engines' events.
-async fn query_by_hash(
-    ctx: &RequestContext,
-    prompt: v1::Prompt,
-    is_empty: bool,
-) -> Result<QueryResult, Refusal> {
+async fn query_by_hash(ctx: &RequestContext, prompt: v1::Prompt) -> Result<QueryResult, Refusal> {
     let tenant = ctx.tenant(Right::Read, &prompt.tenant)?;
     let registered: Vec<u32> = ctx.api.block_sizes(&tenant, &prompt.model).into_iter().flatten().collect();
     let longest = ctx.limits().prompt_tokens / prompt.sequence_hashes.len().max(1);
     let (mut size, mut tried) = (registered.first().copied().unwrap_or(1), Vec::new());
     loop {
-        let found = ctx.query(v1::Prompt { block_size: size, ..prompt.clone() }, is_empty).await?;
+        let found = ctx.query(v1::Prompt { block_size: size, ..prompt.clone() }).await?;
         tried.push(size);
         let announced = found.workers.iter().map(|worker| worker.block_size);
         let mut sizes = registered.iter().copied().chain(announced);
         let other = sizes.find(|size| *size > 0 && *size as usize <= longest && !tried.contains(size));
-        let is_found = is_empty || found.workers.iter().any(|worker| worker.matched_tokens > 0);
+        let is_found =
+            prompt.sequence_hashes.is_empty() || found.workers.iter().any(|worker| worker.matched_tokens > 0);
         match other.filter(|_| !is_found) {
             None => return Ok(found),
             Some(other) if tried.len() == MAX_SIZES => {
@@ -213,20 +241,17 @@ async fn query_by_hash(
 }
 
 /// Handles `/register`. As in Dynamo, registering a rank twice is a conflict.
-pub(super) async fn register(ctx: &RequestContext, fields: &RequestFields) -> Result<(), Refusal> {
-    let ids = 0..=i128::from(u64::MAX);
-    let instance = fields.required_number::<u64>("instance_id", &ids)?.to_string();
-    let ranks = 0..=i128::from(MAX_DP_RANKS) - 1;
-    let group = fields.text("routing_group")?.unwrap_or_default();
-    let block_size = fields.required_number("block_size", &(1..=MAX_BLOCK_SIZE.into()))?;
+pub(super) async fn register(ctx: &RequestContext, body: DynamoRegisterBody) -> Result<(), Refusal> {
+    let (instance, group) = (body.instance_id.to_string(), body.routing_group.as_deref().unwrap_or_default());
+    let block_size = in_range("block_size", body.block_size, 1..=MAX_BLOCK_SIZE)?;
     let rank = RankRegistration {
         instance: &instance,
         tenant: group,
-        rank: fields.number("dp_rank", &ranks)?.unwrap_or(0),
-        model: fields.required_text(MODEL_FIELD)?,
-        engine: engine(fields.text("type")?)?,
-        endpoint: fields.required_text("endpoint")?,
-        replay_endpoint: fields.text("replay_endpoint")?.unwrap_or_default(),
+        rank: in_range("dp_rank", body.dp_rank.unwrap_or(0), 0..=MAX_DP_RANKS - 1)?,
+        model: non_empty("model_name", &body.model_name)?,
+        engine: engine_of(body.r#type.as_deref().unwrap_or("vllm"))?,
+        endpoint: non_empty("endpoint", &body.endpoint)?,
+        replay_endpoint: body.replay_endpoint.as_deref().unwrap_or_default(),
         block_size: Some(block_size),
         ..RankRegistration::default()
     };
@@ -238,18 +263,6 @@ pub(super) async fn register(ctx: &RequestContext, fields: &RequestFields) -> Re
         Ok(false) => Err(duplicate),
         Err(refusal) if refusal.is_conflict() => Err(duplicate),
         Err(refusal) => Err(refusal),
-    }
-}
-
-/// Returns the engine. Dynamo's requests do not name it; the optional field `type`, as in Mooncake's API, selects
-/// engines with other events.
-fn engine(kind: Option<&str>) -> Result<&'static str, Refusal> {
-    match kind.map(str::to_ascii_lowercase).as_deref() {
-        None | Some("vllm") => Ok("vllm"),
-        Some("sglang") => Ok("sglang"),
-        Some(other) => {
-            Err(Refusal::of_field("type", "unsupported", format!("is {other:?}, must be vLLM or SGLang")))
-        }
     }
 }
 
@@ -287,13 +300,10 @@ fn check_consistent(
 }
 
 /// Handles `/unregister`. Removes one rank, or all ranks of an instance if the request names no rank or no group.
-pub(super) async fn unregister(ctx: &RequestContext, fields: &RequestFields) -> Result<(), Refusal> {
-    let ids = 0..=i128::from(u64::MAX);
-    let instance = fields.required_number::<u64>("instance_id", &ids)?.to_string();
-    let model = fields.required_text(MODEL_FIELD)?;
-    let ranks = 0..=i128::from(u32::MAX);
-    let group = fields.text("routing_group")?;
-    let rank: Option<u32> = fields.number("dp_rank", &ranks)?.filter(|_| group.is_some());
+pub(super) async fn unregister(ctx: &RequestContext, body: DynamoUnregisterBody) -> Result<(), Refusal> {
+    let (instance, model) = (body.instance_id.to_string(), non_empty("model_name", &body.model_name)?);
+    let group = body.routing_group.as_deref();
+    let rank = body.dp_rank.filter(|_| group.is_some());
     let tenant = group.map(|group| ctx.tenant(Right::Admin, group)).transpose()?;
     let mut targets = Vec::new();
     ctx.api.for_each_worker(&ctx.caller, |worker| {

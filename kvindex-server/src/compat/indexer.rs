@@ -13,14 +13,13 @@ use serde::Serialize;
 use serde_json::json;
 use std::sync::Arc;
 
+use super::body::DialectBody;
 use super::dynamo;
-use super::fields::RequestFields;
 use super::mooncake::{self, conductor, listing, rank, rfc};
 use super::native_query::RequestContext;
 use super::refusal::Refusal;
 use super::wire::WireFormat;
 use crate::api::{Api, read_query_body, read_small_body};
-use crate::config::ApiLimits;
 
 pub(super) fn router(api: &Arc<Api>) -> Router {
     let mut routes = Router::new()
@@ -84,21 +83,11 @@ pub(super) enum DialectQuery {
 }
 
 impl DialectQuery {
-    /// Reads a query from the fields of a body.
-    pub(super) fn read(
-        wire: WireFormat,
-        fields: &mut RequestFields,
-        by_hash: bool,
-        limits: &ApiLimits,
-    ) -> Result<Self, Refusal> {
-        let limit = limits.prompt_tokens;
-        Ok(match wire {
-            WireFormat::Rfc => Self::Mooncake(rfc::parse_query(fields, by_hash, limit)?),
-            WireFormat::Conductor | WireFormat::MsgPack => {
-                Self::Mooncake(conductor::parse_query(fields, by_hash, limit)?)
-            }
-            WireFormat::Dynamo => Self::Dynamo(dynamo::DynamoQuery::read(fields, by_hash, limit)?),
-        })
+    pub(super) fn read(body: DialectBody<'_>, by_hash: bool) -> Result<Self, Refusal> {
+        match body.wire {
+            WireFormat::Dynamo => dynamo::DynamoQuery::read(body, by_hash).map(Self::Dynamo),
+            _ => mooncake::MooncakeQuery::read(body, by_hash).map(Self::Mooncake),
+        }
     }
 
     /// Returns the query's prompt.
@@ -133,9 +122,11 @@ async fn handle_query(ctx: RequestContext, request: Request, by_hash: bool) -> R
     let header_format = WireFormat::of(&ctx.api, request.headers());
     // Large bodies wait for a slot, which covers everything that this closure does.
     let read = |bytes: &Bytes| {
-        let mut fields = header_format.read(bytes, ctx.limits())?;
-        let wire = header_format.refined_by_body(&fields, ctx.api.dialects());
-        Ok::<_, Refusal>((wire, DialectQuery::read(wire, &mut fields, by_hash, ctx.limits())))
+        let wire = header_format.refined_by_body(bytes, ctx.api.dialects().served);
+        Ok::<_, Refusal>((
+            wire,
+            DialectQuery::read(DialectBody { wire, bytes, limits: ctx.limits() }, by_hash),
+        ))
     };
     let parsed = match header_format.check_content_type(request.headers()) {
         Ok(()) => read_query_body(&ctx.api, request, usize::MAX, read).await,
@@ -156,57 +147,39 @@ async fn handle_query(ctx: RequestContext, request: Request, by_hash: bool) -> R
 /// Handles `/register` and `/unregister`.
 async fn handle_registration(ctx: RequestContext, request: Request, is_register: bool) -> Response {
     let header_format = WireFormat::of(&ctx.api, request.headers());
-    let fields = async {
+    let bytes = async {
         header_format.check_content_type(request.headers())?;
-        header_format.read(&read_small_body(&ctx.api, request.into_body()).await?, ctx.limits())
+        Ok(read_small_body(&ctx.api, request.into_body()).await?)
     };
-    let fields = match fields.await {
-        Ok(fields) => fields,
+    let bytes = match bytes.await {
+        Ok(bytes) => bytes,
         Err(refusal) => return header_format.error_response(refusal),
     };
-    let wire = header_format.refined_by_body(&fields, ctx.api.dialects());
-    let answer = match wire {
-        WireFormat::Dynamo => dynamo_registration(&ctx, &fields, is_register).await,
-        WireFormat::Rfc | WireFormat::Conductor | WireFormat::MsgPack => {
-            mooncake_registration(&ctx, wire, &fields, is_register).await
-        }
-    };
+    let wire = header_format.refined_by_body(&bytes, ctx.api.dialects().served);
+    let answer =
+        change_rank(&ctx, DialectBody { wire, bytes: &bytes, limits: ctx.limits() }, is_register).await;
     let answer = answer.unwrap_or_else(|refusal| wire.error_response(refusal));
     wire.with_call_name(answer, if is_register { dynamo::REGISTER } else { dynamo::UNREGISTER })
 }
 
-async fn dynamo_registration(
+async fn change_rank(
     ctx: &RequestContext,
-    fields: &RequestFields,
+    body: DialectBody<'_>,
     is_register: bool,
 ) -> Result<Response, Refusal> {
-    let status = if is_register {
-        dynamo::register(ctx, fields).await?;
-        StatusCode::CREATED
-    } else {
-        dynamo::unregister(ctx, fields).await?;
-        StatusCode::OK
-    };
-    Ok(WireFormat::Dynamo.answer(status, HeaderMap::new(), &json!({"status": "ok"})))
-}
-
-async fn mooncake_registration(
-    ctx: &RequestContext,
-    wire: WireFormat,
-    fields: &RequestFields,
-    is_register: bool,
-) -> Result<Response, Refusal> {
-    if wire != WireFormat::Rfc {
-        conductor::check_fields(
-            fields,
-            if is_register { &conductor::REGISTER_FIELDS } else { &conductor::UNREGISTER_FIELDS },
-        )?;
-    }
-    let none = HeaderMap::new();
-    Ok(if is_register {
-        let registered = rank::register(ctx, fields, wire.mooncake_json()).await?;
-        wire.answer(StatusCode::OK, none, &registered)
-    } else {
-        wire.answer(StatusCode::OK, none, &rank::unregister(ctx, fields).await?)
+    let (wire, headers) = (body.wire, HeaderMap::new());
+    Ok(match (wire, is_register) {
+        (WireFormat::Dynamo, true) => {
+            dynamo::register(ctx, body.parse()?).await?;
+            wire.answer(StatusCode::CREATED, headers, &json!({"status": "ok"}))
+        }
+        (WireFormat::Dynamo, false) => {
+            dynamo::unregister(ctx, body.parse()?).await?;
+            wire.answer(StatusCode::OK, headers, &json!({"status": "ok"}))
+        }
+        (_, true) => wire.answer(StatusCode::OK, headers, &rank::register(ctx, body.parse()?, wire).await?),
+        (_, false) => {
+            wire.answer(StatusCode::OK, headers, &rank::unregister(ctx, body.parse()?, wire).await?)
+        }
     })
 }

@@ -44,6 +44,15 @@ pub(super) fn parse_rank(worker_id: &str) -> Option<u32> {
     worker_id.rsplit('/').next()?.parse().ok()
 }
 
+/// Returns the engine for a registration's `type`.
+pub(super) fn engine_of(kind: &str) -> Result<&'static str, Refusal> {
+    match kind.to_ascii_lowercase().as_str() {
+        "vllm" => Ok("vllm"),
+        "sglang" => Ok("sglang"),
+        _ => Err(Refusal::of_field("type", "unsupported", format!("is {kind:?}, must be vLLM or SGLang"))),
+    }
+}
+
 impl RankRegistration<'_> {
     fn labels(&self) -> BTreeMap<String, String> {
         let mut labels = BTreeMap::from([(INSTANCE_LABEL.to_owned(), self.instance.to_owned())]);

@@ -5,8 +5,8 @@
 //! A dialect is one module with a table of its routes, a switch in `config/dialects.rs`, and an entry in [`calls`]
 //! and [`router`]. Access control and metrics identify its calls by that table.
 
+mod body;
 mod dynamo;
-mod fields;
 mod fold;
 mod indexer;
 mod infernex;
@@ -14,10 +14,8 @@ mod instances;
 mod mooncake;
 mod named;
 mod native_query;
-mod reader;
 mod refusal;
 mod sglang;
-mod values;
 mod wire;
 
 use axum::Router;
@@ -71,8 +69,7 @@ pub(crate) fn prompt_of(
     body: &[u8],
     limits: &ApiLimits,
 ) -> Result<v1::Prompt, StatusCode> {
-    let query =
-        wire.read(body, limits).and_then(|mut fields| DialectQuery::read(wire, &mut fields, by_hash, limits));
+    let query = DialectQuery::read(body::DialectBody { wire, bytes: body, limits }, by_hash);
     query.map(DialectQuery::into_prompt).map_err(|refusal| refusal.status)
 }
 

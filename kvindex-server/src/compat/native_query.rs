@@ -50,7 +50,10 @@ impl RequestContext {
 
     /// Runs a native match query. The native API rejects empty prompts, so they are replaced by a prompt of one token,
     /// and the result lists all workers without a match.
-    pub(super) async fn query(&self, mut prompt: v1::Prompt, is_empty: bool) -> Result<QueryResult, Refusal> {
+    pub(super) async fn query(&self, mut prompt: v1::Prompt) -> Result<QueryResult, Refusal> {
+        let is_empty = prompt.token_ids.is_empty()
+            && prompt.token_ids_le.is_empty()
+            && prompt.sequence_hashes.is_empty();
         let tenant = self.tenant(Right::Read, &prompt.tenant)?;
         if is_empty {
             prompt.token_ids = vec![0];

@@ -3,7 +3,7 @@
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 
-use crate::api::ApiError;
+use crate::api::{ApiError, shortened};
 
 /// A rejected call.
 #[derive(Debug)]
@@ -21,14 +21,22 @@ pub(super) struct Refusal {
 
 impl Refusal {
     pub(super) fn new(status: StatusCode, reason: &'static str, message: impl Into<String>) -> Self {
-        let message = message.into();
+        let message = shortened(message.into());
         Self { status, message, reason, field: None, index: None, headers: None }
     }
 
     /// Creates an error about a field. The message starts with the field's name.
     pub(super) fn of_field(field: &str, reason: &'static str, message: impl AsRef<str>) -> Self {
         let message = format!("{field}: {}", message.as_ref());
-        Self { field: Some(field.into()), ..Self::new(StatusCode::BAD_REQUEST, reason, message) }
+        Self { field: Some(shortened(field.into())), ..Self::new(StatusCode::BAD_REQUEST, reason, message) }
+    }
+
+    pub(super) fn missing(field: &str) -> Self {
+        Self::of_field(field, "missing", "is required")
+    }
+
+    pub(super) fn unknown_field(field: &str) -> Self {
+        Self::of_field(field, "unknown_field", "is no field of this call")
     }
 
     pub(super) fn at(mut self, index: usize) -> Self {

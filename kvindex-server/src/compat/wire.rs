@@ -4,41 +4,14 @@
 use axum::Json;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
 
-use super::dynamo;
-use super::fields::{FieldSchema, FieldType, RequestFields};
 use super::refusal::Refusal;
-use crate::api::{Api, CallName, check_json};
-use crate::config::{ApiLimits, DialectsConfig, MooncakeJson};
+use crate::api::{Api, CallName};
+use crate::config::{Dialects, MooncakeJson};
 
 const MSGPACK: &str = "application/msgpack";
-
-/// All fields of these APIs.
-const FIELDS: FieldSchema = &[
-    ("model", FieldType::Scalar),
-    ("model_name", FieldType::Scalar),
-    ("modelname", FieldType::Scalar),
-    ("tenant_id", FieldType::Scalar),
-    ("routing_group", FieldType::Scalar),
-    ("instance_id", FieldType::Scalar),
-    ("lora_name", FieldType::Scalar),
-    ("lora_id", FieldType::Scalar),
-    ("cache_salt", FieldType::Scalar),
-    ("block_size", FieldType::Scalar),
-    ("token_ids", FieldType::Tokens),
-    ("seq_hashes", FieldType::Numbers),
-    ("block_hash", FieldType::Numbers),
-    ("block_hashes", FieldType::Numbers),
-    ("endpoint", FieldType::Scalar),
-    ("replay_endpoint", FieldType::Scalar),
-    ("type", FieldType::Scalar),
-    ("dp_rank", FieldType::Scalar),
-    ("additionalsalt", FieldType::Scalar),
-    ("additional_salt", FieldType::Scalar),
-    ("cache_group", FieldType::Scalar),
-    ("hash_profile", FieldType::Scalar),
-];
 
 /// Message format of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,10 +56,19 @@ impl WireFormat {
     }
 
     /// Returns the format after reading the body, which shows whether it is Dynamo's.
-    pub(super) fn refined_by_body(self, fields: &RequestFields, served: &DialectsConfig) -> Self {
-        let is_dynamo =
-            served.served.dynamo && self != Self::MsgPack && fields.scalar(dynamo::MODEL_FIELD).is_some();
-        if is_dynamo { Self::Dynamo } else { self }
+    pub(super) fn refined_by_body(self, body: &[u8], served: Dialects) -> Self {
+        #[derive(Deserialize)]
+        struct DynamoMarker {
+            model_name: Option<IgnoredAny>,
+        }
+        let is_ambiguous = served.dynamo && matches!(self, Self::Rfc | Self::Conductor);
+        let has_marker =
+            || serde_json::from_slice(body).is_ok_and(|it: DynamoMarker| it.model_name.is_some());
+        if is_ambiguous && has_marker() { Self::Dynamo } else { self }
+    }
+
+    pub(super) fn is_conductor(self) -> bool {
+        matches!(self, Self::Conductor | Self::MsgPack)
     }
 
     /// Returns Mooncake's JSON format for lists.
@@ -107,21 +89,6 @@ impl WireFormat {
         Err(Refusal::new(StatusCode::BAD_REQUEST, "unsupported_content_type", message))
     }
 
-    /// Reads the body's fields, within the limits.
-    pub(super) fn read(self, bytes: &[u8], limits: &ApiLimits) -> Result<RequestFields, Refusal> {
-        let limit = limits.prompt_tokens;
-        let (read, reason) = if self == Self::MsgPack {
-            (RequestFields::from_msgpack(bytes, FIELDS, limit), "invalid_msgpack")
-        } else {
-            check_json(bytes, limits)?;
-            (RequestFields::from_json(bytes, FIELDS, limit), "invalid_json")
-        };
-        let format_name = if self == Self::MsgPack { "MessagePack" } else { "JSON" };
-        read.map_err(|error| {
-            Refusal::new(StatusCode::BAD_REQUEST, reason, format!("Invalid {format_name}: {error}"))
-        })
-    }
-
     /// Creates a response in this format.
     pub(super) fn answer(self, status: StatusCode, headers: HeaderMap, body: &impl Serialize) -> Response {
         if self != Self::MsgPack {
@@ -137,7 +104,7 @@ impl WireFormat {
     /// Creates an error response in this format.
     pub(super) fn error_response(self, refusal: Refusal) -> Response {
         let Refusal { status, message, reason, field, index, headers } = refusal;
-        let is_conductor = matches!(self, Self::Conductor | Self::MsgPack);
+        let is_conductor = self.is_conductor();
         // Dynamo's web framework returns 422 for invalid fields and 400 for malformed bodies.
         let is_field = matches!(reason, "missing" | "invalid_type" | "not_array" | "out_of_range");
         let status = match status {

@@ -1,38 +1,10 @@
-//! Request fields and answers of Mooncake's conductor, in JSON or MessagePack: cumulative token counts for each rank.
-//! Unknown fields are rejected, as in the conductor.
+//! Answers of Mooncake's conductor, in JSON or MessagePack: cumulative token counts for each rank.
 
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-use super::{MooncakeQuery, MooncakeResult};
-use crate::compat::fields::{RequestFields, Scalar};
+use super::MooncakeResult;
 use crate::compat::fold::{RankMatch, RankMatches};
-use crate::compat::refusal::Refusal;
-
-/// Fields that `/query` accepts.
-const QUERY_FIELDS: [&str; 7] =
-    ["block_size", "cache_salt", "instance_id", "lora_name", "model", "tenant_id", "token_ids"];
-/// Fields that `/query_by_hash` accepts.
-const QUERY_BY_HASH_FIELDS: [&str; 7] =
-    ["block_size", "block_hash", "instance_id", "lora_name", "model", "tenant_id", "seq_hashes"];
-
-/// Fields that `/register` accepts.
-pub(in crate::compat) const REGISTER_FIELDS: [&str; 11] = [
-    "block_size",
-    "cache_group",
-    "dp_rank",
-    "endpoint",
-    "hash_profile",
-    "instance_id",
-    "lora_name",
-    "modelname",
-    "replay_endpoint",
-    "tenant_id",
-    "type",
-];
-
-/// Fields that `/unregister` accepts.
-pub(in crate::compat) const UNREGISTER_FIELDS: [&str; 3] = ["dp_rank", "instance_id", "tenant_id"];
 
 /// An answer to a query.
 #[derive(Debug, Serialize)]
@@ -79,31 +51,6 @@ impl ConductorInstanceMatch {
             rank_matches: each().map(|(number, rank)| (number, ConductorRankMatch::of(rank))).collect(),
         }
     }
-}
-
-/// Rejects unknown fields, and null where the conductor does.
-pub(in crate::compat) fn check_fields(fields: &RequestFields, known: &[&str]) -> Result<(), Refusal> {
-    let foreign = fields.names().find(|name| !known.contains(name)).or(fields.unknown.as_deref());
-    if let Some(name) = foreign {
-        let message = format!("is unknown; known fields are {}", known.join(", "));
-        return Err(Refusal::of_field(name, "unknown_field", message));
-    }
-    for name in ["tenant_id", "lora_name"] {
-        if fields.scalar(name) == Some(&Scalar::Null) {
-            return Err(Refusal::of_field(name, "invalid_type", "must be a string; omit it for none"));
-        }
-    }
-    Ok(())
-}
-
-/// Reads a request to `/query`, or to `/query_by_hash`, which the conductor itself does not have.
-pub(in crate::compat) fn parse_query(
-    fields: &mut RequestFields,
-    by_hash: bool,
-    limit: usize,
-) -> Result<MooncakeQuery, Refusal> {
-    check_fields(fields, if by_hash { &QUERY_BY_HASH_FIELDS } else { &QUERY_FIELDS })?;
-    MooncakeQuery::read(fields, by_hash, limit)
 }
 
 /// Converts the result of a query into an answer.

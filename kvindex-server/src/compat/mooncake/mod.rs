@@ -7,11 +7,13 @@ pub(super) mod rank;
 pub(super) mod rfc;
 
 use kvindex_proto::v1;
+use serde::Deserialize;
 
-use super::fields::RequestFields;
+use super::body::{DialectBody, Numbers, in_range, non_empty};
 use super::fold::{Instances, fold, has_other_block_size, instance};
 use super::native_query::{QueryResult, RequestContext};
 use super::refusal::Refusal;
+use super::wire::WireFormat;
 use super::{CallSpec, Route};
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 
@@ -25,13 +27,68 @@ pub(super) const ROUTES: [Route; 6] = [
     ("GET", "/global_view", CallSpec::query("mooncake_global_view")),
 ];
 
+#[derive(Deserialize)]
+struct MooncakeQueryBody {
+    model: String,
+    block_size: u32,
+    #[serde(default)]
+    tenant_id: OptionalName,
+    #[serde(default)]
+    lora_name: OptionalName,
+    lora_id: Option<i64>,
+    cache_salt: Option<String>,
+    instance_id: Option<String>,
+    token_ids: Option<Numbers<u32>>,
+    seq_hashes: Option<Numbers<u64>>,
+    block_hash: Option<Numbers<u64>>,
+}
+
+/// Empty if the field is missing, `None` if it is null.
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct OptionalName(Option<String>);
+
+impl Default for OptionalName {
+    fn default() -> Self {
+        Self(Some(String::new()))
+    }
+}
+
+impl OptionalName {
+    /// Returns the name in `field`; empty for none. The conductor refuses null.
+    fn get(&self, field: &str, wire: WireFormat) -> Result<&str, Refusal> {
+        let name = self.0.as_deref().or((!wire.is_conductor()).then_some(""));
+        name.ok_or_else(|| Refusal::of_field(field, "invalid_type", "must be a string; omit it for none"))
+    }
+}
+
+impl MooncakeQueryBody {
+    /// Refuses the fields that this format or this call does not have.
+    fn check_fields(&self, wire: WireFormat, by_hash: bool) -> Result<(), Refusal> {
+        let foreign = [
+            ("lora_id", self.lora_id.is_some()),
+            ("token_ids", by_hash && self.token_ids.is_some()),
+            ("cache_salt", by_hash && self.cache_salt.is_some()),
+            ("seq_hashes", !by_hash && self.seq_hashes.is_some()),
+            ("block_hash", !by_hash && self.block_hash.is_some()),
+        ];
+        if let Some((name, _)) = foreign.into_iter().find(|(_, is_set)| *is_set && wire.is_conductor()) {
+            return Err(Refusal::unknown_field(name));
+        }
+        if self.lora_id.is_some_and(|id| id >= 0) {
+            let message = "LoRA adapters are identified by name; set lora_name";
+            return Err(Refusal::of_field("lora_id", "unsupported", message));
+        }
+        Ok(())
+    }
+}
+
 /// A query, with the fields that all formats share.
 #[derive(Debug)]
 pub(super) struct MooncakeQuery {
     pub(super) prompt: v1::Prompt,
     /// The only instance to return, if the request names one.
     instance: Option<String>,
-    is_empty: bool,
 }
 
 /// Result of a query.
@@ -45,35 +102,32 @@ pub(super) struct MooncakeResult {
 
 impl MooncakeQuery {
     /// Reads a query by token ids or by rolling sequence hashes, which are the same as kvindex's.
-    fn read(fields: &mut RequestFields, by_hash: bool, limit: usize) -> Result<Self, Refusal> {
-        let text = |name| Ok::<_, Refusal>(fields.text(name)?.map(str::to_owned));
-        let mut prompt = v1::Prompt {
-            model: fields.required_text("model")?.to_owned(),
-            tenant: text("tenant_id")?.unwrap_or_default(),
-            lora_name: text("lora_name")?,
-            cache_salt: text("cache_salt")?,
-            block_size: fields.required_number("block_size", &(1..=MAX_BLOCK_SIZE.into()))?,
-            ..v1::Prompt::default()
-        };
-        let instance = text("instance_id")?.filter(|instance| !instance.is_empty());
-        let is_empty = if by_hash {
-            let hashes = match fields.hashes("seq_hashes", limit, false)? {
-                None => fields.hashes("block_hash", limit, false)?,
-                hashes => hashes,
-            };
-            prompt.sequence_hashes =
-                hashes.ok_or_else(|| Refusal::of_field("seq_hashes", "missing", "is required"))?;
-            prompt.sequence_hashes.is_empty()
+    pub(super) fn read(body: DialectBody<'_>, by_hash: bool) -> Result<Self, Refusal> {
+        let query: MooncakeQueryBody = body.parse()?;
+        query.check_fields(body.wire, by_hash)?;
+        let content = if by_hash {
+            let hashes =
+                query.seq_hashes.or(query.block_hash).ok_or_else(|| Refusal::missing("seq_hashes"))?;
+            v1::Prompt { sequence_hashes: hashes.list("seq_hashes", body.limits)?, ..v1::Prompt::default() }
         } else {
-            fields.move_tokens("token_ids", &mut prompt, limit)?
+            query.token_ids.ok_or_else(|| Refusal::missing("token_ids"))?.into_prompt(body.limits)?
         };
-        Ok(Self { prompt, instance, is_empty })
+        let lora_name = query.lora_name.get("lora_name", body.wire)?;
+        let prompt = v1::Prompt {
+            model: non_empty("model", &query.model)?.into(),
+            tenant: query.tenant_id.get("tenant_id", body.wire)?.into(),
+            lora_name: (!lora_name.is_empty()).then(|| lora_name.into()),
+            cache_salt: query.cache_salt,
+            block_size: in_range("block_size", query.block_size, 1..=MAX_BLOCK_SIZE)?,
+            ..content
+        };
+        Ok(Self { prompt, instance: query.instance_id.filter(|instance| !instance.is_empty()) })
     }
 
     /// Runs the query and groups the result by instance.
     pub(super) async fn run(self, ctx: &RequestContext) -> Result<MooncakeResult, Refusal> {
         let (block_size, instance_filter) = (self.prompt.block_size, self.instance);
-        let mut found = ctx.query(self.prompt, self.is_empty).await?;
+        let mut found = ctx.query(self.prompt).await?;
         // All workers of the model were queried, so those with another block size are listed without a match.
         found.workers.retain(|worker| {
             !has_other_block_size(worker, block_size)

@@ -3,14 +3,49 @@
 use axum::http::StatusCode;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS};
 use kvindex_proto::v1;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
+use super::OptionalName;
 use crate::access::Right;
-use crate::compat::fields::{RequestFields, Scalar};
-use crate::compat::instances::{RankRegistration, worker_id};
+use crate::compat::body::{in_range, non_empty};
+use crate::compat::instances::{RankRegistration, engine_of, worker_id};
 use crate::compat::native_query::RequestContext;
 use crate::compat::refusal::Refusal;
-use crate::config::MooncakeJson;
+use crate::compat::wire::WireFormat;
+
+#[derive(Deserialize)]
+pub(in crate::compat) struct MooncakeRegisterBody {
+    r#type: String,
+    instance_id: String,
+    modelname: String,
+    endpoint: String,
+    replay_endpoint: Option<String>,
+    #[serde(default)]
+    tenant_id: OptionalName,
+    #[serde(default)]
+    lora_name: OptionalName,
+    dp_rank: Option<u32>,
+    block_size: Option<u32>,
+    additionalsalt: Option<String>,
+    cache_group: Option<i64>,
+    hash_profile: Option<HashProfileBody>,
+}
+
+#[derive(Deserialize)]
+struct HashProfileBody {
+    strategy: Option<String>,
+    index_projection: Option<String>,
+    algorithm: Option<String>,
+    python_hash_seed: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub(in crate::compat) struct MooncakeUnregisterBody {
+    instance_id: String,
+    #[serde(default)]
+    tenant_id: OptionalName,
+    dp_rank: Option<u32>,
+}
 
 /// Answer of `/register`.
 #[derive(Debug, Serialize)]
@@ -29,42 +64,27 @@ pub(in crate::compat) struct UnregisterAnswer {
 /// Handles `/register`.
 pub(in crate::compat) async fn register(
     ctx: &RequestContext,
-    fields: &RequestFields,
-    form: MooncakeJson,
+    body: MooncakeRegisterBody,
+    wire: WireFormat,
 ) -> Result<RegisterAnswer, Refusal> {
-    let engine = engine(fields.required_text("type")?)?;
-    let sizes = 1..=MAX_BLOCK_SIZE.into();
-    let block_size = match form {
-        MooncakeJson::Rfc => fields.number("block_size", &sizes)?,
-        MooncakeJson::Conductor => Some(fields.required_number("block_size", &sizes)?),
-    };
-    if !fields.text("additionalsalt")?.unwrap_or_default().is_empty() {
-        let message = "is not supported; register another model name or tenant instead";
-        return Err(Refusal::of_field("additionalsalt", "unsupported", message));
-    }
-    if fields
-        .number::<i64>("cache_group", &(i64::MIN.into()..=i64::MAX.into()))?
-        .is_some_and(|group| group != 0)
-    {
-        return Err(Refusal::of_field(
-            "cache_group",
-            "unsupported",
-            "must be 0 or null: groups are read from the events",
-        ));
-    }
+    body.check_fields(wire)?;
+    let engine = engine_of(&body.r#type)?;
     let rank = RankRegistration {
-        instance: fields.required_text("instance_id")?,
-        tenant: fields.text("tenant_id")?.unwrap_or_default(),
-        rank: rank(fields)?,
-        model: fields.required_text("modelname")?,
+        instance: non_empty("instance_id", &body.instance_id)?,
+        tenant: body.tenant_id.get("tenant_id", wire)?,
+        rank: rank(body.dp_rank)?,
+        model: non_empty("modelname", &body.modelname)?,
         engine,
-        endpoint: fields.required_text("endpoint")?,
-        replay_endpoint: fields.text("replay_endpoint")?.unwrap_or_default(),
-        block_size,
-        lora: fields.text("lora_name")?.unwrap_or_default(),
-        hash_profile: hash_profile(fields)?.filter(|_| engine == "vllm"),
+        endpoint: non_empty("endpoint", &body.endpoint)?,
+        replay_endpoint: body.replay_endpoint.as_deref().unwrap_or_default(),
+        block_size: body
+            .block_size
+            .map(|size| in_range("block_size", size, 1..=MAX_BLOCK_SIZE))
+            .transpose()?,
+        lora: body.lora_name.get("lora_name", wire)?,
+        hash_profile: body.hash_profile.map(hash_profile).transpose()?.filter(|_| engine == "vllm"),
     };
-    if form == MooncakeJson::Conductor {
+    if wire.is_conductor() {
         check_endpoint_unused(ctx, &rank)?;
     }
     let instance_id = rank.instance.to_owned();
@@ -78,10 +98,11 @@ pub(in crate::compat) async fn register(
 /// Handles `/unregister`.
 pub(in crate::compat) async fn unregister(
     ctx: &RequestContext,
-    fields: &RequestFields,
+    body: MooncakeUnregisterBody,
+    wire: WireFormat,
 ) -> Result<UnregisterAnswer, Refusal> {
-    let (instance, rank) = (fields.required_text("instance_id")?, rank(fields)?);
-    let tenant = ctx.tenant(Right::Admin, fields.text("tenant_id")?.unwrap_or_default())?;
+    let (instance, rank) = (non_empty("instance_id", &body.instance_id)?, rank(body.dp_rank)?);
+    let tenant = ctx.tenant(Right::Admin, body.tenant_id.get("tenant_id", wire)?)?;
     let name = format!("{instance}|{tenant}|{rank}");
     if !ctx.unregister(&tenant, instance, rank).await? {
         return Err(Refusal::not_found(format!("service not found: {name}")));
@@ -89,17 +110,28 @@ pub(in crate::compat) async fn unregister(
     Ok(UnregisterAnswer { status: "unregistered successfully", removed_instances: vec![name] })
 }
 
-fn rank(fields: &RequestFields) -> Result<u32, Refusal> {
-    let ranks = 0..=i128::from(MAX_DP_RANKS) - 1;
-    Ok(fields.number("dp_rank", &ranks)?.unwrap_or(0))
+impl MooncakeRegisterBody {
+    fn check_fields(&self, wire: WireFormat) -> Result<(), Refusal> {
+        if wire.is_conductor() && self.block_size.is_none() {
+            return Err(Refusal::missing("block_size"));
+        }
+        if wire.is_conductor() && self.additionalsalt.is_some() {
+            return Err(Refusal::unknown_field("additionalsalt"));
+        }
+        if self.additionalsalt.as_ref().is_some_and(|salt| !salt.is_empty()) {
+            let message = "is not supported; register another model name or tenant instead";
+            return Err(Refusal::of_field("additionalsalt", "unsupported", message));
+        }
+        if self.cache_group.is_some_and(|group| group != 0) {
+            let message = "must be 0 or null: groups are read from the events";
+            return Err(Refusal::of_field("cache_group", "unsupported", message));
+        }
+        Ok(())
+    }
 }
 
-fn engine(kind: &str) -> Result<&'static str, Refusal> {
-    match kind.to_ascii_lowercase().as_str() {
-        "vllm" => Ok("vllm"),
-        "sglang" => Ok("sglang"),
-        _ => Err(Refusal::of_field("type", "unsupported", format!("is {kind:?}, must be vLLM or SGLang"))),
-    }
+fn rank(number: Option<u32>) -> Result<u32, Refusal> {
+    in_range("dp_rank", number.unwrap_or(0), 0..=MAX_DP_RANKS - 1)
 }
 
 fn check_endpoint_unused(ctx: &RequestContext, rank: &RankRegistration<'_>) -> Result<(), Refusal> {
@@ -115,28 +147,15 @@ fn check_endpoint_unused(ctx: &RequestContext, rank: &RankRegistration<'_>) -> R
 }
 
 /// Reads the engine's hash profile. It is only checked, because queries by tokens do not need it.
-fn hash_profile(fields: &RequestFields) -> Result<Option<v1::HashProfile>, Refusal> {
-    let values = match fields.scalar("hash_profile") {
-        None | Some(Scalar::Null) => return Ok(None),
-        Some(Scalar::Map(values)) => values,
-        Some(_) => return Err(Refusal::of_field("hash_profile", "invalid_type", "must be an object")),
-    };
-    let text = |name: &str| match values.iter().find(|(known, _)| known == name).map(|(_, value)| value) {
-        None | Some(Scalar::Null) => Ok(None),
-        Some(Scalar::Text(text)) => Ok(Some(text.as_str())),
-        Some(_) => {
-            Err(Refusal::of_field(&format!("hash_profile.{name}"), "invalid_type", "must be a string"))
-        }
-    };
-    for (name, supported) in [("strategy", "vllm_v1"), ("index_projection", "low64_be")] {
-        if let Some(other) = text(name)?.filter(|value| *value != supported) {
+fn hash_profile(body: HashProfileBody) -> Result<v1::HashProfile, Refusal> {
+    for (name, value, supported) in
+        [("strategy", body.strategy, "vllm_v1"), ("index_projection", body.index_projection, "low64_be")]
+    {
+        if let Some(other) = value.filter(|value| value != supported) {
             let message = format!("is {other:?}, must be {supported}");
             return Err(Refusal::of_field(&format!("hash_profile.{name}"), "unsupported", message));
         }
     }
-    let Some(algorithm) = text("algorithm")? else {
-        return Err(Refusal::of_field("hash_profile.algorithm", "missing", "is required"));
-    };
-    let hash_seed = text("python_hash_seed")?.map(str::to_owned);
-    Ok(Some(v1::HashProfile { algorithm: algorithm.into(), hash_seed, none_hash: None }))
+    let algorithm = body.algorithm.ok_or_else(|| Refusal::missing("hash_profile.algorithm"))?;
+    Ok(v1::HashProfile { algorithm, hash_seed: body.python_hash_seed, none_hash: None })
 }

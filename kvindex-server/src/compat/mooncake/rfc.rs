@@ -3,10 +3,8 @@
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-use super::{MooncakeQuery, MooncakeResult};
-use crate::compat::fields::RequestFields;
+use super::MooncakeResult;
 use crate::compat::fold::{RankMatch, RankMatches};
-use crate::compat::refusal::Refusal;
 
 /// An answer: instances by tenant and name.
 pub(in crate::compat) type RfcAnswer = BTreeMap<String, BTreeMap<String, RfcInstanceMatch>>;
@@ -48,19 +46,6 @@ impl RfcInstanceMatch {
             external: max_of(|rank| rank.on_external),
         }
     }
-}
-
-/// Reads a request to `/query` or `/query_by_hash`.
-pub(in crate::compat) fn parse_query(
-    fields: &mut RequestFields,
-    by_hash: bool,
-    limit: usize,
-) -> Result<MooncakeQuery, Refusal> {
-    if fields.number::<i64>("lora_id", &(i64::MIN.into()..=i64::MAX.into()))?.is_some_and(|id| id >= 0) {
-        let message = "LoRA adapters are identified by name; set lora_name";
-        return Err(Refusal::of_field("lora_id", "unsupported", message));
-    }
-    MooncakeQuery::read(fields, by_hash, limit)
 }
 
 /// Converts the result of a query into an answer.

@@ -1,0 +1,258 @@
+//! Parses the typed bodies of Mooncake's and Dynamo's APIs from JSON or MessagePack.
+
+use axum::http::StatusCode;
+use kvindex_core::limits::MAX_PROMPT_TOKENS;
+use kvindex_proto::v1;
+use rmp::Marker;
+use serde::de::{DeserializeOwned, IgnoredAny, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_path_to_error::{Path, Segment, Track};
+use std::fmt;
+use std::io::Cursor;
+use std::marker::PhantomData;
+use std::ops::RangeInclusive;
+
+use super::refusal::Refusal;
+use super::wire::WireFormat;
+use crate::api::{ApiError, check_json};
+use crate::config::ApiLimits;
+
+/// Maximum nesting of lists and maps. No valid request has more than two levels.
+const MAX_DEPTH: usize = 16;
+
+/// A request's body.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DialectBody<'a> {
+    pub(super) wire: WireFormat,
+    pub(super) bytes: &'a [u8],
+    pub(super) limits: &'a ApiLimits,
+}
+
+/// A body with the name of its first unknown field.
+struct WithUnknown<T>(T, Option<String>);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for WithUnknown<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut unknown = None;
+        let body = serde_ignored::deserialize(deserializer, |path| {
+            if let serde_ignored::Path::Map { parent: serde_ignored::Path::Root, key } = path {
+                unknown.get_or_insert(key);
+            }
+        })?;
+        Ok(Self(body, unknown))
+    }
+}
+
+impl DialectBody<'_> {
+    /// Parses the body. Only the conductor refuses unknown fields.
+    pub(super) fn parse<T: DeserializeOwned>(self) -> Result<T, Refusal> {
+        if self.wire != WireFormat::MsgPack {
+            check_json(self.bytes, self.limits)?;
+        }
+        let parsed = if self.wire.is_conductor() {
+            self.decode(None)
+        } else {
+            self.decode(None).map(|body| WithUnknown(body, None))
+        };
+        match parsed {
+            Ok(WithUnknown(body, None)) => Ok(body),
+            Ok(WithUnknown(_, Some(name))) => Err(Refusal::unknown_field(&name)),
+            Err(message) => Err(self.explain::<T>(&message)),
+        }
+    }
+
+    /// Tracking the path of an error makes parsing slower, so it is done in a second pass.
+    fn decode<T: DeserializeOwned>(self, track: Option<&mut Track>) -> Result<T, String> {
+        // serde accepts an array as the values of a struct's fields.
+        if !self.is_object() {
+            return Err("the body must be an object".into());
+        }
+        let (body, has_ended) = if self.wire == WireFormat::MsgPack {
+            let mut msgpack = rmp_serde::Deserializer::new(Cursor::new(self.bytes));
+            msgpack.set_max_depth(MAX_DEPTH);
+            (deserialize(&mut msgpack, track)?, msgpack.position() == self.bytes.len() as u64)
+        } else {
+            let mut json = serde_json::Deserializer::from_slice(self.bytes);
+            (deserialize(&mut json, track)?, json.end().is_ok())
+        };
+        if has_ended { Ok(body) } else { Err("more bytes follow the object".into()) }
+    }
+
+    fn is_object(self) -> bool {
+        if self.wire != WireFormat::MsgPack {
+            return self.bytes.trim_ascii_start().starts_with(b"{");
+        }
+        let marker = self.bytes.first().copied().map(Marker::from_u8);
+        matches!(marker, Some(Marker::FixMap(_) | Marker::Map16 | Marker::Map32))
+    }
+
+    /// Returns the refusal for a body that is no `T`.
+    fn explain<T: DeserializeOwned>(self, message: &str) -> Refusal {
+        let malformed = |message: &str| {
+            let is_msgpack = self.wire == WireFormat::MsgPack;
+            let (reason, name) =
+                if is_msgpack { ("invalid_msgpack", "MessagePack") } else { ("invalid_json", "JSON") };
+            Refusal::new(StatusCode::BAD_REQUEST, reason, format!("Invalid {name}: {message}"))
+        };
+        if let Err(message) = self.decode::<IgnoredAny>(None) {
+            return malformed(&message);
+        }
+        let mut track = Track::new();
+        // Fails as before, and records where.
+        let _ = self.decode::<T>(Some(&mut track));
+        field_refusal(&track.path(), message).unwrap_or_else(|| malformed(message))
+    }
+}
+
+fn deserialize<'de, T: Deserialize<'de>>(
+    from: impl Deserializer<'de>,
+    track: Option<&mut Track>,
+) -> Result<T, String> {
+    let body = match track {
+        Some(track) => T::deserialize(serde_path_to_error::Deserializer::new(from, track)),
+        None => T::deserialize(from),
+    };
+    body.map_err(|error| error.to_string())
+}
+
+/// Returns `None` if the error is about no field. serde tells the kind of an error only in its text.
+fn field_refusal(path: &Path, message: &str) -> Option<Refusal> {
+    if let Some((field, _)) = message.strip_prefix("missing field `").and_then(|rest| rest.split_once('`')) {
+        return Some(Refusal::missing(field));
+    }
+    let reason = match message {
+        _ if message.starts_with("invalid value") => "out_of_range",
+        _ if message.contains("expected a list") => "not_array",
+        _ => "invalid_type",
+    };
+    match Vec::from_iter(path)[..] {
+        [] => None,
+        [Segment::Map { key }, Segment::Seq { index }] => {
+            Some(Refusal::of_field(key, reason, format!("value {index} is refused: {message}")).at(*index))
+        }
+        _ => Some(Refusal::of_field(&path.to_string(), reason, message)),
+    }
+}
+
+/// Token ids or hashes. A number can take one byte in a body and eight in memory, so those beyond the longest prompt are
+/// only counted.
+#[derive(Debug)]
+pub(super) enum Numbers<T> {
+    List {
+        kept: Vec<T>,
+        received: usize,
+    },
+    /// MessagePack's bytes.
+    Packed(Vec<u8>),
+}
+
+impl<T> Numbers<T> {
+    /// Returns the values of the field `name`.
+    pub(super) fn list(self, name: &str, limits: &ApiLimits) -> Result<Vec<T>, Refusal> {
+        match self {
+            Self::List { received, .. } if received > limits.prompt_tokens => {
+                Err(ApiError::over_limit(name, "values", received, limits.prompt_tokens).into())
+            }
+            Self::List { kept, .. } => Ok(kept),
+            Self::Packed(_) => Err(Refusal::of_field(name, "not_array", "must be a list")),
+        }
+    }
+}
+
+impl Numbers<u32> {
+    /// Returns a prompt with only these token ids, in the form in which they arrived.
+    pub(super) fn into_prompt(self, limits: &ApiLimits) -> Result<v1::Prompt, Refusal> {
+        match self {
+            Self::Packed(bytes) if bytes.len() % 4 != 0 => {
+                let message = format!("{} bytes is not a multiple of 4, the size of a token id", bytes.len());
+                Err(Refusal::of_field("token_ids", "invalid_value", message))
+            }
+            Self::Packed(bytes) => Ok(v1::Prompt { token_ids_le: bytes.into(), ..v1::Prompt::default() }),
+            list => Ok(v1::Prompt { token_ids: list.list("token_ids", limits)?, ..v1::Prompt::default() }),
+        }
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Numbers<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(NumbersVisitor(PhantomData))
+    }
+}
+
+struct NumbersVisitor<T>(PhantomData<T>);
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for NumbersVisitor<T> {
+    type Value = Numbers<T>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list")
+    }
+
+    fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Numbers<T>, E> {
+        Ok(Numbers::Packed(bytes.to_vec()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Numbers<T>, A::Error> {
+        let (mut kept, mut received) = (Vec::new(), 0);
+        while let Some(number) = list.next_element()? {
+            received += 1;
+            if received <= MAX_PROMPT_TOKENS {
+                kept.push(number);
+            }
+        }
+        Ok(Numbers::List { kept, received })
+    }
+}
+
+pub(super) fn non_empty<'a>(name: &str, text: &'a str) -> Result<&'a str, Refusal> {
+    if text.is_empty() {
+        Err(Refusal::of_field(name, "invalid_value", "must not be empty"))
+    } else {
+        Ok(text)
+    }
+}
+
+pub(super) fn in_range(name: &str, number: u32, range: RangeInclusive<u32>) -> Result<u32, Refusal> {
+    if range.contains(&number) {
+        return Ok(number);
+    }
+    Err(Refusal::of_field(
+        name,
+        "out_of_range",
+        format!("is {number}, must be from {} to {}", range.start(), range.end()),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[derive(Debug, Deserialize)]
+    struct OneNumber {
+        a: u32,
+    }
+
+    fn parse(wire: WireFormat, bytes: &[u8]) -> Result<OneNumber, Refusal> {
+        DialectBody { wire, bytes, limits: &ApiLimits::default() }.parse()
+    }
+
+    #[test]
+    fn bytes_after_a_msgpack_map_are_refused() {
+        assert_eq!(parse(WireFormat::MsgPack, b"\x81\xa1a\x07").unwrap().a, 7);
+        // A complete value, the beginning of one, and an invalid byte.
+        for behind in [&b"\x80"[..], b"\x01", b"\xcd", b"\x91", b"\x81\xa1", b"\xc1"] {
+            let refusal = parse(WireFormat::MsgPack, &[b"\x81\xa1a\x07", behind].concat()).unwrap_err();
+            assert_eq!(refusal.reason, "invalid_msgpack", "{behind:?}");
+        }
+        assert!(parse(WireFormat::MsgPack, b"\x82\xa1a\x07").is_err(), "an entry is missing");
+    }
+
+    #[test]
+    fn refusals_do_not_repeat_long_texts() {
+        let long = "x".repeat(100_000);
+        for body in [format!(r#"{{"a": "{long}"}}"#), format!(r#"{{"a": 1, "{long}": 1}}"#)] {
+            assert!(format!("{:?}", parse(WireFormat::Conductor, body.as_bytes()).unwrap_err()).len() < 5000);
+        }
+    }
+}
