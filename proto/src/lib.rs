@@ -1,6 +1,6 @@
 //! Messages and services of kvindex, generated from the `.proto` files:
 //!
-//! - [`v1`]: the public API. The feature `server` adds JSON (serde), OpenAPI schemas (utoipa) and the services.
+//! - [`v1`]: the public API. The feature `server` adds JSON (serde) and OpenAPI schemas (utoipa).
 //! - [`peer`]: the protocol between the nodes of a cluster.
 //! - [`dialects`]: gRPC calls of other indexers that kvindex supports.
 
@@ -38,27 +38,8 @@ pub mod dialects {
     }
 }
 
-/// Server code of all services.
-#[cfg(feature = "server")]
-pub mod servers {
-    /// Services of package `kvindex.v1`.
-    #[allow(missing_docs, clippy::all, clippy::semicolon_if_nothing_returned, unreachable_pub)]
-    pub mod v1 {
-        tonic::include_proto!("servers/kvindex.v1");
-    }
-
-    /// Services of package `kvindex.peer.v1`.
-    #[allow(missing_docs, clippy::all, clippy::semicolon_if_nothing_returned, unreachable_pub)]
-    pub mod peer {
-        tonic::include_proto!("servers/kvindex.peer.v1");
-    }
-
-    /// Services of package `kv_indexer.v1`.
-    #[allow(missing_docs, clippy::all, clippy::semicolon_if_nothing_returned, unreachable_pub)]
-    pub mod sglang {
-        tonic::include_proto!("servers/kv_indexer.v1");
-    }
-}
+/// The files of package `kvindex.v1` with their comments, as an encoded `google.protobuf.FileDescriptorSet`.
+pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("kvindex.v1");
 
 #[cfg(test)]
 mod tests {

@@ -1,8 +1,9 @@
 //! JSON request bodies, limited in size. Errors name the invalid field.
 
+use axum::RequestExt;
 use axum::body::{Body, Bytes};
-use axum::extract::{FromRequest, Request};
-use std::sync::Arc;
+use axum::extract::{Path, Query, Request};
+use axum::http::{Method, Uri};
 
 use bytes::BytesMut;
 use serde::de::DeserializeOwned;
@@ -10,6 +11,7 @@ use tokio_stream::StreamExt;
 
 use super::Api;
 use super::arrived::Arrived;
+use super::call::CallSpec;
 use super::cost::SLOW_BYTE_WORK;
 use super::error::{ApiError, ApiErrorKind};
 use super::message_limits::{check_json, limit_name, small_body_limit};
@@ -19,45 +21,36 @@ use crate::config::ApiLimits;
 /// Name of the general size limit, for error messages.
 const MAX_BODY_KEY: &str = "limits.max_body";
 
-/// A JSON body without prompts or events. The content type is ignored, because `curl -d` sends that of a form.
-#[derive(Debug)]
-pub(super) struct JsonBody<T>(pub(super) T);
-
-impl<T: DeserializeOwned> FromRequest<Arc<Api>> for JsonBody<T> {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, api: &Arc<Api>) -> Result<Self, ApiError> {
-        let bytes = read_small_body(api, request.into_body()).await?;
-        parse_bounded(&bytes, &api.limits).map(Self)
+/// Reads the message of an HTTP call. The content type is ignored, because `curl -d` sends that of a form.
+pub(super) async fn read_message<T: DeserializeOwned + Send + 'static>(
+    api: &Api,
+    spec: CallSpec,
+    mut request: Request,
+) -> Result<T, ApiError> {
+    let parse = |bytes: &Bytes| parse_bounded(bytes, &api.limits);
+    match *request.method() {
+        Method::POST if !spec.is_large => parse(&read_small_body(api, request.into_body()).await?),
+        Method::POST if spec.kind.is_query() => read_query_body(api, request, usize::MAX, parse).await,
+        Method::POST => parse(&read_events(api, request).await?),
+        Method::DELETE => match request.extract_parts().await {
+            Ok(Path(message)) => Ok(message),
+            Err(error) => Err(ApiError::new(ApiErrorKind::Invalid, error.body_text())),
+        },
+        _ => parse_parameters(request.uri()),
     }
 }
 
-/// A JSON body with events, of up to `limits.max_body`.
-#[derive(Debug)]
-pub(super) struct JsonEvents<T>(pub(super) T);
-
-impl<T: DeserializeOwned> FromRequest<Arc<Api>> for JsonEvents<T> {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, api: &Arc<Api>) -> Result<Self, ApiError> {
-        let caller = caller_of(&request)?;
-        let bytes = read(request.into_body(), api.limits.body_bytes, MAX_BODY_KEY).await?;
-        caller.budget().expect_work(bytes.len() * SLOW_BYTE_WORK).await;
-        parse_bounded(&bytes, &api.limits).map(Self)
-    }
+/// Parses the query string of a GET.
+pub(super) fn parse_parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
+    let parsed = Query::try_from_uri(uri).map(|Query(message)| message);
+    parsed.map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.body_text()))
 }
 
-/// A JSON body with a query. Long bodies are parsed in a query slot, because parsing them is as much work as a query.
-#[derive(Debug)]
-pub(super) struct JsonQuery<T>(pub(super) T);
-
-impl<T: DeserializeOwned> FromRequest<Arc<Api>> for JsonQuery<T> {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, api: &Arc<Api>) -> Result<Self, ApiError> {
-        let parse = |bytes: &Bytes| parse_bounded(bytes, &api.limits);
-        read_query_body(api, request, usize::MAX, parse).await.map(Self)
-    }
+async fn read_events(api: &Api, request: Request) -> Result<Bytes, ApiError> {
+    let caller = caller_of(&request)?;
+    let bytes = read(request.into_body(), api.limits.body_bytes, MAX_BODY_KEY).await?;
+    caller.budget().expect_work(bytes.len() * SLOW_BYTE_WORK).await;
+    Ok(bytes)
 }
 
 /// Reads and parses the body of a query. Its size is limited to `call_limit` or `limits.max_body`, whichever is

@@ -10,9 +10,9 @@ use tonic::Status;
 use super::Api;
 use super::arrived::Arrived;
 use super::body_limits::{BodyLimiter, count_response, discard};
+use super::call::{CallKind, Method};
 use super::error::{ApiError, ApiErrorKind};
 use super::long_calls::run_call;
-use super::observe::Method;
 use crate::access::{AuthError, Caller, NotAdmitted, RateLimited, Resource};
 use kvindex_net::{ConnectionInfo, mark_authorized};
 
@@ -24,11 +24,11 @@ pub(super) async fn guard<F: Future<Output = Response>>(
     next: impl FnOnce(Request) -> F,
 ) -> Response {
     // tonic accepts any method, but only POST calls are recognized as queries and charged.
-    if method.is_grpc() && request.method() != axum::http::Method::POST {
+    if method.is_grpc && request.method() != axum::http::Method::POST {
         return ApiError::new(ApiErrorKind::MethodNotAllowed, "gRPC calls must use POST").into_response();
     }
     // Health checks are answered without a token and under any load.
-    if method.is_health() {
+    if method.spec.kind == CallKind::Probe {
         return next(request).await;
     }
     let Some(connection) = request.extensions().get::<ConnectionInfo>().copied() else {
@@ -43,7 +43,7 @@ pub(super) async fn guard<F: Future<Output = Response>>(
     };
     let admitted = api.admit(&caller, method, &request, connection);
     // A caller that is refused only for now is authorized. The page needs no token, so it proves nothing.
-    if !method.is_page() && !admitted.as_ref().is_err_and(ApiError::is_denied) {
+    if method.spec.kind != CallKind::Page && !admitted.as_ref().is_err_and(ApiError::is_denied) {
         mark_authorized(request.extensions());
     }
     if let Err(error) = admitted {
@@ -52,7 +52,8 @@ pub(super) async fn guard<F: Future<Output = Response>>(
         return refusal(method, error);
     }
     request.extensions_mut().insert(caller.clone());
-    let limiter = BodyLimiter::new(caller.budget(), method.has_request_stream(), api.body_timeout);
+    let limiter =
+        BodyLimiter::new(caller.budget(), method.spec.kind == CallKind::QueryStream, api.body_timeout);
     let request = request.map(|body| limiter.wrap(body));
     let call = pin!(async { api.count_answer(&caller, method, next(request).await) });
     let response = run_call(caller.budget(), call).await;
@@ -61,7 +62,7 @@ pub(super) async fn guard<F: Future<Output = Response>>(
 }
 
 fn refusal(method: Method, error: ApiError) -> Response {
-    if method.is_grpc() { Status::from(error).into_http::<Body>() } else { error.into_response() }
+    if method.is_grpc { Status::from(error).into_http::<Body>() } else { error.into_response() }
 }
 
 impl Api {
@@ -71,7 +72,7 @@ impl Api {
         request: &Request,
         connection: ConnectionInfo,
     ) -> Result<Caller, AuthError> {
-        if method.is_page() {
+        if method.spec.kind == CallKind::Page {
             return Ok(self.access.anonymous(connection.client));
         }
         let authorization = request.headers().get(header::AUTHORIZATION).map(|value| value.as_bytes());
@@ -87,14 +88,14 @@ impl Api {
         connection: ConnectionInfo,
     ) -> Result<(), ApiError> {
         // Other pages may link to the status page, whose files contain no data.
-        if !method.is_page() {
-            self.access.check_origin(request, connection, method.is_change())?;
+        if method.spec.kind != CallKind::Page {
+            self.access.check_origin(request, connection, method.spec.kind.is_change())?;
         }
-        if let Some(right) = method.right() {
+        if let Some(right) = method.spec.kind.right() {
             caller.require(right)?;
         }
-        if method.is_query() {
-            if !method.is_batch() {
+        if method.spec.kind.is_query() {
+            if method.spec.kind != CallKind::Batch {
                 self.charge(caller, 1)?;
             }
             let checked = self.admission.check(caller.budget().account(), Arrived::of(request).wait_limit());
@@ -105,7 +106,7 @@ impl Api {
 
     /// Counts an answer toward the caller's share until it is read, or replaces it by a refusal.
     fn count_answer(&self, caller: &Caller, method: Method, response: Response) -> Response {
-        if method.is_stream() {
+        if method.spec.kind.is_stream() {
             // A stream has its own limit, and counts each of its answers.
             caller.budget().release(Resource::Calls, 1);
             return response;

@@ -4,6 +4,7 @@
 use kvindex_core::limits::{MAX_BLOCKS_PER_EVENT, MAX_DP_RANKS};
 use kvindex_proto::v1;
 
+use super::call::{CallKind, CallSpec};
 use super::convert::{MAX_ITEMS, MAX_REPORTS};
 use super::error::{ApiError, ApiErrorKind};
 use crate::config::ApiLimits;
@@ -42,7 +43,7 @@ enum Limit {
 #[derive(Debug)]
 pub(super) struct Field {
     pub(super) number: u32,
-    name: &'static str,
+    pub(super) name: &'static str,
     limit: Limit,
     /// Memory of one element, in bytes.
     bytes: usize,
@@ -72,7 +73,7 @@ static PROMPT: MessageShape = MessageShape {
     ],
 };
 
-static MATCH: MessageShape = MessageShape {
+pub(super) static MATCH: MessageShape = MessageShape {
     fields: &[
         singular(1, "prompt", &PROMPT),
         strings(2, "candidates", Limit::Candidates),
@@ -82,27 +83,28 @@ static MATCH: MessageShape = MessageShape {
 
 static CANDIDATE_SET: MessageShape = MessageShape { fields: &[strings(1, "names", Limit::Candidates)] };
 
-static SCHEDULE: MessageShape = MessageShape {
+pub(super) static SCHEDULE: MessageShape = MessageShape {
     fields: &[
         singular(1, "prompt", &PROMPT),
         repeated::<v1::CandidateSet>(2, "candidates", Limit::Candidates, &CANDIDATE_SET),
     ],
 };
 
-static PROGRESS: MessageShape =
+pub(super) static PROGRESS: MessageShape =
     MessageShape { fields: &[repeated::<v1::Progress>(1, "requests", Limit::Fixed(MAX_REPORTS), &LEAF)] };
 
-static BATCH: MessageShape =
+pub(super) static BATCH: MessageShape =
     MessageShape { fields: &[repeated::<v1::MatchRequest>(1, "requests", Limit::Batch, &MATCH)] };
 
-static STREAMED: MessageShape = MessageShape { fields: &[singular(2, "request", &MATCH)] };
+pub(super) static STREAMED: MessageShape = MessageShape { fields: &[singular(2, "request", &MATCH)] };
 
 /// The checked fields have the same numbers as in `MatchRequest`.
-static EXPLAIN: MessageShape = MessageShape { fields: MATCH.fields };
+pub(super) static EXPLAIN: MessageShape = MessageShape { fields: MATCH.fields };
 
-static WATCH: MessageShape = MessageShape { fields: &[strings(1, "worker_ids", Limit::Candidates)] };
+pub(super) static WATCH: MessageShape =
+    MessageShape { fields: &[strings(1, "worker_ids", Limit::Candidates)] };
 
-static REGISTER: MessageShape = MessageShape {
+pub(super) static REGISTER: MessageShape = MessageShape {
     fields: &[
         entries(11, "labels", Limit::TotalSize),
         repeated::<v1::StreamSource>(14, "streams", Limit::Fixed(MAX_DP_RANKS as usize), &LEAF),
@@ -120,7 +122,7 @@ static EVENT: MessageShape = MessageShape {
     ],
 };
 
-static PUBLISH: MessageShape =
+pub(super) static PUBLISH: MessageShape =
     MessageShape { fields: &[repeated::<v1::PublishEvent>(6, "events", Limit::TotalSize, &EVENT)] };
 
 const fn singular(number: u32, name: &'static str, inner: &'static MessageShape) -> Field {
@@ -158,25 +160,11 @@ pub(super) struct MessageLimits {
 }
 
 impl MessageLimits {
-    /// Returns the limits of a call, given its name in metrics (`Method::name`).
-    pub(super) fn of(call: &str, limits: &ApiLimits) -> Self {
-        let small = limits.body_bytes.min(SMALL_BODY_BYTES);
-        let (shape, max_message_bytes) = match call {
-            "match" => (&MATCH, limits.body_bytes),
-            "match_batch" => (&BATCH, limits.body_bytes),
-            "match_stream" => (&STREAMED, limits.body_bytes),
-            "explain" => (&EXPLAIN, limits.body_bytes),
-            "schedule" => (&SCHEDULE, limits.body_bytes),
-            "report_progress" => (&PROGRESS, small),
-            "publish" => (&PUBLISH, limits.body_bytes),
-            "watch" => (&WATCH, small),
-            "tokenize" => (&LEAF, limits.body_bytes),
-            "register" => (&REGISTER, small),
-            _ => (&LEAF, small),
-        };
-        let max_counted_depth = match call {
-            "match_stream" => 0,
-            "match_batch" => 1,
+    pub(super) fn of(CallSpec { kind, is_large, shape, .. }: CallSpec, limits: &ApiLimits) -> Self {
+        let max_message_bytes = if is_large { limits.body_bytes } else { small_body_limit(limits) };
+        let max_counted_depth = match kind {
+            CallKind::QueryStream => 0,
+            CallKind::Batch => 1,
             _ => usize::MAX,
         };
         let (batch, candidates, max_decoded_bytes) =
@@ -289,6 +277,7 @@ fn count(body: &[u8], wanted: impl Fn(u8) -> bool) -> usize {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::api::table::named;
     use crate::config::Config;
 
     #[test]
@@ -311,10 +300,14 @@ mod tests {
     fn message_limit_depends_on_the_call() {
         let limits = Config::defaults().limits;
         for call in ["match", "match_batch", "match_stream", "explain", "publish"] {
-            assert_eq!(MessageLimits::of(call, &limits).max_message_bytes, limits.body_bytes, "{call}");
+            assert_eq!(
+                MessageLimits::of(named(call).spec, &limits).max_message_bytes,
+                limits.body_bytes,
+                "{call}"
+            );
         }
-        for call in ["register", "unregister", "list_workers", "watch", "hand_over", "other"] {
-            assert_eq!(MessageLimits::of(call, &limits).max_message_bytes, 1 << 20, "{call}");
+        for call in ["register", "unregister", "list_workers", "watch", "hand_over"] {
+            assert_eq!(MessageLimits::of(named(call).spec, &limits).max_message_bytes, 1 << 20, "{call}");
         }
     }
 }

@@ -3,10 +3,12 @@
 mod arrived;
 mod body;
 mod body_limits;
+mod call;
 mod calls;
 mod cluster;
 mod convert;
 mod cost;
+mod endpoint;
 mod error;
 mod frames;
 mod grpc;
@@ -20,6 +22,7 @@ mod openapi;
 mod routes;
 mod schedule;
 mod stream;
+mod table;
 mod tokenize;
 mod wire_scanner;
 
@@ -40,16 +43,16 @@ use crate::engines::Engines;
 use crate::node::{Node, metrics};
 use crate::pool::Pools;
 use crate::tasks::Tasks;
-pub(crate) use arrived::Arrived;
 pub(crate) use body::{parse as parse_json, read_query_body, read_small_body};
+pub(crate) use call::{CallKind, CallSpec, DialectCall, GRPC};
 pub(crate) use convert::{ValidatedQuery, publication, raw_worker};
+pub(crate) use endpoint::RequestContext;
 pub(crate) use error::{ApiError, ApiErrorKind, shortened};
-pub(crate) use grpc::{caller_and_arrival, with_message_limits};
 use kvindex_engines::workers::WorkerDefinition;
 pub(crate) use message_limits::check_json;
-pub(crate) use observe::{CallName, CallSpec, DialectCall};
+pub(crate) use observe::CallName;
 pub(crate) use routes::Routes;
-pub(crate) use wire_scanner::walk as walk_message;
+pub(crate) use wire_scanner::{walk as walk_message, with_message_limits};
 
 /// State shared by all calls.
 #[derive(Debug)]
@@ -163,6 +166,13 @@ impl Api {
             crate::schedule::registry(&self.cluster.schedulers.all(), &scheduled_here(&self.cluster)),
         ];
         self.node.render_metrics(&others)
+    }
+
+    /// Returns `None` while the node accepts calls.
+    fn why_not_ready(&self) -> Option<String> {
+        let waits_for = Some(self.waits_for()).filter(|reason| !reason.is_empty());
+        waits_for
+            .or_else(|| (!self.is_ready()).then(|| "the node is starting, catching up or stopping".into()))
     }
 
     fn is_ready(&self) -> bool {

@@ -1,56 +1,173 @@
-//! The OpenAPI document, generated from the HTTP handlers and the protocol messages.
+//! The OpenAPI document, generated from the table of calls and the protocol files.
 
-use std::sync::LazyLock;
-use utoipa::OpenApi;
+use axum::extract::Request;
+use axum::http::header;
+use axum::response::IntoResponse;
+use kvindex_proto::v1;
+use prost::Message;
+use prost_types::FileDescriptorSet;
+use serde_json::{Map, Value, json};
+use std::sync::{Arc, LazyLock};
+use utoipa::ToSchema;
 
-use super::http;
+use super::Api;
+use super::call::CallKind;
+use super::endpoint::NativeCall;
+use super::error::ErrorBody;
+use super::http::WatchParams;
+use super::table::CALLS;
 
-#[derive(OpenApi)]
-#[openapi(
-    info(
-        title = "kvindex",
-        description = "Index of LLM KV caches: which workers have how much of a prompt cached."
-    ),
-    paths(
-        http::find,
-        http::find_batch,
-        http::explain,
-        http::list_workers,
-        http::hot_prefixes,
-        http::hits,
-        http::report_route,
-        http::schedule,
-        http::report_progress,
-        http::schedule_status,
-        http::register,
-        http::unregister,
-        http::clear,
-        http::drain,
-        http::tokenize,
-        http::publish,
-        http::watch,
-        http::cluster_status,
-        http::remove_node,
-        http::set_voter,
-        http::hand_over,
-        http::metrics,
-        http::healthz,
-        http::readyz,
-        openapi_json,
-    )
-)]
-struct Document;
+const JSON: &str = "application/json";
 
-/// Returns the OpenAPI document.
-#[utoipa::path(get, path = "/openapi.json", responses((status = 200, description = "OpenAPI 3.1", body = String)))]
-#[allow(dead_code)] // names the route for the document; `http.rs` serves it
-fn openapi_json() {}
+/// Statuses with an [`ErrorBody`].
+const ERRORS: [(&str, &str); 10] = [
+    ("400", "The request is invalid; the error names the field"),
+    ("401", "The token is missing, unknown or expired"),
+    ("403", "The caller lacks a right or a tenant"),
+    ("404", "The model, worker or node is unknown"),
+    ("408", "The request did not arrive in time"),
+    ("409", "The id is in use"),
+    ("412", "The current state does not allow the call"),
+    ("413", "The request exceeds a limit"),
+    ("429", "Over a rate limit or overloaded; see the retry-after header"),
+    ("503", "The node or its cluster cannot answer now"),
+];
 
-/// Returns the document as JSON. Generated once.
-pub(super) fn document() -> &'static str {
-    static JSON: LazyLock<String> = LazyLock::new(|| {
-        // Cannot fail for plain structs. A test reads the document and would detect an empty one.
-        Document::openapi().to_json().unwrap_or_default()
-    });
-    &JSON
+pub(super) static PROTOCOL: LazyLock<FileDescriptorSet> =
+    LazyLock::new(|| FileDescriptorSet::decode(kvindex_proto::FILE_DESCRIPTOR_SET).expect("it is generated"));
+
+/// The document's schemas by name.
+type Schemas = Map<String, Value>;
+
+/// Returns the operation of a call with this HTTP method, without what all calls share.
+pub(super) type Describe = fn(&str, &mut Schemas) -> Value;
+
+pub(super) async fn serve(_: Arc<Api>, _: Request) -> impl IntoResponse {
+    static DOCUMENT: LazyLock<String> = LazyLock::new(|| document().to_string());
+    ([(header::CONTENT_TYPE, JSON)], DOCUMENT.as_str())
+}
+
+fn document() -> Value {
+    let (mut paths, mut schemas) = (json!({}), Schemas::new());
+    for call in CALLS.iter() {
+        if let (Some((method, path)), Some((_, describe))) = (call.route, &call.http) {
+            let operation = describe(method, &mut schemas);
+            paths[path.replace('*', "")][method.to_lowercase()] = complete(operation, call, &mut schemas);
+        }
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "kvindex",
+            "description": "Index of LLM KV caches: which workers have how much of a prompt cached.",
+            "version": env!("CARGO_PKG_VERSION"),
+        },
+        "paths": paths,
+        "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+    })
+}
+
+/// Adds a call's name, summary, errors and authentication.
+fn complete(mut operation: Value, call: &NativeCall, schemas: &mut Schemas) -> Value {
+    operation["operationId"] = call.spec.name.into();
+    if let Some(comment) = call.rpc.and_then(comment_of) {
+        operation["summary"] = comment.into();
+    }
+    if call.spec.kind != CallKind::Probe {
+        // A node without an access file needs no token.
+        operation["security"] = json!([{}, {"token": []}]);
+        let error = reference::<ErrorBody>(schemas);
+        for (status, description) in ERRORS {
+            operation["responses"][status] =
+                json!({"description": description, "content": {JSON: {"schema": error}}});
+        }
+    }
+    operation
+}
+
+/// Returns the comment of the gRPC method with this path.
+fn comment_of(path: &str) -> Option<String> {
+    // Numbers of the fields `FileDescriptorProto.service` and `ServiceDescriptorProto.method`.
+    const SERVICE: i32 = 6;
+    const METHOD: i32 = 2;
+    let (service, method) = path.strip_prefix("/kvindex.v1.")?.split_once('/')?;
+    PROTOCOL.file.iter().find_map(|file| {
+        let service = file.service.iter().position(|it| it.name() == service)?;
+        let method = file.service[service].method.iter().position(|it| it.name() == method)?;
+        let mut locations = file.source_code_info.as_ref()?.location.iter();
+        let location = locations.find(|it| it.path == [SERVICE, service as i32, METHOD, method as i32])?;
+        Some(Vec::from_iter(location.leading_comments().split_whitespace()).join(" "))
+    })
+}
+
+/// Adds a type and those that it contains, and returns a reference to it.
+fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
+    let mut all = vec![(T::name().into_owned(), T::schema())];
+    T::schemas(&mut all);
+    schemas.extend(all.into_iter().map(|(name, schema)| (name, json!(schema))));
+    json!({"$ref": format!("#/components/schemas/{}", T::name())})
+}
+
+/// Returns the fields of a message as parameters in `place`.
+fn parameters<T: ToSchema>(place: &str) -> Value {
+    let message = json!(T::schema());
+    let parameter = |(name, field): (&String, &Value)| {
+        // An optional field may be null, but a parameter can only be absent.
+        let mut schema = json!({"type": field["type"].get(0).unwrap_or(&field["type"])});
+        for key in ["format", "minimum", "maximum"].into_iter().filter(|key| field.get(key).is_some()) {
+            schema[key] = field[key].clone();
+        }
+        let description = field["description"].as_str().unwrap_or_default();
+        json!({"name": name, "in": place, "required": place == "path", "description": description, "schema": schema})
+    };
+    message["properties"].as_object().into_iter().flatten().map(parameter).collect()
+}
+
+pub(super) fn messages<Q: ToSchema, R: ToSchema>(method: &str, schemas: &mut Schemas) -> Value {
+    let content = json!({JSON: {"schema": reference::<R>(schemas)}});
+    let mut operation = json!({"responses": {"200": {"description": "Success", "content": content}}});
+    match method {
+        "GET" => operation["parameters"] = parameters::<Q>("query"),
+        "DELETE" => operation["parameters"] = parameters::<Q>("path"),
+        _ => {
+            operation["requestBody"] =
+                json!({"required": true, "content": {JSON: {"schema": reference::<Q>(schemas)}}});
+        }
+    }
+    operation
+}
+
+pub(super) fn watch(_: &str, schemas: &mut Schemas) -> Value {
+    json!({
+        "parameters": parameters::<WatchParams>("query"),
+        "responses": {"200": {
+            "description": "Server-sent events. Each has its kind as name, and this as data",
+            "content": {"text/event-stream": {"schema": reference::<v1::WatchEvent>(schemas)}},
+        }},
+    })
+}
+
+fn plain(summary: &str, content_type: &str) -> Value {
+    json!({"summary": summary, "responses": {"200": {"description": "Success", "content": {content_type: {}}}}})
+}
+
+pub(super) fn metrics(_: &str, _: &mut Schemas) -> Value {
+    plain("Returns the metrics in OpenMetrics text format.", "application/openmetrics-text")
+}
+
+pub(super) fn itself(_: &str, _: &mut Schemas) -> Value {
+    plain("Returns the OpenAPI document.", JSON)
+}
+
+pub(super) fn healthz(_: &str, _: &mut Schemas) -> Value {
+    plain("Returns 200 while the process runs.", "text/plain")
+}
+
+pub(super) fn readyz(_: &str, _: &mut Schemas) -> Value {
+    let summary =
+        "Returns 200 from when the node has applied its stored state until it stops. Engines have no effect.";
+    let mut operation = plain(summary, "text/plain");
+    operation["responses"]["503"] =
+        json!({"description": "Why the node is not ready", "content": {"text/plain": {}}});
+    operation
 }

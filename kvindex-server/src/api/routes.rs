@@ -4,61 +4,116 @@
 
 use axum::Router;
 use axum::extract::Request;
-use axum::response::Response;
+use axum::http::{self, HeaderMap, Uri};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodFilter, on};
+use kvindex_net::{RequestHandler, detach};
 use std::sync::Arc;
+use tonic::Status;
 use tonic::codegen::Service;
 
-use super::grpc::{self, GrpcServices};
+use super::Api;
+use super::call::{CallKind, CallSpec, GRPC, Method};
+use super::endpoint::{Handler, NativeCall};
+use super::error::{ApiError, ApiErrorKind};
 use super::guard::guard;
-use super::observe::{Method, observe};
-use super::{Api, http};
-use kvindex_net::{RequestHandler, detach};
+use super::observe::observe;
+use super::table::CALLS;
+use super::wire_scanner::with_message_limits;
 
 /// The routes of one port.
 pub(crate) struct Routes {
     api: Arc<Api>,
-    /// `None` on the metrics port.
-    grpc: Option<GrpcServices>,
-    others: Router,
+    calls: Vec<&'static NativeCall>,
+    http: Router,
 }
 
 impl Routes {
     /// Returns the routes of the public port: the native ones and those of `dialects`. `with_metrics` is false if
     /// metrics have a port of their own.
     pub(crate) fn public(api: &Arc<Api>, dialects: Router, with_metrics: bool) -> Self {
-        let metrics = if with_metrics { http::metrics_router(api) } else { Router::new() };
-        let page = if api.serves_ui { http::page_router() } else { Router::new() };
-        let others = http::router(api).merge(dialects).merge(metrics).merge(page).fallback(grpc::no_route);
-        Self { api: Arc::clone(api), grpc: Some(GrpcServices::new(api)), others }
+        let page = if api.serves_ui { crate::ui::router() } else { Router::new() };
+        Self::new(api, dialects.merge(page), |kind| with_metrics || kind != CallKind::Metrics)
     }
 
     /// Returns the routes of the metrics port: metrics, health and readiness.
     pub(crate) fn metrics(api: &Arc<Api>) -> Self {
-        let others = http::metrics_router(api).merge(http::probes_router(api));
-        Self { api: Arc::clone(api), grpc: None, others }
+        Self::new(api, Router::new(), |kind| matches!(kind, CallKind::Metrics | CallKind::Probe))
     }
 
-    async fn route(&self, method: Method, request: Request) -> Response {
+    fn new(api: &Arc<Api>, mut http: Router, serves: impl Fn(CallKind) -> bool) -> Self {
+        let calls = Vec::from_iter(CALLS.iter().filter(|call| serves(call.spec.kind)));
+        for &call in &calls {
+            let (Some((method, path)), Some((handle, _))) = (call.route, &call.http) else { continue };
+            let filter =
+                method.parse::<http::Method>().ok().and_then(|method| MethodFilter::try_from(method).ok());
+            let api = Arc::clone(api);
+            let handle = move |request: Request| handle(api, request);
+            http = http.route(path, on(filter.expect("a row has a standard method"), handle));
+        }
+        let http = http.method_not_allowed_fallback(method_not_allowed).fallback(no_route);
+        Self { api: Arc::clone(api), calls, http }
+    }
+
+    /// Returns the call of a request, and its handler if it is a native gRPC call.
+    fn identify(&self, request: &Request) -> (Method, Option<&'static Handler>) {
+        let path = request.uri().path();
+        // For gRPC, the guard rejects all methods but POST.
+        if let Some(&call) = self.calls.iter().find(|call| call.rpc == Some(path)) {
+            return (Method { spec: call.spec, is_grpc: true }, call.grpc.as_ref());
+        }
+        // HEAD has the routes of GET.
+        let verb = if request.method() == http::Method::HEAD { "GET" } else { request.method().as_str() };
+        let mut dialects = self.api.dialect_calls.iter();
+        let (spec, is_grpc) = if let Some(call) = self.calls.iter().find(|call| call.has_route(verb, path)) {
+            (call.spec, false)
+        } else if let Some((method, _, spec)) =
+            dialects.find(|(method, own, _)| *own == path && [verb, GRPC].contains(method))
+        {
+            (*spec, *method == GRPC)
+        } else if verb == "GET" && (matches!(path, "/" | "/ui") || path.starts_with("/ui/")) {
+            (CallSpec::new("ui", CallKind::Page), false)
+        } else {
+            (CallSpec::new("other", CallKind::Description), has_grpc_body(request.headers()))
+        };
+        (Method { spec, is_grpc }, None)
+    }
+
+    async fn route(&self, spec: CallSpec, grpc: Option<&Handler>, request: Request) -> Response {
         // The admission queue decides whether a match needs a task.
-        if !(method.is_native_grpc() && method.name() == "match") {
+        if !(grpc.is_some() && spec.name == "match") {
             detach().await;
         }
-        if let Some(grpc) = self.grpc.as_ref().filter(|_| method.is_native_grpc()) {
-            let Ok(response) =
-                grpc.call(grpc::with_message_limits(request, method.name(), &self.api.limits)).await;
-            return response.map(axum::body::Body::new);
+        if let Some(handle) = grpc {
+            return handle(Arc::clone(&self.api), with_message_limits(request, spec, &self.api.limits)).await;
         }
         // Boxed, so that its size does not add to the future of every call.
-        let Ok(response) = Box::pin(self.others.clone().call(request)).await;
+        let Ok(response) = Box::pin(self.http.clone().call(request)).await;
         response
     }
 }
 
 impl RequestHandler for Routes {
     fn handle(&self, request: Request) -> impl Future<Output = Response> + Send {
-        let (api, method) = (&*self.api, Method::of(&request, &self.api.dialect_calls));
+        let (api, (method, grpc)) = (&*self.api, self.identify(&request));
         observe(api, method, request, move |request| {
-            guard(api, method, request, move |request| self.route(method, request))
+            guard(api, method, request, move |request| self.route(method.spec, grpc, request))
         })
     }
+}
+
+fn has_grpc_body(headers: &HeaderMap) -> bool {
+    headers.get("content-type").is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+async fn no_route(headers: HeaderMap, uri: Uri) -> Response {
+    if has_grpc_body(&headers) {
+        return Status::unimplemented(format!("no method {}", uri.path())).into_http();
+    }
+    ApiError::new(ApiErrorKind::NotFound, format!("no route {}; see /openapi.json", uri.path()))
+        .into_response()
+}
+
+async fn method_not_allowed(method: http::Method, uri: Uri) -> ApiError {
+    ApiError::new(ApiErrorKind::MethodNotAllowed, format!("{} does not support {method}", uri.path()))
 }

@@ -3,13 +3,16 @@
 //! memory.
 
 use axum::body::{Body, Bytes};
+use axum::extract::Request;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tonic::Status;
 
+use super::call::CallSpec;
 use super::error::{ApiError, ApiErrorKind};
 use super::message_limits::{LEAF, MessageLimits, MessageShape};
+use super::table::named;
 use crate::config::ApiLimits;
 use kvindex_net::size_hint_with;
 
@@ -258,10 +261,15 @@ fn malformed() -> ApiError {
 
 /// Returns whether a message of the named call is within the limits.
 pub(crate) fn walk(call: &str, message: &[u8], limits: &ApiLimits) -> bool {
-    let mut scanner = WireScanner::new(MessageLimits::of(call, limits));
+    let mut scanner = WireScanner::new(MessageLimits::of(named(call).spec, limits));
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
     let head = scanner.read(&[0]).and_then(|()| scanner.read(&length));
     head.and_then(|()| scanner.read(message)).is_ok()
+}
+
+/// Makes the body of a request check its messages against the limits of its call before they are decoded.
+pub(crate) fn with_message_limits(request: Request, call: CallSpec, limits: &ApiLimits) -> Request {
+    request.map(|body| ScannedBody::wrap(body, MessageLimits::of(call, limits)))
 }
 
 /// A request body whose messages are scanned before the service receives them.

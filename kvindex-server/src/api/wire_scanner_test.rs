@@ -32,7 +32,7 @@ fn scan_scaled(call: &str, bytes: &[u8], cut: usize) -> Result<(), String> {
 }
 
 fn scan_with(limits: &ApiLimits, call: &str, bytes: &[u8], cut: usize) -> Result<(), String> {
-    let mut scanner = WireScanner::new(MessageLimits::of(call, limits));
+    let mut scanner = WireScanner::new(MessageLimits::of(named(call).spec, limits));
     let mut pieces = bytes.chunks(cut);
     pieces.try_for_each(|piece| scanner.read(piece)).map_err(|error| error.to_message().message)?;
     assert!(
@@ -116,7 +116,10 @@ async fn queries_before_an_invalid_message_are_delivered() {
         ([&good[..], &wrong].concat(), good.len()),
         (wrong.clone(), 0),
     ] {
-        let body = ScannedBody::wrap(Body::from(bytes.clone()), MessageLimits::of("match_stream", &limits()));
+        let body = ScannedBody::wrap(
+            Body::from(bytes.clone()),
+            MessageLimits::of(named("match_stream").spec, &limits()),
+        );
         let mut pieces = body.into_data_stream();
         let mut came = Vec::new();
         let refused = loop {
@@ -137,7 +140,7 @@ async fn header_of_an_unfinished_message_is_delivered_alone() {
     for (cut, lengths) in [(whole, vec![whole]), (rest, vec![5, rest - 5, 100])] {
         let frames: Vec<std::io::Result<_>> = bytes.chunks(cut).map(|frame| Ok(frame.to_vec())).collect();
         let body = Body::from_stream(tokio_stream::iter(frames));
-        let body = ScannedBody::wrap(body, MessageLimits::of("match", &limits()));
+        let body = ScannedBody::wrap(body, MessageLimits::of(named("match").spec, &limits()));
         let pieces: Vec<Bytes> = body.into_data_stream().map(Result::unwrap).collect().await;
         assert_eq!(pieces.iter().map(Bytes::len).collect::<Vec<_>>(), lengths);
         assert_eq!(pieces.concat(), bytes);

@@ -13,22 +13,21 @@ use std::collections::BTreeMap;
 use super::body::{DialectBody, Numbers, in_range, non_empty};
 use super::fold::{INSTANCE_LABEL, RankMatches, fold};
 use super::instances::{RankRegistration, engine_of};
-use super::native_query::{QueryResult, RequestContext};
+use super::native_query::QueryResult;
 use super::refusal::Refusal;
-use super::{CallSpec, Route};
 use crate::access::Right;
-use crate::api::ApiError;
+use crate::api::{ApiError, CallKind, CallSpec, DialectCall, RequestContext};
 use kvindex_engines::workers::BLOCK_SIZE_LABEL;
 
 /// Routes. `/metrics` is kvindex's own; `/dump` and the calls for peers expose Dynamo's internal state and are not
 /// served.
-pub(super) const ROUTES: [Route; 6] = [
-    ("POST", "/query", CallSpec::query(QUERY)),
-    ("POST", "/query_by_hash", CallSpec::query(QUERY_BY_HASH)),
-    ("POST", "/register", CallSpec::change(REGISTER)),
-    ("POST", "/unregister", CallSpec::change(UNREGISTER)),
-    ("GET", "/workers", CallSpec::query("dynamo_workers")),
-    ("GET", "/health", CallSpec::health("dynamo_health")),
+pub(super) const ROUTES: [DialectCall; 6] = [
+    ("POST", "/query", CallSpec::new(QUERY, CallKind::Query)),
+    ("POST", "/query_by_hash", CallSpec::new(QUERY_BY_HASH, CallKind::Query)),
+    ("POST", "/register", CallSpec::new(REGISTER, CallKind::Change)),
+    ("POST", "/unregister", CallSpec::new(UNREGISTER, CallKind::Change)),
+    ("GET", "/workers", CallSpec::new("dynamo_workers", CallKind::Query)),
+    ("GET", "/health", CallSpec::new("dynamo_health", CallKind::Probe)),
 ];
 
 pub(super) const QUERY: &str = "dynamo_query";

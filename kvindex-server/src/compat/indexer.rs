@@ -16,10 +16,9 @@ use std::sync::Arc;
 use super::body::DialectBody;
 use super::dynamo;
 use super::mooncake::{self, conductor, listing, rank, rfc};
-use super::native_query::RequestContext;
 use super::refusal::Refusal;
 use super::wire::WireFormat;
-use crate::api::{Api, read_query_body, read_small_body};
+use crate::api::{Api, RequestContext, read_query_body, read_small_body};
 
 pub(super) fn router(api: &Arc<Api>) -> Router {
     let mut routes = Router::new()

@@ -16,18 +16,20 @@ use std::collections::{BTreeMap, HashMap};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use super::native_query::RequestContext;
+use super::named;
 use super::refusal::Refusal;
-use super::{CallSpec, Route, named};
 use crate::access::Right;
-use crate::api::{Api, ApiError, check_json, parse_json, read_query_body};
+use crate::api::{
+    Api, ApiError, CallKind, CallSpec, DialectCall, RequestContext, check_json, parse_json, read_query_body,
+};
 use crate::config::{ApiLimits, L3Source};
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_net::{Endpoint, Host};
 
 const PATH: &str = "/kv-cache/hit-rate";
 
-pub(super) const ROUTES: [Route; 1] = [("POST", PATH, CallSpec::query("infernex_hit_rate"))];
+pub(super) const ROUTES: [DialectCall; 1] =
+    [("POST", PATH, CallSpec::new("infernex_hit_rate", CallKind::Query))];
 
 /// Maximum size of a request, as in InferNex.
 const MAX_BYTES: usize = 4 << 20;

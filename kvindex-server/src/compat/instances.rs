@@ -5,10 +5,9 @@ use kvindex_proto::v1;
 use std::collections::BTreeMap;
 
 use super::fold::INSTANCE_LABEL;
-use super::native_query::RequestContext;
 use super::refusal::Refusal;
 use crate::access::Right;
-use crate::api::{ApiError, ApiErrorKind};
+use crate::api::{ApiError, ApiErrorKind, RequestContext};
 use kvindex_engines::workers::BLOCK_SIZE_LABEL;
 use kvindex_net::Endpoint;
 

@@ -2,7 +2,7 @@
 //! address. A dialect is a thin adapter: it reads the request, runs the same query as a native call, with the same
 //! access rules and limits, and writes the answer in its own format. It has no index and no matching of its own.
 //!
-//! A dialect is one module with a table of its routes, a switch in `config/dialects.rs`, and an entry in [`calls`]
+//! A dialect is one module with a table of its routes, a name in `config/dialects.rs`, and an entry in [`calls`]
 //! and [`router`]. Access control and metrics identify its calls by that table.
 
 mod body;
@@ -19,28 +19,25 @@ mod sglang;
 mod wire;
 
 use axum::Router;
-use axum::http::{Method, StatusCode, Uri};
+use axum::http::StatusCode;
 use kvindex_proto::v1;
 use std::sync::Arc;
 
-use crate::api::{Api, ApiError, ApiErrorKind, CallSpec, DialectCall};
+use crate::api::{Api, DialectCall};
 use crate::config::{ApiLimits, DialectsConfig};
 use indexer::DialectQuery;
 pub(crate) use wire::WireFormat;
 
-/// HTTP method, path and call.
-type Route = (&'static str, &'static str, CallSpec);
-
 /// Returns the calls of all enabled dialects.
 pub(crate) fn calls(config: &DialectsConfig) -> Vec<DialectCall> {
-    let served: [(bool, &[Route]); 4] = [
+    let served: [(bool, &[DialectCall]); 4] = [
         (config.served.infernex, &infernex::ROUTES),
         (config.served.mooncake.is_some(), &mooncake::ROUTES),
         (config.served.dynamo, &dynamo::ROUTES),
         (config.served.sglang, &sglang::ROUTES),
     ];
     let routes = served.iter().filter(|(is_served, _)| *is_served).flat_map(|(_, routes)| *routes);
-    routes.map(|(method, path, call)| (*method, (*path).to_owned(), *call)).collect()
+    routes.copied().collect()
 }
 
 /// Returns the routes of all enabled dialects. The guard of the native API must wrap them.
@@ -56,7 +53,7 @@ pub(crate) fn router(api: &Arc<Api>) -> Router {
     if config.served.infernex {
         routes = routes.merge(infernex::router(api));
     }
-    routes.method_not_allowed_fallback(method_not_allowed)
+    routes
 }
 
 /// Returns the prompt of a request's body, given as token ids or as hashes.
@@ -71,8 +68,4 @@ pub(crate) fn prompt_of(
 ) -> Result<v1::Prompt, StatusCode> {
     let query = DialectQuery::read(body::DialectBody { wire, bytes: body, limits }, by_hash);
     query.map(DialectQuery::into_prompt).map_err(|refusal| refusal.status)
-}
-
-async fn method_not_allowed(method: Method, uri: Uri) -> ApiError {
-    ApiError::new(ApiErrorKind::MethodNotAllowed, format!("{} does not support {method}", uri.path()))
 }

@@ -1,38 +1,15 @@
-//! The caller of a dialect's request, and the translation into native queries.
+//! Translates a dialect's queries into native queries.
 
-use axum::Extension;
-use axum::extract::FromRequestParts;
-use axum::extract::rejection::ExtensionRejection;
-use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue};
 use kvindex_proto::v1;
-use std::sync::Arc;
 
 use super::refusal::Refusal;
-use crate::access::{Caller, Right};
-use crate::api::{Api, Arrived};
+use crate::access::Right;
+use crate::api::RequestContext;
 use crate::config::ApiLimits;
 
 /// Header with the worst trust state of the workers in an answer, for which dialects' bodies have no field.
 const TRUST_HEADER: &str = "x-kvindex-trust";
-
-/// The caller of a request, and the time of its arrival.
-pub(super) struct RequestContext {
-    pub(super) api: Arc<Api>,
-    pub(super) caller: Caller,
-    pub(super) arrived: Arrived,
-}
-
-/// Reads what the guard and the observer stored with the request. Without it the request is rejected.
-impl FromRequestParts<Arc<Api>> for RequestContext {
-    type Rejection = ExtensionRejection;
-
-    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ExtensionRejection> {
-        let Extension(caller) = Extension::from_request_parts(parts, api).await?;
-        let Extension(arrived) = Extension::from_request_parts(parts, api).await?;
-        Ok(Self { api: Arc::clone(api), caller, arrived })
-    }
-}
 
 /// Result of a query.
 #[derive(Debug)]

@@ -5,27 +5,27 @@
 use axum::Router;
 use axum::extract::{Request as HttpRequest, State};
 use kvindex_proto::dialects::sglang as wire;
-use kvindex_proto::servers::sglang::kv_indexer_server::{KvIndexer, KvIndexerServer};
+use kvindex_proto::dialects::sglang::kv_indexer_server::{KvIndexer, KvIndexerServer};
 use kvindex_proto::v1;
 use std::collections::HashSet;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-use super::{CallSpec, Route, named};
-use crate::api::{Api, ApiError, caller_and_arrival, with_message_limits};
+use super::named;
+use crate::api::{Api, ApiError, CallKind, CallSpec, DialectCall, GRPC, RequestContext, with_message_limits};
 use crate::config::{ApiLimits, DialectsConfig};
 
 /// Routes.
-pub(super) const ROUTES: [Route; 4] = [
-    ("POST", MATCH, CallSpec::grpc("sglang_match_prefix")),
-    ("POST", "/kv_indexer.v1.KVIndexer/MatchExternalKv", NOT_SERVED),
-    ("POST", "/kv_indexer.v1.KVIndexer/GetExternalKvHitCounts", NOT_SERVED),
-    ("POST", "/kv_indexer.v1.KVIndexer/ApplyExternalKvBatch", NOT_SERVED),
+pub(super) const ROUTES: [DialectCall; 4] = [
+    (GRPC, MATCH, CallSpec::new("sglang_match_prefix", CallKind::Query)),
+    (GRPC, "/kv_indexer.v1.KVIndexer/MatchExternalKv", NOT_SERVED),
+    (GRPC, "/kv_indexer.v1.KVIndexer/GetExternalKvHitCounts", NOT_SERVED),
+    (GRPC, "/kv_indexer.v1.KVIndexer/ApplyExternalKvBatch", NOT_SERVED),
 ];
 
 const MATCH: &str = "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix";
 
-const NOT_SERVED: CallSpec = CallSpec { is_query: false, ..CallSpec::grpc("sglang_not_served") };
+const NOT_SERVED: CallSpec = CallSpec::new("sglang_not_served", CallKind::Report);
 
 /// Label with a worker's URL, if it differs from `http://` and its address.
 const URL_LABEL: &str = "kvindex.io/url";
@@ -47,7 +47,7 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
 /// Bounds the messages of calls that are not served, like those of other calls without a prompt.
 async fn limit_message(State(limits): State<ApiLimits>, request: HttpRequest) -> HttpRequest {
     let is_served = request.uri().path() == MATCH;
-    if is_served { request } else { with_message_limits(request, NOT_SERVED.name, &limits) }
+    if is_served { request } else { with_message_limits(request, NOT_SERVED, &limits) }
 }
 
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl KvIndexer for SglangIndexer {
         &self,
         request: Request<wire::MatchExternalKvPrefixRequest>,
     ) -> Result<Response<wire::MatchExternalKvPrefixResponse>, Status> {
-        let (caller, arrived) = caller_and_arrival(&request)?;
+        let RequestContext { caller, arrived, .. } = RequestContext::of(&self.api, request.extensions())?;
         let config = self.api.dialects();
         let model = named::model(request.metadata().as_ref(), config)?;
         let query = to_match_request(request.into_inner(), model, config)?;

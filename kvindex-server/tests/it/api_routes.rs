@@ -93,6 +93,35 @@ async fn health_and_readiness_checks_succeed() {
     assert_eq!(server.http("GET", "/readyz", "").await.0, 200);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn grpc_clients_find_health_and_services() {
+    use tonic_health::pb::{
+        HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+    };
+    use tonic_reflection::pb::v1::{self as reflection, server_reflection_request::MessageRequest};
+
+    let server = Server::start().await;
+    let channel = tonic::transport::Channel::from_shared(format!("http://{}", server.running.local_addr()));
+    let channel = channel.unwrap().connect().await.unwrap();
+    let check = async |service: &str| {
+        let checked =
+            HealthClient::new(channel.clone()).check(HealthCheckRequest { service: service.into() }).await;
+        checked.map(|response| response.get_ref().status()).map_err(|status| status.code())
+    };
+    assert_eq!(check("").await, Ok(ServingStatus::Serving));
+    assert_eq!(check("kvindex.v1.QueryService").await, Ok(ServingStatus::Serving));
+    assert_eq!(check("other").await, Err(Code::NotFound));
+    assert!(check(&"a".repeat(2000)).await.is_err_and(|code| code != Code::NotFound), "it is not read");
+
+    let message_request = Some(MessageRequest::ListServices(String::new()));
+    let request =
+        tokio_stream::once(reflection::ServerReflectionRequest { message_request, ..Default::default() });
+    let mut client = reflection::server_reflection_client::ServerReflectionClient::new(channel);
+    let listed =
+        format!("{:?}", client.server_reflection_info(request).await.unwrap().get_mut().message().await);
+    assert!(listed.contains("kvindex.v1.ScheduleService") && !listed.contains("Peer"), "{listed}");
+}
+
 fn unix_seconds() -> f64 {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs_f64()
 }

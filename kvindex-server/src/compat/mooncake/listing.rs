@@ -4,9 +4,9 @@ use kvindex_proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
+use crate::api::RequestContext;
 use crate::compat::fold::INSTANCE_LABEL;
 use crate::compat::instances::LORA_LABEL;
-use crate::compat::native_query::RequestContext;
 use crate::compat::refusal::Refusal;
 use crate::config::MooncakeJson;
 use kvindex_engines::workers::BLOCK_SIZE_LABEL;

@@ -11,20 +11,20 @@ use serde::Deserialize;
 
 use super::body::{DialectBody, Numbers, in_range, non_empty};
 use super::fold::{Instances, fold, has_other_block_size, instance};
-use super::native_query::{QueryResult, RequestContext};
+use super::native_query::QueryResult;
 use super::refusal::Refusal;
 use super::wire::WireFormat;
-use super::{CallSpec, Route};
+use crate::api::{CallKind, CallSpec, DialectCall, RequestContext};
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 
 /// Routes, for all formats.
-pub(super) const ROUTES: [Route; 6] = [
-    ("POST", "/query", CallSpec::query("mooncake_query")),
-    ("POST", "/query_by_hash", CallSpec::query("mooncake_query_by_hash")),
-    ("POST", "/register", CallSpec::change("mooncake_register")),
-    ("POST", "/unregister", CallSpec::change("mooncake_unregister")),
-    ("GET", "/services", CallSpec::query("mooncake_services")),
-    ("GET", "/global_view", CallSpec::query("mooncake_global_view")),
+pub(super) const ROUTES: [DialectCall; 6] = [
+    ("POST", "/query", CallSpec::new("mooncake_query", CallKind::Query)),
+    ("POST", "/query_by_hash", CallSpec::new("mooncake_query_by_hash", CallKind::Query)),
+    ("POST", "/register", CallSpec::new("mooncake_register", CallKind::Change)),
+    ("POST", "/unregister", CallSpec::new("mooncake_unregister", CallKind::Change)),
+    ("GET", "/services", CallSpec::new("mooncake_services", CallKind::Query)),
+    ("GET", "/global_view", CallSpec::new("mooncake_global_view", CallKind::Query)),
 ];
 
 #[derive(Deserialize)]

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::OptionalName;
 use crate::access::Right;
+use crate::api::RequestContext;
 use crate::compat::body::{in_range, non_empty};
 use crate::compat::instances::{RankRegistration, engine_of, worker_id};
-use crate::compat::native_query::RequestContext;
 use crate::compat::refusal::Refusal;
 use crate::compat::wire::WireFormat;
 

@@ -1,0 +1,88 @@
+//! What the guard, the metrics and the limits know about a call.
+
+use super::message_limits::{LEAF, MessageShape};
+use crate::access::Right;
+
+/// Decides which right a call needs, and how it is charged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CallKind {
+    /// A health check. It needs no token, and is answered under any load.
+    Probe,
+    /// A file of the status page. It needs no token, because it has no data of the node.
+    Page,
+    /// Needs a token, but no right.
+    Description,
+    Metrics,
+    /// May be refused when the node is overloaded.
+    Query,
+    /// Several queries, which are charged once their number is known.
+    Batch,
+    /// A long-lived stream of queries.
+    QueryStream,
+    /// A long-lived stream of changes.
+    Watch,
+    /// Feedback of a router.
+    Report,
+    Publish,
+    /// Changes workers or the cluster.
+    Change,
+    /// Reads the state of the cluster.
+    Inspect,
+}
+
+impl CallKind {
+    /// Returns the right that the caller must have on at least one tenant. Checked before the body is read.
+    pub(super) fn right(self) -> Option<Right> {
+        match self {
+            Self::Probe | Self::Page | Self::Description => None,
+            Self::Metrics => Some(Right::Metrics),
+            Self::Query | Self::Batch | Self::QueryStream | Self::Watch | Self::Report => Some(Right::Read),
+            Self::Publish => Some(Right::Publish),
+            Self::Change | Self::Inspect => Some(Right::Admin),
+        }
+    }
+
+    pub(super) fn is_query(self) -> bool {
+        matches!(self, Self::Query | Self::Batch)
+    }
+
+    pub(super) fn is_change(self) -> bool {
+        matches!(self, Self::Publish | Self::Change)
+    }
+
+    pub(super) fn is_stream(self) -> bool {
+        matches!(self, Self::QueryStream | Self::Watch)
+    }
+}
+
+/// A call of the native API or of a dialect.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CallSpec {
+    /// Name in metrics and traces.
+    pub(crate) name: &'static str,
+    pub(super) kind: CallKind,
+    /// Whether its request has prompts or events, and so may take `limits.max_body`.
+    pub(super) is_large: bool,
+    pub(super) shape: &'static MessageShape,
+}
+
+impl CallSpec {
+    /// Creates a call with a small request without repeated fields.
+    pub(crate) const fn new(name: &'static str, kind: CallKind) -> Self {
+        Self { name, kind, is_large: false, shape: &LEAF }
+    }
+}
+
+/// A dialect's call, after its HTTP method or [`GRPC`], and its path.
+pub(crate) type DialectCall = (&'static str, &'static str, CallSpec);
+
+/// Stands for the HTTP method of a gRPC call.
+pub(crate) const GRPC: &str = "gRPC";
+
+/// The call that a request asks for. The set of names is fixed, so that arbitrary paths do not create new metrics.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Method {
+    pub(super) spec: CallSpec,
+    /// Whether the answer must be in gRPC format.
+    pub(super) is_grpc: bool,
+}

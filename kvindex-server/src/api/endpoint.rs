@@ -1,0 +1,196 @@
+//! A row of the table of calls: makes the handlers of gRPC and HTTP from one function of messages.
+
+use axum::extract::{FromRequestParts, Request};
+use axum::http::Extensions;
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use prost::Message;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::sync::Arc;
+use tonic::server::Grpc;
+use tonic_prost::ProstCodec;
+use tower::service_fn;
+use utoipa::ToSchema;
+
+use super::Api;
+use super::arrived::Arrived;
+use super::body::read_message;
+use super::call::{CallKind, CallSpec};
+use super::error::{ApiError, ApiErrorKind};
+use super::message_limits::MessageShape;
+use super::observe::CallName;
+use super::openapi::{self, Describe};
+use crate::access::Caller;
+
+pub(super) type Handler = Box<dyn Fn(Arc<Api>, Request) -> BoxFuture<'static, Response> + Send + Sync>;
+
+/// The caller of a request, and the time of its arrival.
+#[derive(Clone)]
+pub(crate) struct RequestContext {
+    pub(crate) api: Arc<Api>,
+    pub(crate) caller: Caller,
+    pub(crate) arrived: Arrived,
+}
+
+impl RequestContext {
+    /// Reads what the middleware has stored with a request. Fails if the request did not pass the guard.
+    pub(crate) fn of(api: &Arc<Api>, extensions: &Extensions) -> Result<Self, ApiError> {
+        let Some((caller, arrived)) = extensions.get().cloned().zip(extensions.get().copied()) else {
+            return Err(ApiError::new(ApiErrorKind::Unauthenticated, "request was not authenticated"));
+        };
+        Ok(Self { api: Arc::clone(api), caller, arrived })
+    }
+}
+
+impl FromRequestParts<Arc<Api>> for RequestContext {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
+        Self::of(api, &parts.extensions)
+    }
+}
+
+/// A call of the native API.
+pub(super) struct NativeCall {
+    pub(super) spec: CallSpec,
+    /// Path of the gRPC method.
+    pub(super) rpc: Option<&'static str>,
+    /// HTTP method and path. The message is the body of a POST, the query of a GET, and the path of a DELETE.
+    pub(super) route: Option<(&'static str, &'static str)>,
+    pub(super) grpc: Option<Handler>,
+    pub(super) http: Option<(Handler, Describe)>,
+}
+
+/// A message with a protobuf and a JSON form.
+pub(super) trait ApiMessage:
+    Message + Default + Serialize + DeserializeOwned + ToSchema + 'static
+{
+}
+
+impl<T: Message + Default + Serialize + DeserializeOwned + ToSchema + 'static> ApiMessage for T {}
+
+/// The future of a call's function.
+pub(super) trait Answering<R>: Future<Output = Result<R, ApiError>> + Send + 'static {}
+
+impl<R, F: Future<Output = Result<R, ApiError>> + Send + 'static> Answering<R> for F {}
+
+/// Returns the name under which a response counts in metrics.
+type Rename<R> = Option<fn(&R) -> CallName>;
+
+/// Begins a row. Set its limits before its handlers.
+pub(super) fn call(name: &'static str, kind: CallKind) -> NativeCall {
+    NativeCall { spec: CallSpec::new(name, kind), rpc: None, route: None, grpc: None, http: None }
+}
+
+impl NativeCall {
+    pub(super) fn rpc(self, path: &'static str) -> Self {
+        Self { rpc: Some(path), ..self }
+    }
+
+    pub(super) fn route(self, method: &'static str, path: &'static str) -> Self {
+        Self { route: Some((method, path)), ..self }
+    }
+
+    /// Sets the repeated fields of a request without prompts or events.
+    pub(super) fn small(self, shape: &'static MessageShape) -> Self {
+        Self { spec: CallSpec { shape, ..self.spec }, ..self }
+    }
+
+    /// Sets the repeated fields of a request with prompts or events.
+    pub(super) fn large(self, shape: &'static MessageShape) -> Self {
+        Self { spec: CallSpec { shape, is_large: true, ..self.spec }, ..self }
+    }
+
+    /// Serves a function over gRPC and HTTP.
+    pub(super) fn both<Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
+        self,
+        answer: fn(RequestContext, Q) -> F,
+    ) -> Self {
+        self.protobuf(answer, None).json(answer, None)
+    }
+
+    /// Like [`both`](Self::both), for a call whose response decides its name in metrics.
+    pub(super) fn both_counted_as<Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
+        self,
+        name: fn(&R) -> CallName,
+        answer: fn(RequestContext, Q) -> F,
+    ) -> Self {
+        self.protobuf(answer, Some(name)).json(answer, Some(name))
+    }
+
+    pub(super) fn protobuf<Q: ApiMessage, R: Message + 'static, F: Answering<R>>(
+        self,
+        answer: fn(RequestContext, Q) -> F,
+        rename: Rename<R>,
+    ) -> Self {
+        self.raw_grpc(move |api, request| async move {
+            let mut server = grpc_server(&api);
+            let service = service_fn(move |request: tonic::Request<Q>| {
+                let context = RequestContext::of(&api, request.extensions());
+                async move {
+                    let mut response = tonic::Response::new(answer(context?, request.into_inner()).await?);
+                    if let Some(name) = rename.map(|name| name(response.get_ref())) {
+                        response.extensions_mut().insert(name);
+                    }
+                    Ok(response)
+                }
+            });
+            server.unary(service, request).await
+        })
+    }
+
+    pub(super) fn json<Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
+        self,
+        answer: fn(RequestContext, Q) -> F,
+        rename: Rename<R>,
+    ) -> Self {
+        let spec = self.spec;
+        let handle = move |api, request: Request| async move {
+            let context = RequestContext::of(&api, request.extensions())?;
+            let message = read_message(&api, spec, request).await?;
+            let response = answer(context, message).await?;
+            Ok::<_, ApiError>((rename.map(|name| Extension(name(&response))), Json(response)))
+        };
+        self.raw_http(handle, openapi::messages::<Q, R>)
+    }
+
+    pub(super) fn raw_grpc<F>(self, handle: impl Fn(Arc<Api>, Request) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output: IntoResponse> + Send + 'static,
+    {
+        Self { grpc: Some(boxed(handle)), ..self }
+    }
+
+    pub(super) fn raw_http<F>(
+        self,
+        handle: impl Fn(Arc<Api>, Request) -> F + Send + Sync + 'static,
+        describe: Describe,
+    ) -> Self
+    where
+        F: Future<Output: IntoResponse> + Send + 'static,
+    {
+        Self { http: Some((boxed(handle), describe)), ..self }
+    }
+
+    pub(super) fn has_route(&self, method: &str, path: &str) -> bool {
+        let fits = |own: &str| own.split_once('{').map_or(own == path, |(start, _)| path.starts_with(start));
+        self.route.is_some_and(|(own_method, own)| own_method == method && fits(own))
+    }
+}
+
+fn boxed<F>(handle: impl Fn(Arc<Api>, Request) -> F + Send + Sync + 'static) -> Handler
+where
+    F: Future<Output: IntoResponse> + Send + 'static,
+{
+    Box::new(move |api, request| handle(api, request).map(IntoResponse::into_response).boxed())
+}
+
+pub(super) fn grpc_server<R: Message + 'static, Q: Message + Default + 'static>(
+    api: &Api,
+) -> Grpc<ProstCodec<R, Q>> {
+    Grpc::new(ProstCodec::default()).max_decoding_message_size(api.limits.body_bytes)
+}

@@ -1,0 +1,175 @@
+//! The one table of the native calls. Routes of gRPC and HTTP, rights, limits, metrics and the OpenAPI document all
+//! follow from it. A new call needs its definition in a protocol file, its method on [`Api`](super::Api), and a row here.
+
+use std::sync::LazyLock;
+
+use super::call::CallKind::{
+    Batch, Change, Description, Inspect, Metrics, Probe, Publish, Query, QueryStream, Report, Watch,
+};
+use super::endpoint::{NativeCall, call};
+use super::message_limits as shapes;
+use super::schedule::call_name;
+use super::{grpc, http, openapi};
+
+/// Requests are looked up in this order.
+pub(super) static CALLS: LazyLock<Vec<NativeCall>> = LazyLock::new(|| {
+    [queries(), schedule(), ingest(), cluster(), operations()].into_iter().flatten().collect()
+});
+
+/// Returns the call with this name in metrics.
+///
+/// # Panics
+/// Panics if there is none.
+pub(super) fn named(name: &str) -> &'static NativeCall {
+    CALLS.iter().find(|call| call.spec.name == name).expect("the name of a call")
+}
+
+fn queries() -> Vec<NativeCall> {
+    vec![
+        call("match", Query)
+            .rpc("/kvindex.v1.QueryService/Match")
+            .route("POST", "/v1/match")
+            .large(&shapes::MATCH)
+            .json(|cx, request| async move { cx.api.find(&cx.caller, &request, cx.arrived).await }, None)
+            .protobuf(
+                |cx, request| async move { cx.api.find_encoded(&cx.caller, &request, cx.arrived).await },
+                None,
+            ),
+        call("match_batch", Batch)
+            .rpc("/kvindex.v1.QueryService/MatchBatch")
+            .route("POST", "/v1/match_batch")
+            .large(&shapes::BATCH)
+            .both(|cx, request| async move { cx.api.find_batch(&cx.caller, &request, cx.arrived).await }),
+        call("match_stream", QueryStream)
+            .rpc("/kvindex.v1.QueryService/MatchStream")
+            .large(&shapes::STREAMED)
+            .raw_grpc(grpc::match_stream),
+        call("explain", Query)
+            .rpc("/kvindex.v1.QueryService/Explain")
+            .route("POST", "/v1/explain")
+            .large(&shapes::EXPLAIN)
+            .both(|cx, request| async move { cx.api.explain(&cx.caller, &request, cx.arrived).await }),
+        call("tokenize", Query)
+            .rpc("/kvindex.v1.QueryService/Tokenize")
+            .route("POST", "/v1/tokenize")
+            .large(&shapes::LEAF)
+            .both(|cx, request| async move { cx.api.tokenize(&cx.caller, &request).await }),
+        call("list_workers", Query)
+            .rpc("/kvindex.v1.QueryService/ListWorkers")
+            .route("GET", "/v1/workers")
+            .both(|cx, request| async move { cx.api.list_workers(&cx.caller, &request, cx.arrived).await }),
+        call("hot_prefixes", Query)
+            .rpc("/kvindex.v1.QueryService/HotPrefixes")
+            .route("GET", "/v1/hot")
+            .both(|cx, request| async move { cx.api.hot_prefixes(&cx.caller, &request, cx.arrived).await }),
+        call("hits", Query)
+            .rpc("/kvindex.v1.QueryService/Hits")
+            .route("GET", "/v1/hits")
+            .both(|cx, request| async move { cx.api.hits(&cx.caller, &request, cx.arrived).await }),
+        call("report_route", Report)
+            .rpc("/kvindex.v1.QueryService/ReportRoute")
+            .route("POST", "/v1/report_route")
+            .both(|cx, request| async move { cx.api.report_route(&cx.caller, request).await }),
+        call("watch", Watch)
+            .rpc("/kvindex.v1.QueryService/Watch")
+            .route("GET", "/v1/watch")
+            .small(&shapes::WATCH)
+            .raw_grpc(grpc::watch)
+            .raw_http(http::watch, openapi::watch),
+    ]
+}
+
+fn schedule() -> Vec<NativeCall> {
+    vec![
+        call("schedule", Query)
+            .rpc("/kvindex.v1.ScheduleService/Schedule")
+            .route("POST", "/v1/schedule")
+            .large(&shapes::SCHEDULE)
+            .both_counted_as(call_name, |cx, request| async move {
+                cx.api.schedule(&cx.caller, &request, cx.arrived).await
+            }),
+        call("report_progress", Report)
+            .rpc("/kvindex.v1.ScheduleService/ReportProgress")
+            .route("POST", "/v1/report_progress")
+            .small(&shapes::PROGRESS)
+            .both(|cx, request| async move { cx.api.report_progress(&cx.caller, &request).await }),
+        call("schedule_status", Query)
+            .rpc("/kvindex.v1.ScheduleService/ScheduleStatus")
+            .route("GET", "/v1/schedule")
+            .both(
+                |cx, request| async move { cx.api.schedule_status(&cx.caller, &request, cx.arrived).await },
+            ),
+    ]
+}
+
+fn ingest() -> Vec<NativeCall> {
+    vec![
+        call("register", Change)
+            .rpc("/kvindex.v1.IngestService/Register")
+            .route("POST", "/v1/workers")
+            .small(&shapes::REGISTER)
+            .both(|cx, request| async move { cx.api.register(&cx.caller, request).await }),
+        // Ids may contain slashes.
+        call("unregister", Change)
+            .rpc("/kvindex.v1.IngestService/Unregister")
+            .route("DELETE", "/v1/workers/{*worker_id}")
+            .both(|cx, request| async move { cx.api.unregister(&cx.caller, request).await }),
+        call("clear", Change)
+            .rpc("/kvindex.v1.IngestService/Clear")
+            .route("POST", "/v1/clear")
+            .both(|cx, request| async move { cx.api.clear(&cx.caller, request).await }),
+        call("drain", Change)
+            .rpc("/kvindex.v1.IngestService/Drain")
+            .route("POST", "/v1/drain")
+            .both(|cx, request| async move { cx.api.drain(&cx.caller, request).await }),
+        call("publish", Publish)
+            .rpc("/kvindex.v1.IngestService/Publish")
+            .route("POST", "/v1/publish")
+            .large(&shapes::PUBLISH)
+            .both(|cx, request| async move { cx.api.publish(&cx.caller, request).await }),
+    ]
+}
+
+fn cluster() -> Vec<NativeCall> {
+    vec![
+        call("cluster_status", Inspect)
+            .rpc("/kvindex.v1.ClusterService/ClusterStatus")
+            .route("GET", "/v1/cluster")
+            .both(|cx, request| async move { cx.api.cluster_status(&cx.caller, request).await }),
+        call("remove_node", Change)
+            .rpc("/kvindex.v1.ClusterService/RemoveNode")
+            .route("POST", "/v1/cluster/remove_node")
+            .both(|cx, request| async move { cx.api.remove_node(&cx.caller, request).await }),
+        call("set_voter", Change)
+            .rpc("/kvindex.v1.ClusterService/SetVoter")
+            .route("POST", "/v1/cluster/set_voter")
+            .both(|cx, request| async move { cx.api.set_voter(&cx.caller, request).await }),
+        call("hand_over", Change)
+            .rpc("/kvindex.v1.ClusterService/HandOver")
+            .route("POST", "/v1/cluster/hand_over")
+            .both(|cx, request| async move { cx.api.hand_over(&cx.caller, request).await }),
+    ]
+}
+
+fn operations() -> Vec<NativeCall> {
+    vec![
+        call("metrics", Metrics).route("GET", "/metrics").raw_http(http::metrics, openapi::metrics),
+        call("healthz", Probe).route("GET", "/healthz").raw_http(http::healthz, openapi::healthz),
+        call("readyz", Probe)
+            .rpc("/grpc.health.v1.Health/Check")
+            .route("GET", "/readyz")
+            .raw_grpc(grpc::health)
+            .raw_http(http::readyz, openapi::readyz),
+        call("openapi", Description).route("GET", "/openapi.json").raw_http(openapi::serve, openapi::itself),
+        call("reflection", Description)
+            .rpc("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo")
+            .raw_grpc(grpc::reflection),
+        call("reflection", Description)
+            .rpc("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo")
+            .raw_grpc(grpc::reflection),
+    ]
+}
+
+#[cfg(test)]
+#[path = "table_test.rs"]
+mod tests;
