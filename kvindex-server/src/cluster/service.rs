@@ -59,9 +59,11 @@ pub async fn serve_peers(
         tls_mode: options.tls.map_or(TlsMode::Plaintext, TlsMode::Peer),
         timeouts: Timeouts::default(),
     };
-    let service = PeerServer::new(PeerService { handler, permits: Arc::new(Semaphore::new(MAX_CALLS)) })
-        .max_decoding_message_size(MAX_MESSAGE)
-        .max_encoding_message_size(MAX_MESSAGE);
+    let (_serving, ended) = watch::channel(());
+    let service =
+        PeerServer::new(PeerService { handler, ended, permits: Arc::new(Semaphore::new(MAX_CALLS)) })
+            .max_decoding_message_size(MAX_MESSAGE)
+            .max_encoding_message_size(MAX_MESSAGE);
     let served = kvindex_net::serve(server, PeerRoutes(service), stopping.clone());
     let grace = async {
         let _ = stopping.wait_for(|stop| *stop).await;
@@ -87,6 +89,8 @@ impl RequestHandler for PeerRoutes {
 struct PeerService {
     handler: Arc<dyn PeerHandler>,
     permits: Arc<Semaphore>,
+    /// Closed when the listener has ended. A call that outlived it would keep the log locked.
+    ended: watch::Receiver<()>,
 }
 
 #[tonic::async_trait]
@@ -95,15 +99,18 @@ impl Peer for PeerService {
         let PeerRequest { body } = request.into_inner();
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let permit = permit.map_err(|_| Status::unavailable("stopping"))?;
-        let handler = Arc::clone(&self.handler);
+        let (handler, mut ended) = (Arc::clone(&self.handler), self.ended.clone());
         let task = tokio::spawn(async move {
             let _permit = permit;
-            handler.handle(body).await
+            tokio::select! {
+                reply = handler.handle(body) => Ok(reply),
+                _ = ended.changed() => Err(Status::unavailable("stopping")),
+            }
         });
         let body = task.await.map_err(|error| {
             tracing::error!(%error, "handler of a peer call failed");
             Status::internal("the call failed, see the log of that node")
-        })?;
+        })??;
         if body.len() > MAX_BODY {
             return Err(Status::internal(format!(
                 "the answer has {} bytes, more than {MAX_BODY}",

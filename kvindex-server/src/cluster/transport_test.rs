@@ -298,5 +298,11 @@ async fn shutdown_cancels_calls_that_never_end() {
     });
     assert!(!reason(hanging).is_empty());
     server.served.await.unwrap();
+    let released = async {
+        while Arc::strong_count(&server.script) > 1 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), released).await.expect("no call keeps the handler");
     server.runtime.shutdown_background();
 }
