@@ -59,6 +59,7 @@ const EXAMPLES: [(&[&str], &str); 40] = [
     (&["config", "show"], "kvindex config show server.listen limits.max_index --config kvindex.toml"),
     (&["config", "check"], "kvindex config check --config kvindex.toml"),
     (&["config", "keys"], "kvindex config keys > configuration.md"),
+    (&["config", "schema"], "kvindex config schema > kvindex.schema.json"),
     (&["doctor"], "kvindex doctor --config kvindex.toml"),
     (&["discover"], "kvindex discover --discovery-pod-selector openfuyao.com/engine=vllm --explain"),
     (&["pool"], "kvindex pool check --config kvindex.toml --request chat.json"),

@@ -57,7 +57,7 @@ pub(crate) fn run(args: WatchArgs, format: Output) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn line(event: &v1::WatchEvent) -> String {
+fn line(event: &v1::WatchResponse) -> String {
     if event.kind == "dropped" {
         return format!("dropped      {} changes, because this client reads too slowly", event.count);
     }

@@ -11,7 +11,7 @@ use crate::routing::Client;
 /// A stream of index changes from one node. Created by [`Client::watch`].
 #[derive(Debug)]
 pub struct Watcher {
-    events: Streaming<v1::WatchEvent>,
+    events: Streaming<v1::WatchResponse>,
 }
 
 impl Watcher {
@@ -19,7 +19,7 @@ impl Watcher {
     ///
     /// # Errors
     /// If the connection is lost.
-    pub async fn next(&mut self) -> Result<Option<v1::WatchEvent>, CallError> {
+    pub async fn next(&mut self) -> Result<Option<v1::WatchResponse>, CallError> {
         self.events.message().await.map_err(|status| CallError::from_status(&status))
     }
 }

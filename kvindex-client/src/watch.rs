@@ -37,7 +37,7 @@ pub struct Follower {
 
 #[derive(Debug)]
 struct OpenWatch {
-    events: Streaming<v1::WatchEvent>,
+    events: Streaming<v1::WatchResponse>,
     endpoint: Arc<Endpoint>,
     since: Instant,
 }
@@ -47,7 +47,7 @@ struct OpenWatch {
 #[non_exhaustive]
 pub enum Followed {
     /// The index changed.
-    Change(v1::WatchEvent),
+    Change(v1::WatchResponse),
     /// All changes are reported from here on, but earlier ones may have been missed. Rebuild any state derived from the
     /// changes now. A watch cannot be resumed, because nodes do not store past changes.
     Resync {
@@ -179,7 +179,7 @@ impl Client {
     pub(crate) async fn open_watch(
         &self,
         request: &v1::WatchRequest,
-    ) -> Result<(Streaming<v1::WatchEvent>, Arc<Endpoint>), CallError> {
+    ) -> Result<(Streaming<v1::WatchResponse>, Arc<Endpoint>), CallError> {
         let max_bytes = self.config.max_answer_bytes;
         let call = |channel| {
             let request = request.clone();

@@ -135,7 +135,7 @@ impl Api {
         &self,
         caller: &Caller,
         request: v1::RemoveNodeRequest,
-    ) -> Result<v1::ClusterChangeResponse, ApiError> {
+    ) -> Result<v1::RemoveNodeResponse, ApiError> {
         caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
         let cluster = &self.cluster;
         let node = NodeId(request.node_id);
@@ -155,14 +155,14 @@ impl Api {
             quorum_check
                 .map_err(|reason| ApiError::for_field(ApiErrorKind::Precondition, "node_id", reason))?;
         }
-        self.change_directory(DirectoryChange::Remove(node)).await
+        self.change_directory(DirectoryChange::Remove(node)).await.map(|()| v1::RemoveNodeResponse {})
     }
 
     pub(super) async fn set_voter(
         &self,
         caller: &Caller,
         request: v1::SetVoterRequest,
-    ) -> Result<v1::ClusterChangeResponse, ApiError> {
+    ) -> Result<v1::SetVoterResponse, ApiError> {
         caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
         let (node, voter) = (NodeId(request.node_id), request.voter);
         let cluster = &self.cluster;
@@ -181,12 +181,12 @@ impl Api {
             quorum_check
                 .map_err(|reason| ApiError::for_field(ApiErrorKind::Precondition, "node_id", reason))?;
         }
-        self.change_directory(DirectoryChange::Vote { node, voter }).await
+        self.change_directory(DirectoryChange::Vote { node, voter }).await.map(|()| v1::SetVoterResponse {})
     }
 
-    async fn change_directory(&self, change: DirectoryChange) -> Result<v1::ClusterChangeResponse, ApiError> {
+    async fn change_directory(&self, change: DirectoryChange) -> Result<(), ApiError> {
         match self.cluster.change_directory(change).await? {
-            DirectoryAnswer::Done | DirectoryAnswer::Admitted(_) => Ok(v1::ClusterChangeResponse {}),
+            DirectoryAnswer::Done | DirectoryAnswer::Admitted(_) => Ok(()),
             DirectoryAnswer::NotFounded => Err(ApiError::new(
                 ApiErrorKind::Unavailable,
                 "the cluster is still being created; retry later",
@@ -204,12 +204,12 @@ impl Api {
         &self,
         caller: &Caller,
         request: v1::HandOverRequest,
-    ) -> Result<v1::ClusterChangeResponse, ApiError> {
+    ) -> Result<v1::HandOverResponse, ApiError> {
         caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
         let shard = u16::try_from(request.shard)
             .map_err(|_| ApiError::invalid("shard", "must be from 0 to 65535"))?;
         self.cluster.transfer_leadership(ShardId(shard), NodeId(request.node_id)).await?;
-        Ok(v1::ClusterChangeResponse {})
+        Ok(v1::HandOverResponse {})
     }
 }
 

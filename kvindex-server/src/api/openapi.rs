@@ -142,7 +142,7 @@ pub(super) fn watch(_: &str, schemas: &mut Schemas) -> Value {
         "parameters": parameters::<WatchParams>("query"),
         "responses": {"200": {
             "description": "Server-sent events. Each has its kind as name, and this as data",
-            "content": {"text/event-stream": {"schema": reference::<v1::WatchEvent>(schemas)}},
+            "content": {"text/event-stream": {"schema": reference::<v1::WatchResponse>(schemas)}},
         }},
     })
 }

@@ -174,7 +174,7 @@ impl Api {
         self: &Arc<Self>,
         caller: &Caller,
         request: v1::WatchRequest,
-    ) -> Result<impl Stream<Item = Result<v1::WatchEvent, ApiError>> + use<>, ApiError> {
+    ) -> Result<impl Stream<Item = Result<v1::WatchResponse, ApiError>> + use<>, ApiError> {
         caller.require(Right::Read)?;
         let (found, limit) = (request.worker_ids.len(), self.limits.candidates);
         if found > limit {
@@ -203,7 +203,7 @@ impl Api {
                 };
                 let dropped = |count| {
                     open.metrics.watch_dropped(count);
-                    v1::WatchEvent { kind: "dropped".into(), count, ..v1::WatchEvent::default() }
+                    v1::WatchResponse { kind: "dropped".into(), count, ..v1::WatchResponse::default() }
                 };
                 let event = match next {
                     Some(Ok(Ok(event))) if filter.accepts(&event) => {

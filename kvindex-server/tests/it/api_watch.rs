@@ -7,7 +7,7 @@ use tonic::Streaming;
 use crate::api_server::{BLOCK, Server, batch, config, removed, stored, worker};
 use crate::patience::PATIENCE;
 
-async fn next(changes: &mut Streaming<v1::WatchEvent>) -> v1::WatchEvent {
+async fn next(changes: &mut Streaming<v1::WatchResponse>) -> v1::WatchResponse {
     let next = tokio::time::timeout(PATIENCE, changes.message());
     next.await.unwrap().unwrap().unwrap()
 }
@@ -22,7 +22,7 @@ async fn a_watcher_sees_every_change_in_order() {
     server.ingest.publish(batch("a", 2, 0, vec![])).await.unwrap();
     server.ingest.unregister(v1::UnregisterRequest { worker_id: "a".into() }).await.unwrap();
     let mut seen = Vec::new();
-    while seen.last().is_none_or(|event: &v1::WatchEvent| event.kind != "unregistered") {
+    while seen.last().is_none_or(|event: &v1::WatchResponse| event.kind != "unregistered") {
         let event = next(&mut changes).await;
         assert_eq!(event.worker_id, "a");
         seen.push(event);
@@ -72,7 +72,7 @@ trait NowOrNone {
     fn now_or_none(self) -> Option<String>;
 }
 
-impl<F: Future<Output = Result<Option<v1::WatchEvent>, tonic::Status>>> NowOrNone for F {
+impl<F: Future<Output = Result<Option<v1::WatchResponse>, tonic::Status>>> NowOrNone for F {
     fn now_or_none(self) -> Option<String> {
         let wait = tokio::time::timeout(std::time::Duration::from_millis(200), self);
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(wait))
@@ -116,7 +116,7 @@ async fn the_feed_is_served_as_server_sent_events() {
         stored.nth(1).unwrap()
     });
     let stored = tokio::time::timeout(PATIENCE, stored).await.unwrap().unwrap();
-    let event: v1::WatchEvent = serde_json::from_str(stored.strip_prefix("data: ").unwrap()).unwrap();
+    let event: v1::WatchResponse = serde_json::from_str(stored.strip_prefix("data: ").unwrap()).unwrap();
     assert_eq!((event.worker_id.as_str(), event.count, event.sequence_hashes.len()), ("a", 2, 2));
 }
 

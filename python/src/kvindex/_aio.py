@@ -132,7 +132,7 @@ class AsyncClient(RouteReports):
 
     async def watch(
         self, worker_ids: Iterable[str] = (), model: Optional[str] = None
-    ) -> AsyncIterator[query_pb2.WatchEvent]:
+    ) -> AsyncIterator[query_pb2.WatchResponse]:
         """Yields changes until the node stops. Changes before the next watch starts are missed."""
         request = query_pb2.WatchRequest(worker_ids=worker_ids, model=model)
         call = _calls.WATCH

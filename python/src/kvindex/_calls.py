@@ -43,7 +43,7 @@ REPORT_ROUTE = Call(
     repeatable=False,
 )
 HITS = Call(_QUERY + "Hits", query_pb2.HitsRequest.SerializeToString, query_pb2.HitsResponse.FromString)
-WATCH = Call(_QUERY + "Watch", query_pb2.WatchRequest.SerializeToString, query_pb2.WatchEvent.FromString)
+WATCH = Call(_QUERY + "Watch", query_pb2.WatchRequest.SerializeToString, query_pb2.WatchResponse.FromString)
 REGISTER = Call(
     _INGEST + "Register",
     ingest_pb2.RegisterRequest.SerializeToString,

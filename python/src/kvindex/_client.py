@@ -124,7 +124,7 @@ class Client(RouteReports):
         response: ingest_pb2.PublishResponse = self._admin(_calls.PUBLISH, batch)
         return response
 
-    def watch(self, worker_ids: Iterable[str] = (), model: Optional[str] = None) -> Iterator[query_pb2.WatchEvent]:
+    def watch(self, worker_ids: Iterable[str] = (), model: Optional[str] = None) -> Iterator[query_pb2.WatchResponse]:
         """Yields changes until the node stops. Changes before the next watch starts are missed."""
         request = query_pb2.WatchRequest(worker_ids=worker_ids, model=model)
         call = _calls.WATCH

@@ -76,7 +76,7 @@ impl Events {
         let replay_endpoint = bind(&replay, &endpoints.replay_endpoint)?;
         let (sender, batches) = sync_channel(QUEUE_LEN);
         let thread = std::thread::Builder::new().name("kv-events".into()).spawn(move || {
-            Publisher { publish, replay, rank, replay_buffer: VecDeque::new(), seq: 0 }.run(&batches);
+            EventSockets { publish, replay, rank, replay_buffer: VecDeque::new(), seq: 0 }.run(&batches);
         })?;
         Ok(Self { endpoint, replay_endpoint, sender: Some(sender), thread: Some(thread) })
     }
@@ -114,7 +114,7 @@ fn bind(socket: &zmq::Socket, endpoint: &str) -> anyhow::Result<String> {
     endpoint.map_err(|_| anyhow::anyhow!("the endpoint is not valid UTF-8"))
 }
 
-struct Publisher {
+struct EventSockets {
     publish: zmq::Socket,
     replay: zmq::Socket,
     /// The data-parallel rank of the events.
@@ -123,7 +123,7 @@ struct Publisher {
     seq: u64,
 }
 
-impl Publisher {
+impl EventSockets {
     fn run(mut self, batches: &Receiver<Vec<Event>>) {
         loop {
             match batches.recv_timeout(Duration::from_millis(TICK_MS.unsigned_abs())) {

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 #[derive(Debug, Default)]
 pub struct BlockCache {
     capacity: usize,
-    entries: HashMap<u64, Entry>,
+    entries: HashMap<u64, BlockState>,
     /// Blocks in order of their release, with the number of that release. Those that were used again are skipped.
     released: VecDeque<(u64, u64)>,
     releases: u64,
@@ -19,7 +19,7 @@ pub struct BlockCache {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Entry {
+enum BlockState {
     /// Number of running requests that use the block.
     Used(u32),
     /// Number of the release that left the block without a user.
@@ -56,14 +56,14 @@ impl BlockCache {
     /// order, or `None` without any change if there is not enough space.
     pub(super) fn reserve(&mut self, blocks: &[u64], all: usize) -> Option<Vec<u64>> {
         let cached = &blocks[..self.prefix(blocks)];
-        let shared = cached.partition_point(|block| matches!(self.entries[block], Entry::Used(_)));
+        let shared = cached.partition_point(|block| matches!(self.entries[block], BlockState::Used(_)));
         if self.used + all - shared > self.capacity {
             return None;
         }
         for block in cached {
             match self.entries.get_mut(block)? {
-                Entry::Used(users) => *users += 1,
-                idle => *idle = Entry::Used(1),
+                BlockState::Used(users) => *users += 1,
+                idle => *idle = BlockState::Used(1),
             }
         }
         self.used += all - shared;
@@ -71,7 +71,7 @@ impl BlockCache {
         let mut evicted = Vec::new();
         while self.used + self.idle > self.capacity {
             let (block, release) = self.released.pop_front()?;
-            if self.entries.get(&block) == Some(&Entry::Idle(release)) {
+            if self.entries.get(&block) == Some(&BlockState::Idle(release)) {
                 self.entries.remove(&block);
                 self.idle -= 1;
                 evicted.push(block);
@@ -84,7 +84,7 @@ impl BlockCache {
     pub(super) fn store(&mut self, blocks: &[u64], stored: usize) -> usize {
         let new = blocks.get(stored..).unwrap_or_default();
         for block in new {
-            assert!(self.entries.insert(*block, Entry::Used(1)).is_none(), "block {block} is computed twice");
+            assert!(self.entries.insert(*block, BlockState::Used(1)).is_none(), "block {block} is computed twice");
         }
         new.len()
     }
@@ -95,9 +95,9 @@ impl BlockCache {
         self.releases += 1;
         for block in blocks.iter().rev() {
             match self.entries.get_mut(block).expect("a block in use is not evicted") {
-                Entry::Used(users @ 2..) => *users -= 1,
+                BlockState::Used(users @ 2..) => *users -= 1,
                 last => {
-                    *last = Entry::Idle(self.releases);
+                    *last = BlockState::Idle(self.releases);
                     (self.used, self.idle) = (self.used - 1, self.idle + 1);
                     self.released.push_back((*block, self.releases));
                 }
@@ -105,7 +105,7 @@ impl BlockCache {
         }
         // Without evictions, nothing else removes the skipped ones.
         if self.released.len() / 4 > self.entries.len() {
-            self.released.retain(|(block, release)| self.entries.get(block) == Some(&Entry::Idle(*release)));
+            self.released.retain(|(block, release)| self.entries.get(block) == Some(&BlockState::Idle(*release)));
         }
     }
 }

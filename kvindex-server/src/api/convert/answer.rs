@@ -410,8 +410,8 @@ fn engine_problem(problem: &EngineProblem) -> v1::EngineProblem {
 }
 
 /// Converts a change of the index.
-pub(crate) fn watch_event(event: &FeedEvent) -> v1::WatchEvent {
-    v1::WatchEvent {
+pub(crate) fn watch_event(event: &FeedEvent) -> v1::WatchResponse {
+    v1::WatchResponse {
         worker_id: event.worker.as_str().to_owned(),
         dp_rank: event.dp_rank.0,
         generation: event.generation.0,

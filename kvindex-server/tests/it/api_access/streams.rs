@@ -32,14 +32,14 @@ async fn publish(node: &Guarded, token: &str, worker: &str, seq: u64) {
     node.call(Way::Grpc, token, "publish", request).await.unwrap();
 }
 
-async fn watch(node: &Guarded, token: &str, request: v1::WatchRequest) -> Streaming<v1::WatchEvent> {
+async fn watch(node: &Guarded, token: &str, request: v1::WatchRequest) -> Streaming<v1::WatchResponse> {
     query(node.channel().await, token).watch(request).await.unwrap().into_inner()
 }
 
 /// Returns the kind and worker of the events that a watcher receives, up to the first of this kind whose worker starts
 /// with `worker`.
 async fn received(
-    changes: &mut Streaming<v1::WatchEvent>,
+    changes: &mut Streaming<v1::WatchResponse>,
     kind: &str,
     worker: &str,
 ) -> Vec<(String, String)> {

@@ -107,6 +107,14 @@ class HandOverRequest(_message.Message):
     node_id: int
     def __init__(self, shard: _Optional[int] = ..., node_id: _Optional[int] = ...) -> None: ...
 
-class ClusterChangeResponse(_message.Message):
+class RemoveNodeResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class SetVoterResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class HandOverResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

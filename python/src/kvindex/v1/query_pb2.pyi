@@ -788,7 +788,7 @@ class WatchRequest(_message.Message):
     model: str
     def __init__(self, worker_ids: _Optional[_Iterable[str]] = ..., model: _Optional[str] = ...) -> None: ...
 
-class WatchEvent(_message.Message):
+class WatchResponse(_message.Message):
     __slots__ = ("worker_id", "dp_rank", "generation", "seq", "at_ms", "kind", "tier", "lora_name", "block_size", "sequence_hashes", "count", "group_idx")
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     DP_RANK_FIELD_NUMBER: _ClassVar[int]

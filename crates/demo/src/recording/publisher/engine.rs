@@ -12,7 +12,7 @@ use crate::ReservedPort;
 use crate::recording::container::Record;
 use crate::recording::header::EngineHeader;
 
-pub(super) struct Engine {
+pub(super) struct RecordedEngine {
     pub(super) index: u32,
     pub(super) endpoints: EngineEndpoints,
     /// Positions of the records of this generation, to publish them again after a restart.
@@ -37,7 +37,7 @@ pub(super) fn socket_error(engine: u32, operation: &'static str) -> impl Fn(zmq:
     move |source| PublisherError::Socket { engine, doing: operation, source }
 }
 
-impl Engine {
+impl RecordedEngine {
     /// Opens both sockets. Ports chosen by the OS are reused after a restart.
     pub(super) fn open_first(
         context: &Context,

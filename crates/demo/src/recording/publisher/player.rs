@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use zmq::{Context, POLLIN};
 
-use super::engine::Engine;
+use super::engine::RecordedEngine;
 use super::options::{Pace, PublisherOptions, ReplayFault};
 use super::{EngineEndpoints, PublisherError, PublisherStats, replay};
 use crate::recording::container::{Record, Recording};
@@ -53,7 +53,7 @@ pub(super) struct Player {
     context: Context,
     recording: Arc<Recording>,
     options: PublisherOptions,
-    engines: Vec<Engine>,
+    engines: Vec<RecordedEngine>,
     /// For each record, the position of the same engine's next one.
     next_of_engine: Vec<usize>,
     restarts: BTreeSet<(u32, u64)>,
@@ -73,7 +73,7 @@ impl Player {
             .header
             .engines
             .iter()
-            .map(|header| Engine::open_first(&context, header, &options))
+            .map(|header| RecordedEngine::open_first(&context, header, &options))
             .collect::<Result<Vec<_>, _>>()?;
         Ok(Self {
             context,
@@ -294,7 +294,7 @@ impl Player {
     /// Waits at most `timeout` for subscriptions and replay requests, and handles them.
     fn pump(&mut self, timeout: Duration) -> Result<(), PublisherError> {
         let mut items: Vec<_> =
-            self.engines.iter().flat_map(Engine::sockets).map(|socket| socket.as_poll_item(POLLIN)).collect();
+            self.engines.iter().flat_map(RecordedEngine::sockets).map(|socket| socket.as_poll_item(POLLIN)).collect();
         let ready = zmq::poll(&mut items, timeout.as_millis() as i64);
         drop(items);
         match ready {
@@ -314,7 +314,7 @@ impl Player {
         Ok(())
     }
 
-    fn engine(&mut self, index: u32) -> Result<&mut Engine, PublisherError> {
+    fn engine(&mut self, index: u32) -> Result<&mut RecordedEngine, PublisherError> {
         let engines = self.engines.len();
         self.engines.get_mut(index as usize).ok_or(PublisherError::UnknownEngine { engine: index, engines })
     }

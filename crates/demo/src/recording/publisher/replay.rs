@@ -3,7 +3,7 @@
 use zmq::{DONTWAIT, Socket};
 
 use super::PublisherError;
-use super::engine::{Engine, socket_error};
+use super::engine::{RecordedEngine, socket_error};
 use super::options::{ReplayFault, ReplayFrames};
 use crate::recording::container::Record;
 
@@ -20,7 +20,7 @@ pub(super) struct ReplayCounts {
 
 /// Answers all pending requests of one engine.
 pub(super) fn serve(
-    engine: &mut Engine,
+    engine: &mut RecordedEngine,
     records: &[Record],
     frames: ReplayFrames,
 ) -> Result<ReplayCounts, PublisherError> {

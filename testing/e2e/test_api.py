@@ -1,0 +1,51 @@
+"""The API's definitions: the protocol files against buf's rules and their baseline, and a node against its OpenAPI."""
+
+import sys
+
+import pytest
+
+from rig import ROOT, processes, tools
+
+PROTO = ROOT / "proto"
+# The protocol that clients rely on. `--write` replaces it; after the first release, do that only for additions.
+BASELINE = PROTO / "baseline.binpb"
+
+
+def buf(*words, **options):
+    return processes.run(tools.BUF / "bin/buf", *words, env={"BUF_CACHE_DIR": processes.folder()}, **options)
+
+
+@pytest.mark.needs(tools.BUF)
+def test_protocol_passes_lint():
+    buf("lint", PROTO)
+
+
+@pytest.mark.needs(tools.BUF)
+def test_protocol_breaks_no_client(request):
+    if request.config.getoption("--write"):
+        buf("build", PROTO, "--exclude-source-info", "--output", BASELINE)
+    buf("breaking", PROTO, "--against", BASELINE)
+
+
+@pytest.mark.needs(tools.BUF)
+def test_a_tool_calls_a_node_by_reflection(node):
+    node.add_worker("engine-0", "m", list(range(16)))
+    call = ["curl", "--protocol", "grpc", "--http2-prior-knowledge"]
+    assert "engine-0" in buf(*call, f"http://{node.address}/kvindex.v1.QueryService/ListWorkers").stdout
+    assert '"SERVING"' in buf(*call, f"http://{node.address}/grpc.health.v1.Health/Check").stdout
+
+
+@pytest.mark.needs(tools.SCHEMATHESIS)
+def test_node_follows_its_openapi_document(node, folder):
+    node.add_worker("engine-0", "m", list(range(16)))
+    flags = [
+        *("--phases", "coverage,fuzzing", "--max-examples", 10, "--generation-deterministic"),
+        # Neither the node nor the generator may fail because the machine is busy.
+        *("--header", "grpc-timeout: 60S", "--request-timeout", 60, "--suppress-health-check", "all"),
+        # Its response never ends.
+        *("--exclude-path", "/v1/watch"),
+        # The schemas have types. Rules on values, between fields and on the node's state refuse more, with 400 or 412.
+        *("--exclude-checks", "positive_data_acceptance"),
+    ]
+    program = [sys.executable, tools.SCHEMATHESIS / "bin/schemathesis", "run", f"http://{node.address}/openapi.json"]
+    processes.run(*program, *flags, env={"PYTHONPATH": tools.SCHEMATHESIS.folder}, cwd=folder)
