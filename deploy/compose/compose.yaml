@@ -1,12 +1,10 @@
 # Three nodes on one host, for evaluation only: docker compose -f deploy/compose/compose.yaml up.
+# Load the image of deploy/release first: docker load -i kvindex-0.1.0-image-amd64.tar.
 # Register engines on the same network at any node: kvindex register, or [[workers]] in a file.
 name: kvindex
 
 x-node: &node
   image: ${KVINDEX_IMAGE:-kvindex:0.1.0}
-  build:
-    context: ../..
-    dockerfile: deploy/image/Dockerfile
   command: ["serve"]
   restart: unless-stopped
   # Time to end open calls, transfer leadership and close the log.

@@ -31,6 +31,11 @@ need_engine() {
     exit 1
 }
 
+# Loads an archive of deploy/release as kvindex:try.
+load_image() {
+    docker tag "$(docker load --quiet --input "$1" | sed -n 's/^Loaded image: //p')" kvindex:try
+}
+
 end_engine() {
     if [ -n "$engine" ]; then
         kill "$engine" && wait "$engine" 2>/dev/null || true

@@ -137,11 +137,3 @@ def test_systemd_accepts_the_unit_and_the_node_its_settings(folder):
     # An unknown key is only a warning.
     assert unit.name not in done.stderr
     assert_accepted({"KVINDEX_CONFIG": DEPLOY / "systemd/kvindex.toml"})
-
-
-def test_both_dockerfiles_have_the_same_final_stage():
-    def final_stage(name):
-        _, stage = (DEPLOY / "image" / name).read_text().rsplit("FROM scratch", 1)
-        return [line for line in stage.splitlines() if not line.startswith("COPY")]
-
-    assert final_stage("Dockerfile") == final_stage("Dockerfile.binary")

@@ -69,6 +69,15 @@ def test_the_binary_needs_no_environment(release_files):
     assert processes.run("env", "-i", binary, "--version").stdout.startswith("kvindex ")
 
 
+def test_the_bill_of_materials_describes_the_binary(release_files):
+    bill = json.loads(only(release_files, f"*-{release.ARCH}.cdx.json").read_text())
+    binary = only(release_files, f"kvindex-*-linux-{release.ARCH}").read_bytes()
+    assert bill["metadata"]["component"]["hashes"][0]["content"] == hashlib.sha256(binary).hexdigest()
+    licences = {component["name"]: component["licenses"] for component in bill["components"]}
+    assert licences["tokio"] == [{"expression": "MIT"}]
+    assert "zeromq-src" in licences and "proptest" not in licences
+
+
 def test_the_images_user_can_run_the_binary_and_write_its_data(release_files):
     with tarfile.open(only(release_files, f"kvindex-*-image-{release.ARCH}.tar")) as archive:
         (manifest,) = json.load(archive.extractfile("manifest.json"))

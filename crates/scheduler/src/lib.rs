@@ -5,18 +5,7 @@
 //! time to compute one token at the start of a prompt. `docs/scheduling.md` explains the policy.
 //!
 //! ```
-//! use kvindex_scheduler::{Cached, Candidate, Ending, EngineId, Request, RequestId, Scheduler};
-//!
-//! let (cold, warm) = (EngineId::new("a", 0), EngineId::new("b", 0));
-//! let candidates = vec![Candidate::new(cold), Candidate { cached: Cached::on_device(900), ..Candidate::new(warm) }];
-//! let mut scheduler = Scheduler::default();
-//! scheduler.submit(0.0, RequestId(1), Request::matched(1000), candidates)?;
-//! for (id, assignment) in scheduler.dispatch(0.0) {
-//!     assert_eq!(assignment.prefill.engine, warm);
-//!     scheduler.end_prefill(0.1, id);
-//!     scheduler.finish(2.0, id, Ending::Served);
-//! }
-//! # Ok::<(), kvindex_scheduler::NoEngine>(())
+#![doc = include_str!("../examples/choose.rs")]
 //! ```
 
 #![forbid(unsafe_code)]

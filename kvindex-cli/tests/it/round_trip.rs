@@ -235,7 +235,8 @@ fn watch_prints_changes_of_the_selected_worker() {
     let ended = watch.wait_with_output().unwrap();
     assert!(ended.status.success());
     let lines = String::from_utf8(ended.stdout).unwrap();
-    let events: Vec<v1::WatchResponse> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let events: Vec<v1::WatchResponse> =
+        lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(events.len(), 2, "{lines}");
     assert!(events.iter().all(|event| event.worker_id == "a"), "{lines}");
     assert_eq!(events[0].kind, "registered");

@@ -31,7 +31,7 @@ def files():
         return ROOT / os.environ["KVINDEX_RELEASE"]
     out = TARGET / "release"
     shutil.rmtree(out, ignore_errors=True)
-    env = OFFLINE_PIP | {"PATH": f"{tools.HELM / 'bin'}:{os.environ['PATH']}"}
+    env = OFFLINE_PIP | {"CARGO_NET_OFFLINE": "true", "PATH": f"{tools.HELM / 'bin'}:{os.environ['PATH']}"}
     recipe = [sys.executable, ROOT / "deploy/release"]
     processes.run(*recipe, "--arch", ARCH, "--binary", link_statically(), "--out", out, env=env)
     return out

@@ -84,7 +84,10 @@ impl BlockCache {
     pub(super) fn store(&mut self, blocks: &[u64], stored: usize) -> usize {
         let new = blocks.get(stored..).unwrap_or_default();
         for block in new {
-            assert!(self.entries.insert(*block, BlockState::Used(1)).is_none(), "block {block} is computed twice");
+            assert!(
+                self.entries.insert(*block, BlockState::Used(1)).is_none(),
+                "block {block} is computed twice"
+            );
         }
         new.len()
     }
@@ -105,7 +108,8 @@ impl BlockCache {
         }
         // Without evictions, nothing else removes the skipped ones.
         if self.released.len() / 4 > self.entries.len() {
-            self.released.retain(|(block, release)| self.entries.get(block) == Some(&BlockState::Idle(*release)));
+            self.released
+                .retain(|(block, release)| self.entries.get(block) == Some(&BlockState::Idle(*release)));
         }
     }
 }

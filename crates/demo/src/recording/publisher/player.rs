@@ -293,8 +293,12 @@ impl Player {
 
     /// Waits at most `timeout` for subscriptions and replay requests, and handles them.
     fn pump(&mut self, timeout: Duration) -> Result<(), PublisherError> {
-        let mut items: Vec<_> =
-            self.engines.iter().flat_map(RecordedEngine::sockets).map(|socket| socket.as_poll_item(POLLIN)).collect();
+        let mut items: Vec<_> = self
+            .engines
+            .iter()
+            .flat_map(RecordedEngine::sockets)
+            .map(|socket| socket.as_poll_item(POLLIN))
+            .collect();
         let ready = zmq::poll(&mut items, timeout.as_millis() as i64);
         drop(items);
         match ready {
