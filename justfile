@@ -34,25 +34,25 @@ render:
 e2e *args:
     testing/e2e/run {{ args }}
 
-# Compares the index with others and three nodes with one, and measures the ingest of recorded engines; needs an idle machine; writes docs/benchmarks/.
+# Compares the index with others and three nodes with one, and measures the ingest of recorded engines; needs an idle machine; writes bench/results/.
 bench *args:
-    cargo run --profile dist -p kvindex-bench -- ingest --out docs/benchmarks/ingest.md
-    cargo run --profile dist -p kvindex-bench -- consensus-bytes --out docs/benchmarks/consensus-bytes.md
+    cargo run --profile dist -p kvindex-bench -- ingest --out bench/results/ingest.md
+    cargo run --profile dist -p kvindex-bench -- consensus-bytes --out bench/results/consensus-bytes.md
     cargo build --profile dist --bin kvindex
-    cargo run --profile dist -p kvindex-bench -- replication --out docs/benchmarks/replication.md
+    cargo run --profile dist -p kvindex-bench -- replication --out bench/results/replication.md
     cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- report {{ args }}
-    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets > docs/benchmarks/fleets.md
+    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets > bench/results/fleets.md
 
-# Routing policies on traces, for docs/benchmarks/routing.md: `just routing conversation_trace.jsonl`.
+# Routing policies on traces, for bench/results/routing.md: `just routing conversation_trace.jsonl`.
 routing *args:
     cargo run --release -p kvindex-routing-bench -- {{ args }}
 
-# Compares answers, latency and memory of the server with Dynamo's standalone indexer; writes docs/benchmarks/service.md.
+# Compares answers, latency and memory of the server with Dynamo's standalone indexer; writes bench/results/service.md.
 bench-service *args:
     cargo build --profile dist --bin kvindex
     cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- service --kvindex target/dist/kvindex {{ args }}
 
-# Compares instruction counts of the index with others under valgrind; writes docs/benchmarks/instructions.md.
+# Compares instruction counts of the index with others under valgrind; writes bench/results/instructions.md.
 bench-instructions *args:
     cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- instructions {{ args }}
 

@@ -1,7 +1,7 @@
 """Compares real routers in front of four real vLLM servers, whose forward pass is a sleep. Takes about an hour.
 
 cargo build --release -p kvindex-cli
-KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/arena.py --plot docs/benchmarks/arena.svg
+KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/arena.py --plot bench/results/arena.svg
 
 Conversations run in a closed loop. Every router gets the same texts and empty caches.
 """

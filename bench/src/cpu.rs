@@ -218,7 +218,7 @@ fn page_head(servers: &[&Server]) -> String {
     let others: String = servers.iter().map(|server| format!(" {} | µs |", server.name)).collect();
     format!(
         "# CPU time per query\n\n\
-         Written by `kvindex-bench cpu --out docs/benchmarks/cpu.md` (profile `dist`). The *empty call* is answered by \
+         Written by `kvindex-bench cpu --out bench/results/cpu.md` (profile `dist`). The *empty call* is answered by \
          a `tonic` service with empty messages and without kvindex. *Request ignored* is the same service when it \
          receives the query. All servers run on one core and are queried from another one. \
          [Notes on the targets](missed-targets.md).\n\n\

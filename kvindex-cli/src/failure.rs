@@ -76,10 +76,8 @@ fn next_step(code: &str) -> &'static str {
         "unauthenticated" => {
             "\nset a token with --token-file or KVINDEX_TOKEN; `kvindex token new` creates one"
         }
-        "permissiondenied" => "\nuse a token with this right for this tenant: see docs/access.md",
-        "resourceexhausted" => {
-            "\nsend a smaller request or retry later; docs/configuration.md lists the limits"
-        }
+        "permissiondenied" => "\nuse a token with this right for this tenant: see docs/security.md",
+        "resourceexhausted" => "\nsend a smaller request or retry later; docs/limits.md lists the limits",
         "unavailable" | "aborted" => "\nretry; `kvindex doctor` checks the node",
         "unimplemented" => "\nthe node is older than this program; `kvindex --version` prints this version",
         _ => "",

@@ -181,7 +181,7 @@ mod tests {
     fn every_command_in_the_documentation_parses() {
         use clap::error::ErrorKind::{DisplayHelp, DisplayVersion, InvalidSubcommand, UnknownArgument};
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let folders = [".", "docs", "docs/how-to", "docs/benchmarks", "deploy"];
+        let folders = [".", "docs", "docs/how-to", "bench/results", "deploy"];
         let files = folders
             .iter()
             .flat_map(|folder| root.join(folder).read_dir().unwrap())

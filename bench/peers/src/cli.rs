@@ -121,7 +121,7 @@ pub(crate) struct ChildArgs {
 }
 
 /// Default output folder.
-pub(crate) const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/benchmarks");
+pub(crate) const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../bench/results");
 /// Implementations whose instructions are counted.
 const COUNTED: [Implementation; 5] = [
     Implementation::Kvindex,

@@ -1,5 +1,5 @@
 //! Runs the same generated load on kvindex and on published indexes with the same purpose, and writes the results to
-//! `docs/benchmarks/`.
+//! `bench/results/`.
 //!
 //! `report` takes half an hour on an idle machine. `--smoke` takes seconds and fails if kvindex gives a wrong answer.
 //! Absolute times depend on the machine; compare the ratios.

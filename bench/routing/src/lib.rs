@@ -1,5 +1,5 @@
 //! Replays request traces on simulated engines, with kvindex's scheduler and with the formulas of other routers.
-//! `docs/benchmarks/routing.md` has the model and the results.
+//! `bench/results/routing.md` has the model and the results.
 
 pub mod figures;
 mod index;

@@ -1,4 +1,4 @@
-//! Compares the scheduler with the best peer of each cell, and prints the tables of `docs/benchmarks/routing.md`.
+//! Compares the scheduler with the best peer of each cell, and prints the tables of `bench/results/routing.md`.
 
 use anyhow::ensure;
 use clap::Parser;

@@ -1,5 +1,5 @@
 # All values of the chart with their defaults. values.schema.json rejects unknown values.
-# The keys under `config` are described in docs/configuration.md.
+# The keys under `config` are described in docs/reference/settings.md.
 
 nameOverride: ""
 fullnameOverride: ""
@@ -90,7 +90,7 @@ tls:
     duration: 2160h
     renewBefore: 720h
 
-# Bearer tokens: a Secret with the access file of docs/access.md. Without it, every client that can reach the port may
+# Bearer tokens: a Secret with the access file of docs/security.md. Without it, every client that can reach the port may
 # query, and changes are accepted only inside a node's pod (kubectl exec, kubectl port-forward).
 access:
   secretName: ""

@@ -131,7 +131,7 @@ fn config_show_lists_changes_and_config_check_finds_errors() {
 
 #[test]
 fn configuration_page_matches_config_keys() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/settings.md");
     let (_, now, _) = run(&["config", "keys"]);
     if std::env::var_os("KVINDEX_WRITE_GOLDEN").is_some() {
         std::fs::write(page, &now).unwrap();
@@ -139,7 +139,7 @@ fn configuration_page_matches_config_keys() {
     let written = std::fs::read_to_string(page).unwrap();
     assert!(
         written == now,
-        "docs/configuration.md is not what `kvindex config keys` prints; write it again with it"
+        "docs/reference/settings.md is not what `kvindex config keys` prints; write it again with it"
     );
 }
 

@@ -23,7 +23,7 @@ const MIN_SHOWN_SHARE: f64 = 0.005;
 /// A cause of lost hits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HitFinding {
-    /// Name of the cause, as in docs/runbook.md.
+    /// Name of the cause, as in docs/hit-rate.md.
     pub cause: &'static str,
     /// Whether the index gives the router wrong matches.
     pub is_alarm: bool,

@@ -1,4 +1,4 @@
-//! The table in `docs/recorded-engines.md`, with a row for each case and view. Rows are written if
+//! The table in `docs/reference/tested-engines.md`, with a row for each case and view. Rows are written if
 //! `KVINDEX_WRITE_RECORDED=1` is set. Otherwise they are compared with the measured values, so that they stay current.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,7 +63,7 @@ struct Page {
 
 impl Page {
     fn path() -> PathBuf {
-        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/recorded-engines.md")
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/tested-engines.md")
     }
 
     fn read() -> Self {
@@ -126,7 +126,7 @@ pub(super) fn check_row(name: &str, row: &Row) {
     assert_eq!(
         kept,
         Some(line.as_str()),
-        "docs/recorded-engines.md is stale; its first section describes how to update it"
+        "docs/reference/tested-engines.md is stale; its first section describes how to update it"
     );
 }
 

@@ -53,7 +53,7 @@ pub(crate) type CheckResult = Result<(), String>;
 
 /// An invariant. Override the hooks that it needs.
 pub(crate) trait Invariant: Debug + Send {
-    /// Returns the name used in reports and in `docs/simulation.md`.
+    /// Returns the name used in reports and in `testing/sim/README.md`.
     fn name(&self) -> &'static str;
 
     fn applied(&mut self, _: &Applied<'_>, _: &Ledger) -> CheckResult {
