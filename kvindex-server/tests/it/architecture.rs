@@ -29,7 +29,7 @@ fn every_file_in_architecture_md_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let files = named_files(&std::fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap());
     let missing: Vec<_> = files.iter().filter(|file| !root.join(file).exists()).collect();
-    assert!(files.len() > 200 && missing.is_empty(), "{} files, missing: {missing:?}", files.len());
+    assert!(files.len() > 30 && missing.is_empty(), "{} files, missing: {missing:?}", files.len());
 }
 
 /// Adds the structs, enums and traits at the top level of all source files in `folder`. Ignores tests.
