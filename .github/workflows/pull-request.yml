@@ -29,3 +29,7 @@ jobs:
           apt-get install --yes python3-venv
           rustup component add rustfmt clippy
       - run: bash .ci/run
+      - uses: actions/upload-artifact@v4
+        with:
+          name: documentation
+          path: target/site

@@ -96,6 +96,15 @@ def record(request, record_property):
 
 
 @pytest.fixture
+def own_network():
+    """The documentation's ports are fixed, and endpoints of earlier tests may still listen on them."""
+    with open("/proc/thread-self/ns/net") as shared:
+        processes.isolate_network()
+        yield
+        os.setns(shared, os.CLONE_NEWNET)
+
+
+@pytest.fixture
 def node():
     return Node()
 

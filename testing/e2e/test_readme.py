@@ -19,15 +19,6 @@ README = Path(__file__).parents[2] / "README.md"
 MODEL, HOST = "Qwen/Qwen3-8B", "10.0.0.7"
 
 
-@pytest.fixture
-def own_network():
-    """The README's ports are fixed, and endpoints of earlier tests may still listen on them."""
-    with open("/proc/thread-self/ns/net") as shared:
-        processes.isolate_network()
-        yield
-        os.setns(shared, os.CLONE_NEWNET)
-
-
 def add_loopback_address(address):
     set_interface_address = 0x8916  # SIOCSIFADDR
     with socket.socket() as any_socket:

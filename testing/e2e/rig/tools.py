@@ -110,6 +110,7 @@ KUBERNETES = Tool(
     debian=("busybox-static", "containerd", "containernetworking-plugins", "iproute2", "nftables", "runc"),
     needs_root=True,
 )
+MDBOOK = Tool("mdbook", conda=("mdbook=0.5",))
 MOONCAKE = Tool(
     "mooncake",
     debian=("libibverbs1", "libnl-3-200", "libnl-route-3-200", "libnuma1"),
@@ -117,6 +118,8 @@ MOONCAKE = Tool(
 )
 PROMETHEUS = Tool("prometheus", debian=("prometheus",))
 SCHEMATHESIS = Tool("schemathesis", wheels=("schemathesis==4.32.5", "hypothesis==6.179.0", "jsonschema-rs==0.60.3"))
+# What the commands in the documentation need.
+SHELL = Tool("shell", conda=("curl", "jq"))
 SYSTEMD = Tool("systemd", debian=("systemd", "libsystemd-shared"))
 # What pip needs to build and install the Python client without a network.
 WHEELHOUSE = Tool("wheelhouse", download=("-m", "pip", "download", "grpcio", "protobuf", "setuptools"))

@@ -1,0 +1,118 @@
+"""The documentation: its site, links, generated pages and commands. With --write, the generated pages are replaced."""
+
+import functools
+import os
+import re
+from html.parser import HTMLParser
+from urllib.parse import unquote, urlsplit
+
+import pytest
+
+from rig import KVINDEX, ROOT, processes, reference, tools
+
+DOCS = ROOT / "docs"
+PAGES = re.findall(r"\]\((.*)\)", (DOCS / "SUMMARY.md").read_text())
+# A block of code, and the quotation before it.
+BLOCK = re.compile(r"(?:^ *> (?P<mark>[^\n]*)\n\n)?^ *```(?P<language>[^\n]*)\n(?P<code>.*?)^ *```$", re.M | re.S)
+START_NODE = "kvindex serve &\nuntil curl -fs 127.0.0.1:9590/readyz; do sleep 0.1; done\n"
+PUSH_EVENTS = "how-to/push-events.md"
+
+
+@pytest.mark.parametrize("generate", [reference.settings, reference.commands, reference.api, reference.metrics])
+def test_reference_is_current(generate, write):
+    path, text = DOCS / f"reference/{generate.__name__}.md", generate()
+    if write:
+        path.write_text(text)
+    assert path.read_text() == text, "run `testing/e2e/run test_docs.py --write`"
+
+
+def markdown_files():
+    for folder, folders, files in os.walk(ROOT):
+        folders[:] = [name for name in folders if name not in ("target", "build") and not name.startswith(".")]
+        yield from (ROOT / folder / name for name in files if name.endswith(".md"))
+
+
+@functools.cache
+def read_markdown(path):
+    """Returns the links and the anchors of a file."""
+    text = BLOCK.sub("", path.read_text())
+    anchors = {re.sub(r"[^\w -]", "", it.lower()).replace(" ", "-") for it in re.findall(r"^#+ (.*)", text, re.M)}
+    return re.findall(r"\]\(([^)\s]+)\)", re.sub(r"`.*?`", "", text)), anchors
+
+
+@functools.cache
+def read_html(path):
+    """Returns the links and the anchors of a file."""
+    parser, attributes = HTMLParser(), []
+    parser.handle_starttag = lambda _, found: attributes.extend(found)
+    parser.feed(path.read_text())
+    return [it for key, it in attributes if key in ("href", "src")], {it for key, it in attributes if key == "id"}
+
+
+def dead_links(files, read, root):
+    """Links to other sites are not checked, because tests have no network."""
+    for file in files:
+        for url in (url for url in map(urlsplit, read(file)[0]) if not url.scheme):
+            target = (file.parent / unquote(url.path)).resolve() if url.path else file
+            exists = target.exists() and target.is_relative_to(root)
+            if not exists or (url.fragment and unquote(url.fragment) not in read(target)[1]):
+                yield f"{file.relative_to(root)}: {url.geturl()}"
+
+
+def test_links_in_markdown_files():
+    assert not (dead := list(dead_links(markdown_files(), read_markdown, ROOT))), "\n".join(dead)
+
+
+@pytest.mark.needs(tools.MDBOOK)
+def test_site_builds_with_search_and_without_dead_links():
+    log = processes.run(tools.MDBOOK / "bin/mdbook", "build", DOCS).stderr
+    assert "WARN" not in log and "ERROR" not in log, log
+    site = (ROOT / "target/site").resolve()
+    assert "scheduling.html#holding" in next(site.glob("searchindex*.js")).read_text()
+    files = [file for file in site.rglob("*.html") if file.name != "404.html"]
+    assert not (dead := list(dead_links(files, read_html, site))), "\n".join(dead)
+
+
+def test_navigation_has_every_page_except_decisions():
+    pages = {str(path.relative_to(DOCS)) for path in DOCS.rglob("*.md") if path.parent.name != "decisions"}
+    assert pages == {*PAGES, "SUMMARY.md"}
+
+
+def test_pages_name_only_existing_settings_and_metrics():
+    known = "".join((DOCS / f"reference/{name}.md").read_text() for name in ("settings", "metrics"))
+    name = r"`(?:(?:server|limits|cluster|ingest|discovery|compat|access|tls)\.|kvindex_)\w*[a-z0-9](?=[` {])"
+    for page in [*PAGES, "../README.md", "../SECURITY.md", "../deploy/README.md"]:
+        assert [it for it in re.findall(name, (DOCS / page).read_text()) if f"{it}`" not in known] == [], page
+
+
+def blocks(page):
+    return BLOCK.finditer((DOCS / page).read_text())
+
+
+def script(page):
+    return "".join(block["code"] for block in blocks(page) if block["language"] == "sh" and not block["mark"])
+
+
+def test_commands_that_do_not_run_here_are_marked():
+    tested_section = (ROOT / "README.md").read_text().split("## Connect your engines")[1].split("\n## ")[0]
+    for page in PAGES:
+        for block in blocks(page):
+            assert block["language"] not in ("", "bash", "shell", "console"), f"{page}: use sh or text"
+            if block["mark"] == "Run in CI by `test_readme.py`.":
+                assert block["code"] in tested_section, page
+            elif block["mark"]:
+                assert re.fullmatch(r"Not run in CI: .+\.", block["mark"]), page
+
+
+@pytest.mark.needs(tools.SHELL)
+@pytest.mark.parametrize("page", [page for page in PAGES if script(page)])
+def test_commands_succeed(page, own_network, folder):
+    """Runs a page's blocks in one shell. A page that starts no node gets one with pushed events."""
+    commands = script(page)
+    if "kvindex serve" not in commands:
+        commands = START_NODE + ("" if page == PUSH_EVENTS else script(PUSH_EVENTS)) + commands
+    (folder / "kvindex").symlink_to(KVINDEX)
+    # The long deadline keeps a busy node from rejecting a query.
+    (folder / ".curlrc").write_text('fail\nnoproxy = "*"\nheader = "grpc-timeout: 60S"\n')
+    env = {"PATH": f"{folder}:{tools.SHELL / 'bin'}:{os.environ['PATH']}", "CURL_HOME": folder}
+    assert processes.start("shell", "bash", "-exo", "pipefail", "-c", commands, env=env).wait(timeout=300) == 0
