@@ -19,7 +19,7 @@ const ADVANCED_FLAGS: &str = "ca client-cert client-key server-name timeout toke
     gap-policy topic";
 
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 40] = [
+const EXAMPLES: [(&[&str], &str); 41] = [
     (&["serve"], "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml"),
     (&["demo"], "kvindex demo --stay --listen 127.0.0.1:9590"),
     (

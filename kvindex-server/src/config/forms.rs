@@ -337,7 +337,10 @@ impl<T, F: ValueSyntax<T>> ValueSyntax<Option<T>> for Optional<F> {
     }
 
     fn schema(&self) -> Value {
-        self.1.schema()
+        match self.0.parse::<u64>() {
+            Ok(none) => json!({"anyOf": [{"const": none}, self.1.schema()]}),
+            Err(_) => self.1.schema(),
+        }
     }
 }
 

@@ -94,7 +94,15 @@ impl Pair {
                 ours.env_remove(name);
             }
         }
-        ours.args(["serve", "--listen", "127.0.0.1:0", "--log-filter", "error", "--compat-dialects", "dynamo"]);
+        ours.args([
+            "serve",
+            "--listen",
+            "127.0.0.1:0",
+            "--log-filter",
+            "error",
+            "--compat-dialects",
+            "dynamo",
+        ]);
         let mut theirs = Command::new(std::env::current_exe()?);
         theirs.args(["dynamo-server", "--threads", &threads.to_string()]);
         Ok(Self { ours: Server::start("kvindex", &mut ours)?, theirs: Server::start("Dynamo", &mut theirs)? })
