@@ -1,48 +1,16 @@
 //! Generates Rust code from the `.proto` files, without needing `protoc`. With the feature `server`, the messages of
 //! the public API also get JSON (serde) and OpenAPI (utoipa) support, so that gRPC and HTTP share one definition.
 
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use protox::prost::Message;
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 const JSON: &str = "#[derive(serde::Serialize, serde::Deserialize, utoipa::ToSchema)]";
 
 /// Package of the public API. Only its messages have a JSON form.
 const PUBLIC: &str = ".kvindex.v1";
-
-/// Messages sent by clients. Unknown JSON fields are rejected, so that a mistyped name is not silently ignored.
-const REQUESTS: [&str; 31] = [
-    "ScheduleRequest",
-    "CandidateSet",
-    "PreviousTurn",
-    "Reservation",
-    "Progress",
-    "ReportProgressRequest",
-    "ScheduleStatusRequest",
-    "ClusterStatusRequest",
-    "RemoveNodeRequest",
-    "SetVoterRequest",
-    "HandOverRequest",
-    "Prompt",
-    "PromptItem",
-    "MatchRequest",
-    "MatchBatchRequest",
-    "MatchStreamRequest",
-    "ExplainRequest",
-    "ListWorkersRequest",
-    "HotPrefixesRequest",
-    "ReportRouteRequest",
-    "HitsRequest",
-    "WatchRequest",
-    "RegisterRequest",
-    "UnregisterRequest",
-    "ClearRequest",
-    "DrainRequest",
-    "TokenizeRequest",
-    "PublishRequest",
-    "PublishEvent",
-    "BlockExtraKeys",
-    "ExtraKey",
-];
 
 /// Byte fields that are encoded as base64 in JSON.
 const BYTES: [&str; 4] =
@@ -57,18 +25,25 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let files = ["query", "schedule", "ingest", "cluster"].map(|name| format!("kvindex/v1/{name}.proto"));
     let descriptors = protox::compile(files, ["."])?;
-    std::fs::write(
-        Path::new(&std::env::var("OUT_DIR")?).join("kvindex.v1.bin"),
-        descriptors.encode_to_vec(),
-    )?;
+    let folder = PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(folder.join("kvindex.v1.bin"), descriptors.encode_to_vec())?;
+    let enums = descriptors.file.iter().flat_map(|file| &file.enum_type);
+    std::fs::write(folder.join("words.rs"), String::from_iter(enums.map(words)))?;
     // The node serves these from its table of calls.
     let mut build = configure().build_server(false);
     if !cfg!(feature = "server") {
         return Ok(build.compile_fds(descriptors)?);
     }
     build = build.message_attribute(PUBLIC, JSON).message_attribute(PUBLIC, "#[serde(default)]");
-    for name in REQUESTS {
-        build = build.message_attribute(format!(".kvindex.v1.{name}"), "#[serde(deny_unknown_fields)]");
+    // Unknown JSON fields are rejected, so that a mistyped name is not silently ignored.
+    for name in request_messages(&descriptors) {
+        build = build.message_attribute(name, "#[serde(deny_unknown_fields)]");
+    }
+    for message in descriptors.file.iter().flat_map(|file| &file.message_type) {
+        for field in message.field.iter().filter(|field| field.r#type() == Type::Enum) {
+            build = build
+                .field_attribute(format!("{PUBLIC}.{}.{}", message.name(), field.name()), as_word(field));
+        }
     }
     for field in BYTES {
         let path = format!(".kvindex.v1.{field}");
@@ -77,4 +52,39 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             .field_attribute(&path, "#[schema(value_type = String, format = Byte)]");
     }
     Ok(build.compile_fds(descriptors)?)
+}
+
+/// Returns the full names of the messages that clients send, including those inside of others.
+fn request_messages(descriptors: &FileDescriptorSet) -> BTreeSet<String> {
+    let methods = descriptors.file.iter().flat_map(|file| &file.service).flat_map(|service| &service.method);
+    let (mut open, mut found) = (Vec::from_iter(methods.map(|method| method.input_type())), BTreeSet::new());
+    while let Some(name) = open.pop() {
+        let mut messages = descriptors.file.iter().flat_map(|file| &file.message_type);
+        if let Some(message) = messages.find(|message| name == format!("{PUBLIC}.{}", message.name()))
+            && found.insert(name.to_owned())
+        {
+            open.extend(message.field.iter().map(FieldDescriptorProto::type_name));
+        }
+    }
+    found
+}
+
+/// Returns the call of the macro in `src/words.rs` for an enum.
+fn words(descriptor: &EnumDescriptorProto) -> String {
+    let prefix = descriptor.value[0].name().trim_end_matches("UNSPECIFIED");
+    let words = descriptor.value.iter().zip(0..).map(|(value, number)| {
+        assert_eq!(value.number(), number, "the values of {} must count from 0", descriptor.name());
+        if number == 0 { String::new() } else { value.name().replacen(prefix, "", 1).to_lowercase() }
+    });
+    format!("words!({}, {:?});\n", descriptor.name(), Vec::from_iter(words))
+}
+
+/// Returns the attributes that make an enum field a word in JSON and OpenAPI.
+fn as_word(field: &FieldDescriptorProto) -> String {
+    let name = &field.type_name()[PUBLIC.len() + 1..];
+    let (adapter, schema) = match field.label() {
+        Label::Repeated => ("Repeated", format!("Vec<{name}>")),
+        _ => ("Single", format!(r#"{name}, default = """#)),
+    };
+    format!(r#"#[serde(with = "crate::json_words::{adapter}::<{name}>")] #[schema(value_type = {schema})]"#)
 }

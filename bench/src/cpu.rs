@@ -198,7 +198,7 @@ async fn publish_steadily(channel: Channel, tokens: Vec<u32>, per_second: u32) -
         ticks.tick().await;
         let stored = stored(&tokens[..BLOCKS * BLOCK]);
         let removed = v1::PublishEvent {
-            r#type: "removed".into(),
+            r#type: v1::EventType::Removed.into(),
             block_hashes: stored.block_hashes.clone(),
             ..Default::default()
         };
@@ -351,7 +351,7 @@ pub(crate) async fn fill(channel: Channel, tokens: &[u32]) -> anyhow::Result<()>
 
 fn stored(tokens: &[u32]) -> v1::PublishEvent {
     v1::PublishEvent {
-        r#type: "stored".into(),
+        r#type: v1::EventType::Stored.into(),
         block_hashes: engine_hashes(tokens).collect(),
         token_ids: tokens.to_vec(),
         block_size: BLOCK as u32,

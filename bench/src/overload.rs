@@ -184,7 +184,7 @@ async fn fill(channel: Channel, tokens: &[u32]) -> anyhow::Result<()> {
             v1::RegisterRequest { worker_id: worker_id.clone(), model: "bench".into(), ..Default::default() };
         ingest.register(worker).await?;
         let stored = v1::PublishEvent {
-            r#type: "stored".into(),
+            r#type: v1::EventType::Stored.into(),
             block_hashes: (1..=u64::from(TOKENS / BLOCK)).collect(),
             token_ids: tokens.to_vec(),
             block_size: BLOCK,

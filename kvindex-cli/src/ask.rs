@@ -41,7 +41,7 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
         lengths: false,
         min_matched_blocks: args.min_blocks,
         group_rollup: args.rollup,
-        consistency: args.filter.consistency.unwrap_or_default(),
+        consistency: args.filter.consistency.unwrap_or_default().into(),
         report_applied: false,
         pool: true,
     };

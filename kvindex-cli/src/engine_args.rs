@@ -12,11 +12,11 @@ pub(crate) struct EngineArgs {
     groups: Vec<v1::KvCacheGroup>,
     /// Tiers that an AllBlocksCleared event clears: device or all_tiers [default: device]
     #[arg(long, value_name = "POLICY")]
-    cleared: Option<String>,
+    cleared: Option<v1::ClearPolicy>,
     /// Whether requests may use inputs that the events do not contain, such as SGLang's extra_key: possible or unused
     /// [default: possible]
     #[arg(long, value_name = "WORD")]
-    hidden_identity: Option<String>,
+    hidden_identity: Option<v1::HiddenIdentity>,
     /// Number of blocks that the offload tier handles as one unit [default: learned from the events]
     #[arg(long, value_name = "BLOCKS")]
     offload_chunk: Option<u32>,
@@ -26,8 +26,8 @@ impl EngineArgs {
     /// Copies the flags into a registration request.
     pub(crate) fn fill(self, request: &mut v1::RegisterRequest) {
         request.groups = self.groups;
-        request.cleared = self.cleared.unwrap_or_default();
-        request.hidden_identity = self.hidden_identity.unwrap_or_default();
+        request.cleared = self.cleared.unwrap_or_default().into();
+        request.hidden_identity = self.hidden_identity.unwrap_or_default().into();
         request.offload_chunk = self.offload_chunk.unwrap_or(0);
     }
 }
@@ -39,7 +39,7 @@ fn parse_group(text: &str) -> Result<v1::KvCacheGroup, String> {
         |what: &str, text: &str| text.parse::<u32>().map_err(|_| format!("{what}: {text:?} is not a number"));
     let group = v1::KvCacheGroup {
         group_idx: number("group", part("group")?)?,
-        kind: part("kind")?.to_owned(),
+        kind: part("kind")?.parse::<v1::GroupKind>().map_err(|rule| format!("kind {rule}"))?.into(),
         block_size: number("block size", part("block size")?)?,
         sliding_window: parts.next().map_or(Ok(0), |window| number("window", window))?,
     };

@@ -108,12 +108,13 @@ fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
 /// Returns the requests by how much of them was queried; an empty table if all were matched.
 fn requests(hits: &v1::ModelHits) -> comfy_table::Table {
     let mut groups = table(&["requests", ">number", ">share", ">share of tokens"]);
-    if hits.requests.iter().all(|group| group.kind == "matched") {
+    if hits.requests.iter().all(|group| group.kind() == v1::RequestKind::Matched) {
         return groups;
     }
     let all: f64 = hits.requests.iter().map(|group| group.requests as f64).sum();
     for v1::RequestGroup { kind, reason, requests, tokens } in &hits.requests {
-        let name = if reason.is_empty() { kind.clone() } else { format!("{kind}: {reason}") };
+        let kind = v1::RequestKind::word(*kind);
+        let name = if reason.is_empty() { kind } else { format!("{kind}: {reason}") };
         let of_tokens = *tokens as f64 / hits.prompt_tokens.max(1) as f64;
         groups.add_row([
             cell(name),

@@ -103,8 +103,8 @@ pub(crate) struct FilterArgs {
     pub(crate) top: Option<u32>,
     /// Read consistency: local for the state of the queried node; lease or linearizable to include all writes
     /// acknowledged before the query [default: local]
-    #[arg(long, value_name = "LEVEL", value_parser = ["local", "lease", "linearizable"], help_heading = "Filter")]
-    pub(crate) consistency: Option<String>,
+    #[arg(long, value_name = "LEVEL", help_heading = "Filter")]
+    pub(crate) consistency: Option<v1::Consistency>,
 }
 
 impl FilterArgs {
@@ -274,6 +274,7 @@ impl PromptConverter<'_> {
     async fn tokenize(&self, text: String, request: String) -> anyhow::Result<QueryPrompt> {
         let flags = [&self.args.model, &self.args.tenant, &self.args.api];
         let [model, tenant, api] = flags.map(|flag| flag.clone().unwrap_or_default());
+        let api = v1::RequestApi::named(&api).into();
         let response = self.client.tokenize(v1::TokenizeRequest { model, tenant, text, request, api }).await;
         let response = response.map_err(|error| match error {
             CallError::Refused { code: Code::NotFound, message } => Failure::NoMatch(message).into(),

@@ -58,7 +58,7 @@ pub(crate) fn matches(response: &v1::MatchResponse) -> String {
             cell(worker.uncached_tokens),
             cell(worker.matched_blocks),
             cell(tiers(worker) + &with_pool(worker)),
-            cell(trust(worker.trust.as_ref(), &worker.doubts)),
+            cell(trust(worker.trust.as_ref(), &worker.doubt_names())),
         ]);
     }
     let mut text = format!("{}\n{summary}", lines(&rows));
@@ -82,7 +82,7 @@ pub(crate) fn pool_line(pool: Option<&v1::PoolMatch>) -> String {
         Some(tokens) if reason.is_empty() => {
             format!("pool {pool_id} holds {tokens} tokens, as of {age_ms} ms ago")
         }
-        _ => format!("pool {pool_id} is {state}: {reason}"),
+        _ => format!("pool {pool_id} is {}: {reason}", v1::PoolState::word(*state)),
     };
     format!("\n{}", printable::name(&text))
 }
@@ -117,7 +117,7 @@ pub(crate) fn explanations(response: &v1::ExplainResponse) -> String {
             cell(worker.broke_at.map_or_else(|| "-".into(), |_| matched.matched_tokens.to_string())),
             cell(worker.held_beyond),
             cell(worker.detail.clone() + &with_pool(&matched)),
-            cell(trust(matched.trust.as_ref(), &matched.doubts)),
+            cell(trust(matched.trust.as_ref(), &matched.doubt_names())),
         ]);
     }
     format!("{}\n{summary}", lines(&rows))
@@ -149,7 +149,7 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
                 cell(worker.worker_id.clone() + drained_note(worker.drained)),
                 cell(model_names(worker)),
                 cell(&worker.tenant),
-                cell(&worker.engine),
+                cell(worker.engine().name()),
                 cell(stream.map_or_else(|| "-".into(), |stream| stream.dp_rank.to_string())),
                 cell(stream.and_then(|s| s.endpoint.as_deref()).unwrap_or("pushed")),
                 cell(trust(stamp.as_ref(), &[])),
@@ -157,7 +157,7 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
                 cell(stamp.as_ref().map_or(0, |stamp| stamp.generation)),
                 cell(stamp.and_then(|stamp| stamp.applied_seq).map_or_else(|| "-".into(), |s| s.to_string())),
                 cell(stream.map_or(0, |stream| stream.blocks)),
-                cell(stream.map_or("-", |stream| stream.hash_check.as_str())),
+                cell(stream.map_or("-", |stream| stream.hash_check().name())),
             ]
         };
         if worker.streams.is_empty() {

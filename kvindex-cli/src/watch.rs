@@ -58,15 +58,15 @@ pub(crate) fn run(args: WatchArgs, format: Output) -> anyhow::Result<ExitCode> {
 }
 
 fn line(event: &v1::WatchResponse) -> String {
-    if event.kind == "dropped" {
+    if event.kind() == v1::ChangeKind::Dropped {
         return format!("dropped      {} changes, because this client reads too slowly", event.count);
     }
-    let mut line = format!("{:<12} {} rank {}", event.kind, event.worker_id, event.dp_rank);
+    let mut line = format!("{:<12} {} rank {}", event.kind().name(), event.worker_id, event.dp_rank);
     line += &format!(" generation {}", event.generation);
     if let Some(seq) = event.seq {
         line += &format!(" batch {seq}");
     }
-    match event.kind.as_str() {
+    match event.kind().name() {
         "stored" | "removed" => line += &format!(": {} blocks on {}", event.count, event.tier),
         "gap" => line += &format!(": {} batches lost", event.count),
         _ => {}

@@ -39,7 +39,7 @@ pub(crate) struct RegisterArgs {
     tenant: Option<String>,
     /// Engine type: vllm or sglang [default: what the engine tells, or vllm]
     #[arg(long)]
-    engine: Option<String>,
+    engine: Option<v1::EngineKind>,
     /// Engine version, such as 0.33.0 [default: what the engine tells]
     #[arg(long, value_name = "VERSION")]
     engine_version: Option<String>,
@@ -60,11 +60,11 @@ pub(crate) struct RegisterArgs {
     labels: Vec<(String, String)>,
     /// How to count repeated stores of a block: count (each adds a copy) or set (one copy at most) [default: count]
     #[arg(long)]
-    copies: Option<String>,
+    copies: Option<v1::CopyPolicy>,
     /// What to do with the worker's blocks when lost events cannot be recovered: purge or keep_as_suspect [default: the
     /// node's setting]
     #[arg(long, value_name = "POLICY")]
-    gap_policy: Option<String>,
+    gap_policy: Option<v1::GapPolicy>,
     /// ZeroMQ PUB endpoint of rank 0, as tcp://host:port, or as tcp://*:port if the engine connects to kvindex
     /// [default: what the engine tells; for a worker with an ID and --model, events are sent with the Publish call]
     #[arg(long)]
@@ -124,15 +124,15 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
         worker_id,
         model: args.model.unwrap_or_default(),
         tenant: args.tenant.unwrap_or_default(),
-        engine: args.engine.unwrap_or_default(),
+        engine: args.engine.unwrap_or_default().into(),
         engine_version: args.engine_version,
         address,
         service: args.service,
         role: args.role,
         pd_group: args.group,
         labels: args.labels.into_iter().collect(),
-        copies: args.copies.unwrap_or_default(),
-        gap_policy: args.gap_policy.unwrap_or_default(),
+        copies: args.copies.unwrap_or_default().into(),
+        gap_policy: args.gap_policy.unwrap_or_default().into(),
         endpoint: args.endpoint.unwrap_or_default(),
         replay_endpoint: args.replay_endpoint.unwrap_or_default(),
         topic: args.topic.unwrap_or_default(),
@@ -148,7 +148,11 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
     match format {
         Output::Json => output::json_line(&response)?,
         Output::Table => {
-            output::line(&format!("{}: {}", printable::name(&response.worker_id), response.outcome))?;
+            output::line(&format!(
+                "{}: {}",
+                printable::name(&response.worker_id),
+                response.outcome().name()
+            ))?;
         }
     }
     Ok(ExitCode::SUCCESS)

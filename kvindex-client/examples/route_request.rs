@@ -17,10 +17,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     match client.schedule(&PromptTokens::new(model.as_str(), &tokens)).await {
         Ok((choice, mut reservation)) => {
-            let engine = choice.engine.unwrap_or_default();
+            let engine = choice.engine.clone().unwrap_or_default();
             println!(
                 "send to {} rank {} ({}): {} tokens cached",
-                engine.worker_id, engine.dp_rank, choice.reason, engine.cached_tokens
+                engine.worker_id,
+                engine.dp_rank,
+                choice.reason().name(),
+                engine.cached_tokens
             );
             // A router sends the request here, and keeps the reservation until the response ends.
             reservation.first_token();

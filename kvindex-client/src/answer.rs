@@ -101,7 +101,10 @@ impl Answer {
         };
         // Short prompts and new adapters are part of normal traffic.
         if let Some(no_match) = &response.no_match
-            && !matches!(no_match.reason.as_str(), "short_prompt" | "unknown_adapter")
+            && !matches!(
+                no_match.reason(),
+                v1::NoMatchReason::ShortPrompt | v1::NoMatchReason::UnknownAdapter
+            )
             && is_due(&LAST_WARNING, Instant::now())
         {
             tracing::warn!(reason = no_match.message, "query to kvindex cannot match");

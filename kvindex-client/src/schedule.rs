@@ -42,7 +42,7 @@ pub struct Reservation {
     progress: v1::Progress,
     arrived: Instant,
     /// The state to report on drop.
-    ending: &'static str,
+    ending: v1::ProgressState,
 }
 
 impl Client {
@@ -176,14 +176,14 @@ impl Reservation {
         Self {
             client: client.clone(),
             record: v1::Reservation { request_id, lease_ms: LEASE_MS, ..record },
-            progress: v1::Progress { state: "sent".into(), ..v1::Progress::default() },
+            progress: v1::Progress { state: v1::ProgressState::Sent.into(), ..v1::Progress::default() },
             arrived: Instant::now(),
-            ending: "cancelled",
+            ending: v1::ProgressState::Cancelled,
         }
     }
 
     fn open(&mut self, is_news: bool) {
-        self.ending = "ended";
+        self.ending = v1::ProgressState::Ended;
         self.publish(is_news);
     }
 
@@ -210,7 +210,7 @@ impl Reservation {
 
     /// Reports that the prefill engine of a pair has just answered.
     pub fn prefilled(&mut self) {
-        self.progress.state = "prefilled".into();
+        self.progress.state = v1::ProgressState::Prefilled.into();
         self.publish(true);
     }
 
@@ -232,12 +232,12 @@ impl Reservation {
 
     /// Ends a request that was not sent, or that the engine refused for the request's own fault.
     pub fn cancel(mut self) {
-        self.ending = "cancelled";
+        self.ending = v1::ProgressState::Cancelled;
     }
 
     /// Ends a request that failed because of its engine. The scheduler avoids that engine for a few seconds.
     pub fn fail(mut self) {
-        self.ending = "failed";
+        self.ending = v1::ProgressState::Failed;
     }
 
     fn elapsed_ms(&self) -> f64 {

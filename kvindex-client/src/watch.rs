@@ -91,7 +91,7 @@ impl Follower {
                 continue;
             };
             let how = match timeout(HEALTH_CHECK_INTERVAL, events.message()).await {
-                Ok(Ok(Some(change))) if change.kind == "dropped" => {
+                Ok(Ok(Some(change))) if change.kind() == v1::ChangeKind::Dropped => {
                     let reason = ResyncReason::TooSlow { dropped: change.count };
                     return Ok(Followed::Resync { server: endpoint.server.clone(), reason });
                 }

@@ -1,6 +1,6 @@
 //! Reads the lengths of an answer stream by stream.
 
-use crate::v1::{MatchLength, TierMatch, Trust, TrustState, WorkerMatch};
+use crate::v1::{MatchLength, TierMatch, Trust, WorkerMatch};
 
 /// One stream of a [`MatchLength`].
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -16,12 +16,6 @@ pub struct StreamLength<'a> {
 }
 
 impl MatchLength {
-    /// Returns how reliable the matches are.
-    #[must_use]
-    pub fn trust_state(&self) -> TrustState {
-        TrustState::from_name(&self.state)
-    }
-
     /// Returns the stream at a position of `worker_ids`.
     #[must_use]
     pub fn stream(&self, at: usize) -> Option<StreamLength<'_>> {
@@ -52,8 +46,7 @@ impl StreamLength<'_> {
             prefix_blocks: blocks(device_tokens),
             prefix_tokens: device_tokens,
         };
-        let trust =
-            Trust { state: self.length.state.clone(), generation: self.generation, ..Trust::default() };
+        let trust = Trust { state: self.length.state, generation: self.generation, ..Trust::default() };
         WorkerMatch {
             worker_id: self.worker_id.into(),
             dp_rank: self.dp_rank,

@@ -7,8 +7,10 @@
 #[cfg(feature = "server")]
 mod base64_bytes;
 mod encoded;
+#[cfg(feature = "server")]
+mod json_words;
 mod lengths;
-mod trust;
+mod words;
 
 pub use encoded::Encoded;
 
@@ -16,7 +18,6 @@ pub use encoded::Encoded;
 #[allow(missing_docs, clippy::all, clippy::semicolon_if_nothing_returned, unreachable_pub)]
 pub mod v1 {
     pub use crate::lengths::StreamLength;
-    pub use crate::trust::TrustState;
     tonic::include_proto!("kvindex.v1");
 }
 

@@ -19,7 +19,7 @@ from unittest import mock
 
 import grpc
 
-from kvindex import AsyncClient, CallError, Client, Known, Settings, Unknown, prompt_of_tokens, question, v1
+from kvindex import AsyncClient, CallError, Client, Known, Settings, Unknown, prompt_of_tokens, question, v1, word
 from kvindex._schedule import Reporter
 from kvindex.v1.schedule_pb2 import Progress
 
@@ -70,7 +70,7 @@ def nowhere() -> str:
 
 def stored(worker_id: str, blocks: int) -> v1.PublishRequest:
     event = v1.PublishEvent(
-        type="stored",
+        type=v1.EVENT_TYPE_STORED,
         block_hashes=range(100, 100 + blocks),
         token_ids=range(blocks * BLOCK),
         block_size=BLOCK,
@@ -131,11 +131,11 @@ class WithANode(unittest.TestCase):
         send.side_effect = [grpc.RpcError(), None]
         reporter = Reporter(settings, mock.Mock())
         self.addCleanup(reporter.close)
-        reporter.report(Progress(state="ended"), is_open=False)
+        reporter.report(Progress(state=v1.PROGRESS_STATE_ENDED), is_open=False)
         while send.call_count < 2:
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.01)
-        self.assertEqual(send.call_args.args[0].requests[0].state, "ended")
+        self.assertEqual(send.call_args.args[0].requests[0].state, v1.PROGRESS_STATE_ENDED)
 
     def test_schedule_never_raises(self) -> None:
         self.assertEqual(self.client.schedule(prompt_of_tokens("other", [1])).unknown.code, "not_found")
@@ -169,8 +169,8 @@ class WithANode(unittest.TestCase):
         with mock.patch.dict("kvindex._answer._last_warnings", clear=True), self.assertLogs("kvindex") as logs:
             for _ in range(3):
                 self.assertIsNone(self.client.match_tokens("llama", range(64)).no_match)
-                self.assertEqual(self.client.match_tokens("llama", [1]).no_match.reason, "short_prompt")
-                self.assertEqual(self.client.match_tokens("lama", [1]).no_match.reason, "unknown_model")
+                self.assertEqual(self.client.match_tokens("llama", [1]).no_match.reason, v1.NO_MATCH_REASON_SHORT_PROMPT)
+                self.assertEqual(self.client.match_tokens("lama", [1]).no_match.reason, v1.NO_MATCH_REASON_UNKNOWN_MODEL)
                 self.assertFalse(self.client.match_tokens("", [1]))
         cannot_match, no_answer = logs.output
         self.assertIn("known models: llama", cannot_match)
@@ -181,7 +181,7 @@ class WithANode(unittest.TestCase):
         self.assertEqual(changes, [True, False, True])
         self.assertEqual(self.client.clear("b"), 3)
         workers = self.client.match_tokens("llama", range(64)).workers
-        self.assertEqual([(w.matched_blocks, w.trust.state) for w in workers], [(1, "live"), (0, "rebuilding")])
+        self.assertEqual([(w.matched_blocks, word(w.trust, "state")) for w in workers], [(1, "live"), (0, "rebuilding")])
 
     def test_server_can_be_a_url(self) -> None:
         url = f"http://{self.node.address}"
@@ -202,7 +202,7 @@ class WithANode(unittest.TestCase):
     def test_admin_calls_return_results_and_raise_call_errors(self) -> None:
         self.assertEqual([worker.worker_id for worker in self.client.list_workers()], ["a", "b"])
         explained = self.client.explain(prompt_of_tokens("llama", range(64)))
-        self.assertEqual([(w.matched.worker_id, w.reason) for w in explained.workers][0], ("b", "never_stored"))
+        self.assertEqual([(w.matched.worker_id, word(w, "reason")) for w in explained.workers][0], ("b", "never_stored"))
         with self.assertRaises(CallError) as raised:
             self.client.register(v1.RegisterRequest(worker_id="a", model="llama", role="decode"))
         self.assertEqual((raised.exception.code, raised.exception.retryable), ("already_exists", False))

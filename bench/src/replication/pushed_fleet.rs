@@ -57,7 +57,7 @@ impl PushedEngine {
     /// Returns the event that stores a conversation below the system prompt.
     pub(super) fn stored(&self, conversation: Option<u64>, blocks: u64) -> v1::PublishEvent {
         v1::PublishEvent {
-            r#type: "stored".into(),
+            r#type: v1::EventType::Stored.into(),
             block_hashes: self.hashes(conversation, blocks),
             parent_block_hash: conversation.and_then(|_| self.hashes(None, SYSTEM_BLOCKS).pop()),
             token_ids_le: self.packed_tokens(conversation, blocks).into(),
@@ -69,7 +69,11 @@ impl PushedEngine {
     /// Returns the event that removes a conversation, last block first.
     pub(super) fn removed(&self, conversation: u64, blocks: u64) -> v1::PublishEvent {
         let block_hashes = self.hashes(Some(conversation), blocks).into_iter().rev().collect();
-        v1::PublishEvent { r#type: "removed".into(), block_hashes, ..v1::PublishEvent::default() }
+        v1::PublishEvent {
+            r#type: v1::EventType::Removed.into(),
+            block_hashes,
+            ..v1::PublishEvent::default()
+        }
     }
 
     /// Publishes an event for each medium, and waits until the node has applied them.

@@ -85,11 +85,11 @@ pub fn registration(id: &str, options: &EngineOptions, engine: &Engine) -> v1::R
     v1::RegisterRequest {
         worker_id: id.into(),
         model: options.model.clone(),
-        engine: "vllm".into(),
+        engine: v1::EngineKind::Vllm.into(),
         engine_version: Some("0.33.0".into()),
         address: Some(engine.address()),
         streams: engine.streams(),
-        hidden_identity: "unused".into(),
+        hidden_identity: v1::HiddenIdentity::Unused.into(),
         ..v1::RegisterRequest::default()
     }
 }

@@ -78,7 +78,11 @@ fn shards(response: &v1::ClusterStatusResponse) -> String {
 
 /// Returns the role of this node in the shard, and the reason if it is stopped.
 fn role(shard: &v1::ShardState) -> String {
-    if shard.stopped.is_empty() { shard.role.clone() } else { format!("{}: {}", shard.role, shard.stopped) }
+    if shard.stopped.is_empty() {
+        shard.role().to_string()
+    } else {
+        format!("{}: {}", shard.role().name(), shard.stopped)
+    }
 }
 
 fn members(shard: &v1::ShardState) -> String {
@@ -112,7 +116,7 @@ mod tests {
             down: !voter,
         };
         let led = v1::ShardState {
-            role: "follower".into(),
+            role: v1::ShardRole::Follower.into(),
             leader: 2,
             term: 3,
             applied: Some(41),
@@ -122,7 +126,7 @@ mod tests {
         };
         let stopped = v1::ShardState {
             shard: 1,
-            role: "stopped".into(),
+            role: v1::ShardRole::Stopped.into(),
             stopped: "disk full".into(),
             changing: true,
             ..v1::ShardState::default()

@@ -42,7 +42,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Findings) {
                         "use the model's name that `kvindex workers` shows",
                     ));
                 }
-                let what = format!("pool {pool_id} is {state}");
+                let what = format!("pool {pool_id} is {}", v1::PoolState::word(*state));
                 findings.push(if reason.is_empty() {
                     Finding::ok("pools", what)
                 } else {
@@ -154,7 +154,7 @@ fn engines(workers: &[v1::Worker], findings: &mut Findings) {
 fn streams(worker: &v1::Worker, findings: &mut Findings) {
     for stream in &worker.streams {
         let subject = format!("worker {}, rank {}", worker.worker_id, stream.dp_rank);
-        if stream.hash_check == "differs" {
+        if stream.hash_check() == v1::HashCheck::Differs {
             let next = "start the engine with the hash algorithm and seed of its hash_profile, or correct the profile";
             let what = format!("{subject}: block hashes do not match the hash_profile");
             findings.push(Finding::failed("hash flags", what, next));

@@ -48,7 +48,11 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
     match format {
         Output::Json => output::json_line(&WithEstimate { response: &response, estimate })?,
         // The workers' reasons show whether another adapter has the prompt.
-        Output::Table if response.no_match.as_ref().is_some_and(|why| why.reason != "unknown_adapter") => {}
+        Output::Table
+            if response
+                .no_match
+                .as_ref()
+                .is_some_and(|why| why.reason() != v1::NoMatchReason::UnknownAdapter) => {}
         Output::Table if args.table => output::line(&tables::explanations(&response))?,
         Output::Table => {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -108,7 +112,7 @@ async fn explain(
         pd_group: filter.group,
         tier: filter.tier,
         top_k: filter.top,
-        consistency: filter.consistency.unwrap_or_default(),
+        consistency: filter.consistency.unwrap_or_default().into(),
     };
     client.explain(request).await.map_err(|error| failure::from_call(&args.server.server, error))
 }

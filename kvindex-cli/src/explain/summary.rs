@@ -36,7 +36,7 @@ impl Summary {
         self.tokens += response.prompt_tokens;
         if let Some(no_match) = &response.no_match {
             self.no_match += 1;
-            return self.add_missing(&no_match.reason, response.prompt_tokens);
+            return self.add_missing(no_match.reason().name(), response.prompt_tokens);
         }
         let workers = response.workers.iter().filter_map(|worker| Some((worker, worker.matched.as_ref()?)));
         // On a tie, prefer the most recent removal.
@@ -49,7 +49,7 @@ impl Summary {
             0 => response.prompt_tokens,
             size => worker.prompt_blocks * u64::from(size),
         };
-        self.add_missing(&worker.reason, in_blocks.saturating_sub(matched.matched_tokens));
+        self.add_missing(worker.reason().name(), in_blocks.saturating_sub(matched.matched_tokens));
         self.add_missing("partial_block", response.prompt_tokens.saturating_sub(in_blocks));
     }
 

@@ -132,7 +132,7 @@ impl Tree<'_> {
             self.text(Some(Colour::Yellow), &format!("trust: {}", trust.reason), lines);
         }
         if !matched.doubts.is_empty() {
-            self.text(Some(Colour::Yellow), &format!("doubts: {}", matched.doubts.join(", ")), lines);
+            self.text(Some(Colour::Yellow), &format!("doubts: {}", matched.doubt_names().join(", ")), lines);
         }
     }
 

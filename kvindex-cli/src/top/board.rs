@@ -112,7 +112,10 @@ fn schedule_rows(now: &Sample) -> Vec<ScheduleRow> {
                 .decisions
                 .iter()
                 .find(|it| it.worker_id == engine.worker_id && it.dp_rank == engine.dp_rank);
-            rows.push(ScheduleRow { engine: engine.clone(), last_reason: last.map(|it| it.reason.clone()) });
+            rows.push(ScheduleRow {
+                engine: engine.clone(),
+                last_reason: last.map(|it| it.reason().to_string()),
+            });
         }
     }
     rows.sort_by_key(|row| std::cmp::Reverse(row.engine.backlog_tokens));
@@ -214,7 +217,7 @@ fn worker_rows(now: &Sample, before: Option<(&Sample, f64)>) -> Vec<WorkerRow> {
             worker_id: worker.worker_id.clone(),
             model: worker.model.clone(),
             tenant: worker.tenant.clone(),
-            engine: worker.engine.clone(),
+            engine: worker.engine().to_string(),
             trust: trust_name(None),
             ..WorkerRow::default()
         };
@@ -254,7 +257,7 @@ fn shard_rows(now: &Sample, before: Option<(&Sample, f64)>) -> Vec<ShardRow> {
     let seconds = before.map_or(1.0, |(_, seconds)| seconds);
     let row = |shard: &v1::ShardState| ShardRow {
         shard: shard.shard,
-        role: shard.role.clone(),
+        role: shard.role().to_string(),
         stopped: shard.stopped.clone(),
         leader: shard.leader,
         term: shard.term,

@@ -67,7 +67,7 @@ impl Engine {
 }
 
 fn event(kind: &str, block_hashes: Vec<u64>) -> v1::PublishEvent {
-    v1::PublishEvent { r#type: kind.into(), block_hashes, ..Default::default() }
+    v1::PublishEvent { r#type: v1::EventType::named(kind).into(), block_hashes, ..Default::default() }
 }
 
 fn text(seed: u64, tokens: u64) -> impl Iterator<Item = u32> {
@@ -173,7 +173,7 @@ async fn check_findings(faults: &[(&str, &str, &str)]) {
         let hits = loop {
             let hits: v1::ModelHits =
                 serde_json::from_value(node.json(&["hits", "--model", fault])["models"][0].take()).unwrap();
-            let tokens = |name: &str| hits.bins.iter().find(|bin| bin.name == name).unwrap().tokens;
+            let tokens = |name: &str| hits.bins.iter().find(|bin| bin.name().name() == name).unwrap().tokens;
             if hits.checks >= checks && (tokens("reused"), tokens("unreported")) == (reused, 0) {
                 break hits;
             }

@@ -118,7 +118,15 @@ pub(crate) fn check_clear(node: &Node) {
         [state("a"), state("b")],
         [json!([0, "cleared", "rebuilding"]), json!([3, "complete", "live"])]
     );
-    push(node, "a", 1, kvindex_client::v1::PublishEvent { r#type: "cleared".into(), ..Default::default() });
+    push(
+        node,
+        "a",
+        1,
+        kvindex_client::v1::PublishEvent {
+            r#type: kvindex_client::v1::EventType::Cleared.into(),
+            ..Default::default()
+        },
+    );
     push(node, "a", 2, stored(3));
     assert_eq!(state("a"), state("b"));
     let (code, _, err) = node.run(&["clear", "c"]);

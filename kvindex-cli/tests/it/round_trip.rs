@@ -14,7 +14,7 @@ pub(crate) fn tokens(blocks: u32) -> String {
 
 pub(crate) fn stored(blocks: u32) -> v1::PublishEvent {
     v1::PublishEvent {
-        r#type: "stored".into(),
+        r#type: v1::EventType::Stored.into(),
         block_hashes: (0..u64::from(blocks)).map(|i| 100 + i).collect(),
         token_ids: (0..blocks * 16).collect(),
         block_size: 16,
@@ -23,7 +23,11 @@ pub(crate) fn stored(blocks: u32) -> v1::PublishEvent {
 }
 
 pub(crate) fn removed(hash: u64) -> v1::PublishEvent {
-    v1::PublishEvent { r#type: "removed".into(), block_hashes: vec![hash], ..v1::PublishEvent::default() }
+    v1::PublishEvent {
+        r#type: v1::EventType::Removed.into(),
+        block_hashes: vec![hash],
+        ..v1::PublishEvent::default()
+    }
 }
 
 /// Publishes a batch of a worker.
@@ -239,5 +243,5 @@ fn watch_prints_changes_of_the_selected_worker() {
         lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(events.len(), 2, "{lines}");
     assert!(events.iter().all(|event| event.worker_id == "a"), "{lines}");
-    assert_eq!(events[0].kind, "registered");
+    assert_eq!(events[0].kind().name(), "registered");
 }

@@ -62,7 +62,8 @@ fn batch_rates_are_counted_per_worker() {
             let top = scope.spawn(|| node.json(&["top", "--once", "--interval", "3s"]));
             while !top.is_finished() {
                 seq += 1;
-                let event = v1::PublishEvent { r#type: "cleared".into(), ..v1::PublishEvent::default() };
+                let event =
+                    v1::PublishEvent { r#type: v1::EventType::Cleared.into(), ..v1::PublishEvent::default() };
                 crate::round_trip::push(&node, "a", seq, event);
                 std::thread::sleep(std::time::Duration::from_millis(50));
             }

@@ -64,7 +64,7 @@ async fn rejected_query_is_unknown_and_names_the_field() {
 async fn workers_are_registered_listed_explained_and_removed() {
     let (_running, client) = node::start().await;
     store(&client, "a", 2).await;
-    assert_eq!(client.register(worker("a")).await.unwrap().outcome, "unchanged");
+    assert_eq!(client.register(worker("a")).await.unwrap().outcome().name(), "unchanged");
     let differs = v1::RegisterRequest { role: Some("decode".into()), ..worker("a") };
     let error = client.register(differs).await.unwrap_err();
     assert!(!error.is_retryable());
@@ -75,7 +75,10 @@ async fn workers_are_registered_listed_explained_and_removed() {
     let request =
         v1::ExplainRequest { prompt: Some(prompt.message().clone()), ..v1::ExplainRequest::default() };
     let explained = client.explain(request).await.unwrap();
-    assert_eq!((explained.workers[0].broke_at, &*explained.workers[0].reason), (Some(2), "never_stored"));
+    assert_eq!(
+        (explained.workers[0].broke_at, explained.workers[0].reason().name()),
+        (Some(2), "never_stored")
+    );
     assert!(client.unregister("a").await.unwrap());
     assert!(!client.unregister("a").await.unwrap());
 }
@@ -87,7 +90,7 @@ async fn watch_reports_later_changes_and_ends_with_the_node() {
     store(&client, "a", 2).await;
     let stored = loop {
         let event = watcher.next().await.unwrap().unwrap();
-        if event.kind == "stored" {
+        if event.kind() == v1::ChangeKind::Stored {
             break event;
         }
     };

@@ -49,9 +49,9 @@ pub(crate) fn tokens(count: u32) -> Vec<u32> {
 /// Registers `worker_id` and stores the first `blocks` blocks of [`tokens`] on it, with engine block hashes
 /// 100, 101 and so on.
 pub(crate) async fn store(client: &Client, worker_id: &str, blocks: u32) {
-    assert_eq!(client.register(worker(worker_id)).await.unwrap().outcome, "created");
+    assert_eq!(client.register(worker(worker_id)).await.unwrap().outcome().name(), "created");
     let stored = v1::PublishEvent {
-        r#type: "stored".into(),
+        r#type: v1::EventType::Stored.into(),
         block_hashes: (0..u64::from(blocks)).map(|i| 100 + i).collect(),
         token_ids: tokens(blocks * BLOCK),
         block_size: BLOCK,

@@ -96,7 +96,7 @@ async fn candidates_are_workers_addresses_or_unknown_engines() {
     let prefill = v1::CandidateSet { role: Some("prefill".into()), ..set(&["b"]) };
     for (request, expected, field) in [
         ((&PromptTokens::new("other", &[1])).into(), Code::NotFound, "prompt.model"),
-        (v1::ScheduleRequest { policy: "best".into(), ..long(1) }, Code::InvalidArgument, "policy"),
+        (v1::ScheduleRequest { policy: 99, ..long(1) }, Code::InvalidArgument, "policy"),
         (v1::ScheduleRequest { fallbacks: 17, ..long(1) }, Code::InvalidArgument, "fallbacks"),
         (
             v1::ScheduleRequest { candidates: vec![set(&[])], ..long(1) },
@@ -183,7 +183,7 @@ async fn backlog_shrinks_as_the_index_receives_blocks() {
         .unwrap();
     until_status(&client, |model| model.engines[0].backlog_tokens == 500_000 - 16).await;
     let stored = v1::PublishEvent {
-        r#type: "stored".into(),
+        r#type: v1::EventType::Stored.into(),
         block_hashes: vec![100, 101, 102],
         token_ids: tokens(48),
         block_size: BLOCK,

@@ -66,7 +66,7 @@ impl RankRef<'_> {
 
 impl Backend {
     fn new(worker: &v1::Worker, authority: String) -> Self {
-        let kind = EngineKind::ALL.into_iter().find(|kind| kind.name() == worker.engine);
+        let kind = EngineKind::ALL.into_iter().find(|kind| kind.name() == worker.engine().name());
         let names = |served: &v1::Served| ServedModels {
             names: served.names.clone(),
             adapters: served.adapters.clone(),

@@ -188,7 +188,7 @@ impl Routing<'_> {
             conversation: prompt.affinity.as_ref().map(|it| it.conversation.to_string()).unwrap_or_default(),
             streamed: local.is_streamed,
             max_hold_ms: Some(if may_hold { pipeline.options.max_hold.as_millis() as u32 } else { 0 }),
-            policy: local.policy.name().into(),
+            policy: v1::SchedulePolicy::named(local.policy.name()).into(),
             fallbacks: local.fallbacks as u32,
             always_split: local.always_split,
             scope: prompt.caller.map_or(0, |caller| caller.scope),
@@ -240,7 +240,9 @@ impl Routing<'_> {
                 return Err("index_unavailable");
             }
         };
-        if let Some(reason) = Outcome::BLIND_REASONS.into_iter().find(|reason| *reason == response.blind) {
+        if let Some(reason) =
+            Outcome::BLIND_REASONS.into_iter().find(|reason| *reason == response.blind().name())
+        {
             self.prompt.set_blind(reason);
         }
         let Some(route) = self.route_of(response) else {
@@ -295,6 +297,7 @@ impl Routing<'_> {
             let has_name = |name| name == chosen.worker_id || name == chosen.address();
             self.ranks.iter().find(|rank| rank.dp_rank == chosen.dp_rank && has_name(rank.name))
         };
+        let reason = Reason::ALL.into_iter().find(|it| it.name() == response.reason().name());
         let target = |chosen| Some(self.target(rank_of(&chosen)?, chosen));
         Some(Route {
             prefill: target(response.engine?)?,
@@ -308,10 +311,7 @@ impl Routing<'_> {
                 .filter_map(|it| Some(Arc::clone(rank_of(it)?.engine)))
                 .collect(),
             best_match: response.best_match_tokens,
-            reason: Reason::ALL
-                .into_iter()
-                .find(|it| it.name() == response.reason)
-                .unwrap_or(Reason::LeastLoaded),
+            reason: reason.unwrap_or(Reason::LeastLoaded),
             held: Duration::from_millis(response.held_ms.into()),
             has_alternatives: self.has_alternatives(),
         })

@@ -88,7 +88,7 @@ impl Rig {
     /// Tells the index that an engine has cached a text of whole blocks, without a salt.
     pub(super) async fn announce(&self, engine: &ScriptedEngine, seq: u64, text: &str) {
         let event = v1::PublishEvent {
-            r#type: "stored".into(),
+            r#type: v1::EventType::Stored.into(),
             block_hashes: (0..text.len() as u64 / 16).map(|block| 1000 * seq + block + 1).collect(),
             token_ids: text.bytes().map(u32::from).collect(),
             block_size: 16,

@@ -67,7 +67,7 @@ impl Api {
         arrived: Arrived,
     ) -> Result<MatchAnswer, ApiError> {
         let decode_us = arrived.micros();
-        self.wait_fresh(&request.consistency).await?;
+        self.wait_fresh(request.consistency).await?;
         let query = self.charge_query(caller, request)?;
         let slot = self.query_slot(caller, 1, query.cost.work, arrived).await?;
         let (answer, lookup) = self.find_now(caller, &query, decode_us)?;
@@ -100,7 +100,7 @@ impl Api {
         }
         let charge = |request| -> Result<_, ApiError> {
             let query = self.charge_query(caller, request)?;
-            super::cluster::parse_consistency(&request.consistency)?;
+            super::cluster::parse_consistency(request.consistency)?;
             Ok(query)
         };
         let queries: Vec<_> = request.requests.iter().map(charge).collect();
@@ -139,7 +139,7 @@ impl Api {
             self.charge(caller, 1)?;
             let query = request.request.as_ref();
             let query = query.ok_or_else(|| ApiError::invalid("request", "is required"))?;
-            super::cluster::require_local(&query.consistency)?;
+            super::cluster::require_local(query.consistency)?;
             self.find(caller, query, arrived).await
         };
         let id = request.id;
@@ -197,7 +197,7 @@ impl Api {
         arrived: Arrived,
     ) -> Result<v1::ExplainResponse, ApiError> {
         let decode_us = arrived.micros();
-        self.wait_fresh(&request.consistency).await?;
+        self.wait_fresh(request.consistency).await?;
         // Explaining searches the journal and all namespaces.
         caller.budget().continue_long().await;
         let validated =
@@ -303,9 +303,9 @@ impl Api {
         });
         let registered = registered.await.map_err(|error| unfinished(&error))??;
         let outcome = match registered {
-            Registered::Created => "created",
-            Registered::Unchanged => "unchanged",
-            Registered::Replaced => "replaced",
+            Registered::Created => v1::RegisterOutcome::Created,
+            Registered::Unchanged => v1::RegisterOutcome::Unchanged,
+            Registered::Replaced => v1::RegisterOutcome::Replaced,
         };
         Ok(v1::RegisterResponse { outcome: outcome.into(), worker_id })
     }

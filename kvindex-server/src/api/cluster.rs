@@ -19,17 +19,18 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 const CLUSTER_RESOURCE: &str = "the cluster";
 
 /// Parses a request's `consistency`.
-pub(super) fn parse_consistency(consistency: &str) -> Result<ReadLevel, ApiError> {
-    match consistency {
-        "" | "local" => Ok(ReadLevel::Local),
-        "lease" => Ok(ReadLevel::Lease),
-        "linearizable" => Ok(ReadLevel::Linearizable),
-        _ => Err(ApiError::invalid("consistency", "must be local, lease or linearizable")),
-    }
+pub(super) fn parse_consistency(consistency: i32) -> Result<ReadLevel, ApiError> {
+    Ok(
+        match v1::Consistency::checked(consistency).map_err(|rule| ApiError::invalid("consistency", rule))? {
+            v1::Consistency::Unspecified | v1::Consistency::Local => ReadLevel::Local,
+            v1::Consistency::Lease => ReadLevel::Lease,
+            v1::Consistency::Linearizable => ReadLevel::Linearizable,
+        },
+    )
 }
 
 /// Refuses any consistency but `local`, for queries that cannot wait.
-pub(super) fn require_local(consistency: &str) -> Result<(), ApiError> {
+pub(super) fn require_local(consistency: i32) -> Result<(), ApiError> {
     match parse_consistency(consistency)? {
         ReadLevel::Local => Ok(()),
         _ => Err(ApiError::invalid("consistency", "must be local on a match stream; use a separate call")),
@@ -42,7 +43,7 @@ fn millis(age: Duration) -> u64 {
 
 impl Api {
     /// Waits until this node's answers have the requested consistency.
-    pub(super) async fn wait_fresh(&self, consistency: &str) -> Result<(), ApiError> {
+    pub(super) async fn wait_fresh(&self, consistency: i32) -> Result<(), ApiError> {
         let level = parse_consistency(consistency)?;
         if level == ReadLevel::Local {
             return Ok(());
@@ -59,9 +60,9 @@ impl Api {
 
     /// Waits for the strictest consistency requested by a query of the batch.
     pub(super) async fn wait_fresh_batch(&self, request: &v1::MatchBatchRequest) -> Result<(), ApiError> {
-        for wanted in ["linearizable", "lease"] {
-            if request.requests.iter().any(|query| query.consistency == wanted) {
-                return self.wait_fresh(wanted).await;
+        for wanted in [v1::Consistency::Linearizable, v1::Consistency::Lease] {
+            if request.requests.iter().any(|query| query.consistency() == wanted) {
+                return self.wait_fresh(wanted.into()).await;
             }
         }
         Ok(())
@@ -234,11 +235,11 @@ fn outage_warning(nodes: &[v1::ClusterNode]) -> String {
 
 fn shard_state(shard: ShardStatus, digest: Option<u64>) -> v1::ShardState {
     let role = match shard.role {
-        Role::Leader => "leader",
-        Role::Follower => "follower",
-        Role::Candidate => "candidate",
-        Role::Learner => "learner",
-        Role::Stopped => "stopped",
+        Role::Leader => v1::ShardRole::Leader,
+        Role::Follower => v1::ShardRole::Follower,
+        Role::Candidate => v1::ShardRole::Candidate,
+        Role::Learner => v1::ShardRole::Learner,
+        Role::Stopped => v1::ShardRole::Stopped,
     };
     let member = |(node, member): (NodeId, kvindex_core::replication::MemberStatus)| v1::ShardMember {
         node_id: node.0,

@@ -168,7 +168,7 @@ fn model_hits(
 ) -> v1::ModelHits {
     let total = timeline.total();
     let bin = |bin: Bin| v1::TokenBin {
-        name: bin.name().into(),
+        name: v1::TokenFate::named(bin.name()).into(),
         description: bin.description().into(),
         tokens: total.tokens(bin),
     };
@@ -232,7 +232,7 @@ fn model_hits(
 fn request_group(scope: &QueryScope, requests: f64, tokens: f64) -> v1::RequestGroup {
     let (kind, reason) = scope.names();
     v1::RequestGroup {
-        kind: kind.into(),
+        kind: v1::RequestKind::named(kind).into(),
         reason: reason.into(),
         requests: requests.round() as u64,
         tokens: tokens.round() as u64,

@@ -44,7 +44,7 @@ pub(super) async fn watch(
         Ok(match change {
             Ok(change) => {
                 let data = serde_json::to_string(&change).unwrap_or_default();
-                Event::default().event(change.kind).data(data)
+                Event::default().event(change.kind().name()).data(data)
             }
             Err(error) => {
                 let data = serde_json::to_string(&error.to_message()).unwrap_or_default();

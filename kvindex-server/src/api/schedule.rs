@@ -91,7 +91,8 @@ impl Api {
                 .ok_or_else(|| within(ApiError::invalid("reservation", "is required")))?;
             let report = convert::report(progress, reservation).map_err(within)?;
             by_name.entry((&reservation.tenant, &reservation.model)).or_default().push(report);
-            if progress.state == "ended" && (reservation.sample_id != 0 || !reservation.unmatched.is_empty())
+            if progress.state() == v1::ProgressState::Ended
+                && (reservation.sample_id != 0 || !reservation.unmatched.is_empty())
             {
                 routes.push(v1::ReportRouteRequest {
                     served: true,

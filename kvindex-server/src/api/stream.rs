@@ -203,7 +203,11 @@ impl Api {
                 };
                 let dropped = |count| {
                     open.metrics.watch_dropped(count);
-                    v1::WatchResponse { kind: "dropped".into(), count, ..v1::WatchResponse::default() }
+                    v1::WatchResponse {
+                        kind: v1::ChangeKind::Dropped.into(),
+                        count,
+                        ..v1::WatchResponse::default()
+                    }
                 };
                 let event = match next {
                     Some(Ok(Ok(event))) if filter.accepts(&event) => {

@@ -209,12 +209,12 @@ fn read_body(request: &v1::TokenizeRequest) -> Result<(EngineApi, RequestBody), 
     if !request.model.is_empty() {
         body.set("model", json!(request.model).to_string());
     }
-    let api = if request.api.is_empty() {
+    let api = if request.api == v1::RequestApi::Unspecified as i32 {
         let fields = "has no prompt; expected messages, prompt, input, text, token_ids or input_ids";
         EngineApi::of_body(&body).ok_or_else(|| ApiError::invalid("request", fields))?
     } else {
         let names = || format!("must be one of {}", EngineApi::ALL.map(EngineApi::name).join(", "));
-        let named = EngineApi::ALL.into_iter().find(|api| api.name() == request.api);
+        let named = EngineApi::ALL.into_iter().find(|api| api.name() == request.api().name());
         named.ok_or_else(|| ApiError::invalid("api", names()))?
     };
     Ok((api, body))

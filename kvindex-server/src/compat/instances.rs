@@ -69,7 +69,7 @@ impl RankRegistration<'_> {
             worker_id: worker_id(tenant, self.instance, self.rank),
             model: self.model.into(),
             tenant: tenant.into(),
-            engine: self.engine.into(),
+            engine: v1::EngineKind::named(self.engine).into(),
             labels: self.labels(),
             streams: vec![v1::StreamSource {
                 dp_rank: self.rank,
@@ -99,7 +99,8 @@ impl RequestContext {
         let tenant = self.tenant(Right::Admin, rank.tenant)?;
         let request = rank.request(&tenant);
         let answer = self.api.register(&self.caller, request).await;
-        Ok(answer.map_err(|error| Refusal::from(error).with_dialect_field())?.outcome == "created")
+        Ok(answer.map_err(|error| Refusal::from(error).with_dialect_field())?.outcome()
+            == v1::RegisterOutcome::Created)
     }
 
     /// Unregisters a rank. Returns whether it was registered. A worker with the same id but without the instance's

@@ -23,7 +23,7 @@ pub(super) fn group_lengths<'a>(
             matched_tokens: tokens as u64,
             device_tokens: device_tokens as u64,
             block_size,
-            state: state.name().into(),
+            state: v1::TrustState::from(state).into(),
             drained,
             ..v1::MatchLength::default()
         });

@@ -87,7 +87,7 @@ impl ScheduleStatistics {
                 age_ms: ((now - at) * 1e3) as u64,
                 worker_id: stream.map(|stream| stream.worker.to_string()).unwrap_or_default(),
                 dp_rank: stream.map_or(0, |stream| stream.dp_rank.0),
-                reason: assignment.reason.name().into(),
+                reason: v1::ScheduleReason::named(assignment.reason.name()).into(),
                 prompt_tokens: (*tokens).into(),
                 cached_tokens: assignment.prefill.cached.all.into(),
                 best_match_tokens: assignment.best_match.into(),

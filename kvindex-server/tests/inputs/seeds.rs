@@ -64,7 +64,7 @@ fn worker() -> v1::RegisterRequest {
         data_parallel_size: 2,
         groups: vec![v1::KvCacheGroup {
             group_idx: 0,
-            kind: "sliding_window".into(),
+            kind: v1::GroupKind::SlidingWindow.into(),
             block_size: 16,
             sliding_window: 64,
         }],
@@ -80,7 +80,7 @@ fn worker() -> v1::RegisterRequest {
 fn batch() -> v1::PublishRequest {
     let key = v1::ExtraKey { identifier: "i".into(), offset: -1, ..v1::ExtraKey::default() };
     let stored = v1::PublishEvent {
-        r#type: "stored".into(),
+        r#type: v1::EventType::Stored.into(),
         block_hashes: vec![1, 2],
         parent_block_hash: Some(9),
         token_ids: (0..8).collect(),
@@ -88,9 +88,12 @@ fn batch() -> v1::PublishRequest {
         extra_keys: vec![v1::BlockExtraKeys { keys: vec![key] }, v1::BlockExtraKeys::default()],
         ..v1::PublishEvent::default()
     };
-    let removed =
-        v1::PublishEvent { r#type: "removed".into(), block_hashes: vec![1], ..v1::PublishEvent::default() };
-    let cleared = v1::PublishEvent { r#type: "cleared".into(), ..v1::PublishEvent::default() };
+    let removed = v1::PublishEvent {
+        r#type: v1::EventType::Removed.into(),
+        block_hashes: vec![1],
+        ..v1::PublishEvent::default()
+    };
+    let cleared = v1::PublishEvent { r#type: v1::EventType::Cleared.into(), ..v1::PublishEvent::default() };
     v1::PublishRequest {
         worker_id: "w".into(),
         generation: 1,

@@ -92,7 +92,7 @@ async fn changing_the_address_keeps_the_stream() {
     server.register_as(definition.clone()).await;
     until(&mut server, v1::TrustState::Live, || engine.send(0, &one_block())).await;
     let moved = v1::RegisterRequest { address: Some("10.0.0.2:8000".into()), replace: true, ..definition };
-    assert_eq!(server.ingest.register(moved).await.unwrap().into_inner().outcome, "replaced");
+    assert_eq!(server.ingest.register(moved).await.unwrap().into_inner().outcome().name(), "replaced");
     assert_eq!(trust(&mut server).await.state(), v1::TrustState::Live);
     let answer = server.find(prompt(tokens(16))).await;
     assert_eq!(
@@ -137,8 +137,9 @@ async fn resubscribing_keeps_a_generation_without_batches() {
     let shard = replica.shard_of(restarted.worker());
     let commands = [kvindex_core::replication::ShardCommand::Index(restarted)];
     replica.propose(shard, &commands, crate::patience::PATIENCE).await.unwrap();
-    let again = v1::RegisterRequest { gap_policy: "keep_as_suspect".into(), replace: true, ..definition };
-    assert_eq!(server.ingest.register(again).await.unwrap().into_inner().outcome, "replaced");
+    let again =
+        v1::RegisterRequest { gap_policy: v1::GapPolicy::KeepAsSuspect.into(), replace: true, ..definition };
+    assert_eq!(server.ingest.register(again).await.unwrap().into_inner().outcome().name(), "replaced");
     for _ in 0..polls(25) {
         engine.send(0, &one_block());
         let answer = server.find(prompt(tokens(16))).await;

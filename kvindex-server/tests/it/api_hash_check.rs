@@ -25,7 +25,7 @@ async fn until(server: &mut Server, checks: &[&str]) -> Vec<v1::WorkerStream> {
         let streams = streams(server).await;
         let live = |s: &v1::WorkerStream| s.trust.as_ref().is_some_and(|t| t.state() == v1::TrustState::Live);
         if streams.iter().all(live)
-            && streams.iter().map(|s| s.hash_check.as_str()).eq(checks.iter().copied())
+            && streams.iter().map(|s| s.hash_check().name()).eq(checks.iter().copied())
         {
             return streams;
         }
@@ -75,7 +75,7 @@ async fn hash_profiles_are_checked_against_engine_events() {
 
     // After the correction the stream is followed again, and the replay is checked with the new profile.
     let mended = v1::RegisterRequest { replace: true, ..definition("b-wrong", profile("sha256", None)) };
-    assert_eq!(server.ingest.register(mended).await.unwrap().into_inner().outcome, "replaced");
+    assert_eq!(server.ingest.register(mended).await.unwrap().into_inner().outcome().name(), "replaced");
     let listed = until(&mut server, &["matches", "matches", "unchecked"]).await;
     assert_eq!(reason(&listed[1]), "");
     assert!(listed[1].blocks > 0);
@@ -96,7 +96,7 @@ fn recording_prompt() -> v1::Prompt {
 async fn invalid_hash_profile_error_names_the_field() {
     let mut server = Server::start().await;
     let old = Some("0.20.2".to_owned());
-    let sglang = "sglang".to_owned();
+    let sglang = v1::EngineKind::Sglang.into();
     let base = worker("a");
     for (request, field) in [
         (

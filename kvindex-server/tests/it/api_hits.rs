@@ -46,7 +46,7 @@ async fn every_request_counts_once_and_a_persons_query_never() {
     }
     let hits = hits_when(&mut server, |_| true).await;
     let groups =
-        hits.requests.iter().map(|group| (&*group.kind, &*group.reason, group.requests, group.tokens));
+        hits.requests.iter().map(|group| (group.kind().name(), &*group.reason, group.requests, group.tokens));
     assert_eq!(
         Vec::from_iter(groups),
         [("matched", "", 1, 32), ("estimated", "partial_prompt", 1, 68), ("unmatched", "multimodal", 1, 100)]

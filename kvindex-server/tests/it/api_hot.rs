@@ -72,7 +72,7 @@ async fn hashes_of(server: &Server) -> Vec<u64> {
     ingest.publish(batch("watched", 1, 0, vec![stored(9)])).await.unwrap();
     loop {
         let event = events.message().await.unwrap().unwrap();
-        if event.kind == "stored" {
+        if event.kind() == v1::ChangeKind::Stored {
             return event.sequence_hashes;
         }
     }

@@ -90,7 +90,7 @@ async fn malformed_batches_are_refused_by_field_and_change_nothing() {
         event
     };
     let cases = [
-        ("events[0].type", event(|e| e.r#type = "evicted".into())),
+        ("events[0].type", event(|e| e.r#type = 99)),
         ("events[0].block_size", event(|e| e.block_size = 0)),
         ("events[0].block_size", event(|e| e.block_size = 1 << 20)),
         ("events[0].token_ids", event(|e| e.token_ids.truncate(17))),

@@ -146,7 +146,7 @@ async fn workers_with_one_system_prompt_share_one_length() {
     let found = short
         .lengths
         .iter()
-        .map(|it| (it.matched_tokens, it.device_tokens, &*it.state, it.worker_ids.join(" ")));
+        .map(|it| (it.matched_tokens, it.device_tokens, it.state().name(), it.worker_ids.join(" ")));
     let expected = [
         (48, 48, "live", "a".to_owned()),
         (32, 16, "live", crowd.join(" ")),
@@ -218,7 +218,7 @@ async fn explain_distinguishes_removed_from_never_stored() {
         .workers
         .iter()
         .map(|w| {
-            (w.matched.as_ref().unwrap().worker_id.as_str(), w.reason.as_str(), w.broke_at, w.held_beyond)
+            (w.matched.as_ref().unwrap().worker_id.as_str(), w.reason().name(), w.broke_at, w.held_beyond)
         })
         .collect();
     assert_eq!(reasons, [("a", "removed", Some(1), 1), ("b", "never_stored", Some(1), 0)]);

@@ -57,7 +57,7 @@ async fn all_cleared_empties_the_stream() {
     let mut server = Server::start().await;
     server.register("a").await;
     server.push("a", 0, vec![stored(3)]).await;
-    let cleared = v1::PublishEvent { r#type: "cleared".into(), ..v1::PublishEvent::default() };
+    let cleared = v1::PublishEvent { r#type: v1::EventType::Cleared.into(), ..v1::PublishEvent::default() };
     server.push("a", 1, vec![cleared]).await;
     assert_eq!(blocks(&server.find(prompt(tokens(48))).await), [("a", 0)]);
 }

@@ -13,7 +13,7 @@ async fn registering_the_same_definition_again_succeeds() {
     server.push("a", 0, vec![stored(1)]).await;
     let same = v1::RegisterRequest { address: Some("10.0.0.1:8000".into()), ..worker("a") };
     let again = server.ingest.register(same).await.unwrap().into_inner();
-    assert_eq!(again.outcome, "unchanged");
+    assert_eq!(again.outcome().name(), "unchanged");
     assert_eq!(blocks(&server.find(prompt(tokens(16))).await), [("a", 1)]);
 }
 
@@ -31,11 +31,12 @@ async fn changed_definition_needs_replace_and_error_names_differences() {
     let (code, _) = server.post("/v1/workers", &serde_json::to_value(&moved).unwrap()).await;
     assert_eq!(code, 409);
     let replaced = server.ingest.register(v1::RegisterRequest { replace: true, ..moved }).await.unwrap();
-    assert_eq!(replaced.into_inner().outcome, "replaced");
+    assert_eq!(replaced.into_inner().outcome().name(), "replaced");
     let answer = server.find(prompt(tokens(16))).await;
     assert_eq!(answer.workers[0].address.as_deref(), Some("10.0.0.2:8000"));
     assert_eq!(blocks(&answer), [("a", 1)], "a new address keeps the blocks");
-    let other_engine = v1::RegisterRequest { engine: "sglang".into(), replace: true, ..worker("a") };
+    let other_engine =
+        v1::RegisterRequest { engine: v1::EngineKind::Sglang.into(), replace: true, ..worker("a") };
     server.ingest.register(other_engine).await.unwrap();
     assert_eq!(
         server.find(prompt(tokens(16))).await.workers.iter().map(|w| w.matched_blocks).sum::<u64>(),
@@ -74,7 +75,7 @@ async fn bad_definitions_are_refused_by_field() {
         ("worker_id: ", v1::RegisterRequest { worker_id: String::new(), ..worker("a") }),
         ("worker_id: ", worker(&"x".repeat(257))),
         ("model: ", v1::RegisterRequest { model: String::new(), ..worker("a") }),
-        ("engine: ", v1::RegisterRequest { engine: "tgi".into(), ..worker("a") }),
+        ("engine: ", v1::RegisterRequest { engine: 99, ..worker("a") }),
         ("endpoint: ", v1::RegisterRequest { endpoint: "10.0.0.1:5557".into(), ..worker("a") }),
         ("replay_endpoint: ", ranks),
         (
@@ -126,5 +127,5 @@ async fn workers_are_listed_with_their_streams() {
     assert_eq!(second.trust.as_ref().unwrap().state(), v1::TrustState::Pending);
     let (status, text) = server.http("GET", "/v1/workers?model=qwen", "").await;
     let listed: v1::ListWorkersResponse = serde_json::from_str(&text).unwrap();
-    assert_eq!((status, listed.workers.len(), listed.workers[0].gap_policy.as_str()), (200, 1, "purge"));
+    assert_eq!((status, listed.workers.len(), listed.workers[0].gap_policy().name()), (200, 1, "purge"));
 }

@@ -78,7 +78,11 @@ impl Server {
             async move { ingest.register(request).await }
         })
         .await;
-        assert!(answer.outcome == "created" || (retried && answer.outcome == "unchanged"), "{answer:?}");
+        assert!(
+            answer.outcome() == v1::RegisterOutcome::Created
+                || (retried && answer.outcome() == v1::RegisterOutcome::Unchanged),
+            "{answer:?}"
+        );
     }
 
     /// Pushes batch `seq` of generation 1.
@@ -149,7 +153,7 @@ pub(crate) fn tokens(count: u32) -> Vec<u32> {
 /// Returns an event that stores the first `blocks` blocks of [`tokens`], with engine block hashes 100, 101 and so on.
 pub(crate) fn stored(blocks: u32) -> v1::PublishEvent {
     v1::PublishEvent {
-        r#type: "stored".into(),
+        r#type: v1::EventType::Stored.into(),
         block_hashes: (0..u64::from(blocks)).map(|i| 100 + i).collect(),
         token_ids: tokens(blocks * BLOCK),
         block_size: BLOCK,
@@ -159,7 +163,7 @@ pub(crate) fn stored(blocks: u32) -> v1::PublishEvent {
 
 pub(crate) fn removed(hashes: &[u64]) -> v1::PublishEvent {
     let block_hashes = hashes.to_vec();
-    v1::PublishEvent { r#type: "removed".into(), block_hashes, ..v1::PublishEvent::default() }
+    v1::PublishEvent { r#type: v1::EventType::Removed.into(), block_hashes, ..v1::PublishEvent::default() }
 }
 
 /// Returns a prompt of model `llama` by token ids.

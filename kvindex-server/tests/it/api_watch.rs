@@ -22,20 +22,27 @@ async fn a_watcher_sees_every_change_in_order() {
     server.ingest.publish(batch("a", 2, 0, vec![])).await.unwrap();
     server.ingest.unregister(v1::UnregisterRequest { worker_id: "a".into() }).await.unwrap();
     let mut seen = Vec::new();
-    while seen.last().is_none_or(|event: &v1::WatchResponse| event.kind != "unregistered") {
+    while seen.last().is_none_or(|event: &v1::WatchResponse| event.kind() != v1::ChangeKind::Unregistered) {
         let event = next(&mut changes).await;
         assert_eq!(event.worker_id, "a");
         seen.push(event);
     }
     // The last matching event, because the first batch starts a generation too.
-    let position =
-        |kind: &str| seen.iter().rposition(|e| e.kind == kind).unwrap_or_else(|| panic!("{kind}: {seen:?}"));
+    let position = |kind: &str| {
+        seen.iter().rposition(|e| e.kind().name() == kind).unwrap_or_else(|| panic!("{kind}: {seen:?}"))
+    };
     let order = ["registered", "stored", "removed", "generation", "unregistered"].map(position);
     assert!(order.is_sorted(), "{seen:?}");
-    let stored: Vec<u64> =
-        seen.iter().filter(|e| e.kind == "stored").flat_map(|e| e.sequence_hashes.clone()).collect();
-    let mut removed: Vec<u64> =
-        seen.iter().filter(|e| e.kind == "removed").flat_map(|e| e.sequence_hashes.clone()).collect();
+    let stored: Vec<u64> = seen
+        .iter()
+        .filter(|e| e.kind() == v1::ChangeKind::Stored)
+        .flat_map(|e| e.sequence_hashes.clone())
+        .collect();
+    let mut removed: Vec<u64> = seen
+        .iter()
+        .filter(|e| e.kind() == v1::ChangeKind::Removed)
+        .flat_map(|e| e.sequence_hashes.clone())
+        .collect();
     removed.sort_unstable();
     let mut expected = stored[1..].to_vec();
     expected.sort_unstable();
@@ -62,7 +69,7 @@ async fn filters_select_workers_and_models() {
     server.push("b", 0, vec![stored(1)]).await;
     server.push("c", 0, vec![stored(1)]).await;
     for (changes, worker) in [(&mut by_worker, "b"), (&mut by_model, "c")] {
-        while next(changes).await.kind != "stored" {}
+        while next(changes).await.kind() != v1::ChangeKind::Stored {}
         assert_eq!(changes.message().now_or_none(), None, "{worker}");
     }
 }
@@ -96,7 +103,7 @@ async fn nightly_slow_watcher_gets_drop_counts_and_blocks_no_writes() {
     let (mut received, mut dropped) = (0, 0);
     while received + dropped < 4000 {
         let event = next(&mut changes).await;
-        if event.kind == "dropped" { dropped += event.count } else { received += 1 }
+        if event.kind() == v1::ChangeKind::Dropped { dropped += event.count } else { received += 1 }
     }
     assert!(dropped > 0, "the test must cause dropped events");
     assert_eq!(received + dropped, 4000);

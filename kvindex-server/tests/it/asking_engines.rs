@@ -82,7 +82,7 @@ async fn address_is_enough_and_new_adapters_appear() {
     let (engine, mut server) = (HttpEngine::start().await, Server::start().await);
     for outcome in ["created", "unchanged"] {
         let answer = server.ingest.register(engine.request()).await.unwrap().into_inner();
-        assert_eq!((&*answer.outcome, &answer.worker_id), (outcome, &engine.address));
+        assert_eq!((answer.outcome().name(), &answer.worker_id), (outcome, &engine.address));
     }
     assert_eq!(summary(&server.running), "llama 0.34.0 :1");
     until_reported(&server, &engine.address, |report| report.description.is_some()).await;
@@ -128,7 +128,10 @@ async fn written_streams_get_the_rank_header_and_told_fields_outlast_a_silent_en
         ..engine.request()
     };
     for outcome in ["created", "unchanged"] {
-        assert_eq!(server.ingest.register(request.clone()).await.unwrap().into_inner().outcome, outcome);
+        assert_eq!(
+            server.ingest.register(request.clone()).await.unwrap().into_inner().outcome().name(),
+            outcome
+        );
         assert_eq!(summary(&server.running), "mine 0.34.0 :7");
         assert_eq!(listed(&mut server).await.streams[0].rank_header, Some(0));
         engine.set("/v1/models", Value::Null);

@@ -16,7 +16,7 @@ async fn ask(
 ) -> Result<v1::MatchResponse, tonic::Status> {
     let request = v1::MatchRequest {
         prompt: Some(prompt(tokens(count))),
-        consistency: consistency.into(),
+        consistency: v1::Consistency::named(consistency).into(),
         report_applied: true,
         ..v1::MatchRequest::default()
     };
@@ -86,11 +86,8 @@ async fn every_node_accepts_changes_and_answers_queries() {
         let status = ask(&mut rig, slot, 48, "nonsense").await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
         assert!(status.message().contains("consistency: must be local, lease or linearizable"), "{status}");
-        let misspelt = v1::MatchRequest {
-            prompt: Some(prompt(tokens(48))),
-            consistency: "nonsense".into(),
-            ..Default::default()
-        };
+        let misspelt =
+            v1::MatchRequest { prompt: Some(prompt(tokens(48))), consistency: 99, ..Default::default() };
         let batch =
             rig.node(slot).query.match_batch(v1::MatchBatchRequest { requests: vec![misspelt] }).await;
         assert_eq!(batch.unwrap().get_ref().results[0].error.as_ref().unwrap().field, "consistency");

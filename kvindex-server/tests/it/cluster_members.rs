@@ -49,7 +49,7 @@ async fn node_joins_as_learner_is_promoted_and_removed() {
     rig.wait_members(&learner).await;
     assert_eq!(rig.wait_equal().await, before);
     let status = rig.status(3).await;
-    assert!(status.shards.iter().all(|shard| shard.role == "learner"), "{status:?}");
+    assert!(status.shards.iter().all(|shard| shard.role() == v1::ShardRole::Learner), "{status:?}");
     rig.node(3).register("late").await;
     rig.node(3).push("late", 0, vec![stored(4)]).await;
     set_voter(&rig, 3, 4, true).await.unwrap();

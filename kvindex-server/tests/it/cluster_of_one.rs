@@ -40,7 +40,7 @@ async fn restarted_node_gives_equal_answers() {
     assert_eq!(server.running.node().digest(), digest);
     assert_eq!(server.find(prompt(tokens(48))).await.workers, before.workers);
     let again = server.ingest.register(subscribed).await.unwrap().into_inner();
-    assert_eq!(again.outcome, "unchanged", "definitions and endpoints must be restored");
+    assert_eq!(again.outcome().name(), "unchanged", "definitions and endpoints must be restored");
     let duplicate = server.ingest.publish(batch("a", 1, 1, vec![stored(1)])).await.unwrap().into_inner();
     assert!(duplicate.duplicate);
     server.push("a", 2, vec![removed(&[100, 101])]).await;

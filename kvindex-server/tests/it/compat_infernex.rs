@@ -148,6 +148,10 @@ async fn announced_pool_blocks_are_uncertain_and_not_l1() {
     let mut server = filled(|_| {}).await;
     assert_eq!(l1(&server, &request(&["10.0.0.5"], 512)).await, [0.0]);
     for worker in server.find(prompt(tokens(512))).await.workers {
-        assert_eq!(worker.doubts.contains(&"external_store".into()), worker.worker_id == "g", "{worker:?}");
+        assert_eq!(
+            worker.doubt_names().contains(&"external_store".into()),
+            worker.worker_id == "g",
+            "{worker:?}"
+        );
     }
 }

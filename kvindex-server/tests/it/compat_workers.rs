@@ -19,7 +19,7 @@ pub(crate) async fn register_at(server: &mut Server, worker_id: &str, address: &
 pub(crate) fn blocks_of(tokens: &[u32], first: u32, count: u32, medium: &str) -> v1::PublishEvent {
     let range = (first * BLOCK) as usize..((first + count) * BLOCK) as usize;
     v1::PublishEvent {
-        r#type: "stored".into(),
+        r#type: v1::EventType::Stored.into(),
         block_hashes: (first..first + count).map(|i| 100 + u64::from(i)).collect(),
         parent_block_hash: (first > 0).then(|| 99 + u64::from(first)),
         token_ids: tokens[range].to_vec(),

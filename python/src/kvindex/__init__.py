@@ -19,6 +19,7 @@ from ._client import Client
 from ._question import prompt_of_hashes, prompt_of_tokens, question
 from ._schedule import Reservation
 from ._settings import Settings
+from ._words import word
 
 __all__ = [
     "Answer",
@@ -33,4 +34,5 @@ __all__ = [
     "prompt_of_tokens",
     "question",
     "v1",
+    "word",
 ]

@@ -11,6 +11,7 @@ from typing import Any, Mapping, Optional, Sequence, Union
 
 import grpc
 
+from ._words import word
 from .v1 import query_pb2
 
 _log = logging.getLogger("kvindex")
@@ -59,7 +60,7 @@ class Known:
 
     def __post_init__(self) -> None:
         # Short prompts and new adapters are part of normal traffic.
-        if self.response.no_match.reason not in ("", "short_prompt", "unknown_adapter"):
+        if self.no_match and word(self.no_match, "reason") not in ("short_prompt", "unknown_adapter"):
             _warn("query to kvindex cannot match: %s", self.response.no_match.message)
 
     def __bool__(self) -> bool:

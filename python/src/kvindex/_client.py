@@ -15,6 +15,7 @@ from ._reports import RouteReports
 from ._retries import Retries
 from ._schedule import Candidates, Reporter, Reservation, ScheduleCall, announce
 from ._settings import Settings, Token
+from ._words import word
 from .v1 import cluster_pb2, ingest_pb2, query_pb2
 
 
@@ -99,7 +100,7 @@ class Client(RouteReports):
 
     def register(self, worker: ingest_pb2.RegisterRequest) -> str:
         """Registers a worker. Returns `created`, `unchanged` or `replaced`."""
-        return str(self._admin(_calls.REGISTER, worker).outcome)
+        return word(self._admin(_calls.REGISTER, worker), "outcome")
 
     def unregister(self, worker_id: str) -> bool:
         """Removes a worker and all its blocks. Returns False if it was not registered."""

@@ -79,7 +79,7 @@ def question(
     top_k: Optional[int] = None,
     min_matched_blocks: int = 0,
     group_rollup: bool = False,
-    consistency: str = "",
+    consistency: query_pb2.Consistency = query_pb2.CONSISTENCY_UNSPECIFIED,
     pool: bool = False,
     lengths: bool = False,
 ) -> query_pb2.MatchRequest:

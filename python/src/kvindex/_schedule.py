@@ -144,7 +144,8 @@ class Reservation:
         record, first_token_ms = self._record, self._first_token_ms
         if record is not None:
             self._record = record if is_open else None
-            progress = schedule_pb2.Progress(reservation=record, state=state, first_token_ms=first_token_ms, **more)
+            name = f"PROGRESS_STATE_{state.upper()}"
+            progress = schedule_pb2.Progress(reservation=record, state=name, first_token_ms=first_token_ms, **more)
             self._reporter.report(progress, is_open, is_news=state != "sent" or not self)
 
 

@@ -171,5 +171,5 @@ pub struct NodeAnswer {
 pub fn node_answer(answer: Option<&v1::MatchResponse>, worker: &str) -> NodeAnswer {
     let workers = answer.map_or(&[][..], |answer| &answer.workers);
     let found = workers.iter().filter(|w| w.worker_id == worker).max_by_key(|w| w.matched_tokens);
-    found.map(|w| NodeAnswer { tokens: w.matched_tokens, doubts: w.doubts.clone() }).unwrap_or_default()
+    found.map(|w| NodeAnswer { tokens: w.matched_tokens, doubts: w.doubt_names() }).unwrap_or_default()
 }

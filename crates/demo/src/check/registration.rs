@@ -38,7 +38,7 @@ fn registration(
     v1::RegisterRequest {
         worker_id: engine.name.clone(),
         model: model.to_owned(),
-        engine: header.engine.to_string(),
+        engine: v1::EngineKind::named(&header.engine.to_string()).into(),
         engine_version: Some(header.version.to_string()),
         streams: vec![stream],
         groups: groups(header, recorded),
@@ -53,7 +53,7 @@ fn registration(
 fn groups(header: &Header, recorded: &EngineHeader) -> Vec<v1::KvCacheGroup> {
     let group = |(group_idx, group): (u32, &GroupHeader)| v1::KvCacheGroup {
         group_idx,
-        kind: group.event_kind().unwrap_or_default().to_owned(),
+        kind: v1::GroupKind::named(group.event_kind().unwrap_or_default()).into(),
         block_size: group.block_size,
         sliding_window: group.sliding_window.unwrap_or(0),
     };

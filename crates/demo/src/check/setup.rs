@@ -330,7 +330,7 @@ async fn start_cluster(nodes: u16) -> anyhow::Result<(Topology, Vec<SocketAddr>)
 }
 
 /// Worker, rank, matched blocks, matched tokens and doubts of an answer.
-type MatchSummary<'a> = (&'a str, u32, u64, u64, &'a [String]);
+type MatchSummary<'a> = (&'a str, u32, u64, u64, &'a [i32]);
 
 /// Returns the parts of a response that must be equal on all nodes, which leaves out times and lag.
 fn match_summaries(response: &v1::MatchResponse) -> Vec<MatchSummary<'_>> {
@@ -379,7 +379,10 @@ mod tests {
     use super::*;
 
     fn streams(generation: u64, applied_seq: Option<u64>) -> Vec<(String, v1::Trust)> {
-        vec![("a".into(), v1::Trust { generation, applied_seq, ..v1::Trust::default() })]
+        vec![(
+            "a".into(),
+            v1::Trust { generation, applied_seq, state: v1::TrustState::Live.into(), ..v1::Trust::default() },
+        )]
     }
 
     #[test]
@@ -398,6 +401,6 @@ mod tests {
         let wanted = ExpectedPosition { worker: "a".into(), generation: 1, seq: 4 };
         let text = wanted.stuck_message(&streams(0, Some(7)));
         assert!(text.contains("worker a is stuck: batch 4 of generation 1 was published"), "{text}");
-        assert!(text.contains("it has applied batch 7 of generation 0 and is unspecified, "), "{text}");
+        assert!(text.contains("it has applied batch 7 of generation 0 and is live, "), "{text}");
     }
 }

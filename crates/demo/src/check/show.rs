@@ -100,7 +100,7 @@ fn table(case: &Case, samples: &[SampleQuery]) -> Table {
                 worker.matched_tokens.to_string(),
                 engine_answer(case, sample, worker).map_or_else(|| "-".into(), |tokens| tokens.to_string()),
                 worker.trust.as_ref().map_or("-", state).to_owned(),
-                if worker.doubts.is_empty() { "-".into() } else { worker.doubts.join(", ") },
+                if worker.doubts.is_empty() { "-".into() } else { worker.doubt_names().join(", ") },
             ]);
         }
     }
@@ -146,7 +146,7 @@ pub(super) fn as_json(
         let worker = |w: &v1::WorkerMatch| {
             json!({"worker_id": w.worker_id, "matched_blocks": w.matched_blocks, "matched_tokens": w.matched_tokens,
                    "engine_tokens": engine_answer(case, sample, w), "trust": w.trust.as_ref().map(state),
-                   "doubts": w.doubts})
+                   "doubts": w.doubt_names()})
         };
         json!({"prompt_tokens": sample.answer.prompt_tokens,
                "workers": sample.answer.workers.iter().map(worker).collect::<Vec<_>>()})

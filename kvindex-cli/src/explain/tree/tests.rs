@@ -39,7 +39,7 @@ fn workers_branch_off_where_their_match_ends() {
     (deep.at_ms, deep.held_beyond) = (Some(1_000_000), 1);
     let of_deep = deep.matched.as_mut().unwrap();
     of_deep.address = Some("10.0.0.1:8000".into());
-    of_deep.doubts = vec!["hidden_identity".into()];
+    of_deep.doubts = vec![v1::Doubt::HiddenIdentity.into()];
     let mut behind = worker("b", 1, vec![tier("device", 1, 1)], "never stored");
     behind.matched.as_mut().unwrap().trust = Some(v1::Trust {
         state: TrustState::Rebuilding.into(),

@@ -19,7 +19,13 @@ fn stream(generation: u64, applied_seq: Option<u64>) -> v1::WorkerStream {
 fn shard(applied: Option<u64>) -> v1::ShardState {
     let member = |node_id| v1::ShardMember { node_id, voter: node_id < 3, matched: None };
     let members = vec![member(1), member(2), member(3)];
-    v1::ShardState { role: "leader".into(), leader: 1, applied, members, ..v1::ShardState::default() }
+    v1::ShardState {
+        role: v1::ShardRole::Leader.into(),
+        leader: 1,
+        applied,
+        members,
+        ..v1::ShardState::default()
+    }
 }
 
 fn sample(at: Instant, streams: &[(&str, u64, Option<u64>)], applied: Option<u64>) -> Sample {

@@ -101,7 +101,7 @@ pub(crate) fn explain_response(
             prompt_blocks: worker.prompt_blocks as u64,
             broke_at: worker.broke_at.map(|block| block as u64),
             held_beyond: worker.held_beyond as u64,
-            reason: reason_name(&worker.reason).into(),
+            reason: end_reason(&worker.reason).into(),
             detail: worker.reason.to_string(),
             at_ms,
             seq,
@@ -123,7 +123,7 @@ fn pool_match(answer: &PoolAnswer) -> v1::PoolMatch {
     let hosts = content.into_iter().flat_map(|content| &content.hosts);
     v1::PoolMatch {
         pool_id: answer.pool_id().into(),
-        state: answer.state.name().into(),
+        state: v1::PoolState::named(answer.state.name()).into(),
         reason: answer.state.reason().into(),
         matched_tokens: content.map(|content| content.end_from(0) as u64),
         age_ms: content.map_or(0, |content| content.age.as_millis() as u64),
@@ -149,13 +149,13 @@ pub(crate) fn pool((config, state): (&PoolConfig, PoolState)) -> v1::Pool {
         pool_id: config.id.clone(),
         model: config.model.clone(),
         tenant: config.tenant.clone(),
-        state: state.name().into(),
+        state: v1::PoolState::named(state.name()).into(),
         reason: state.reason().into(),
     }
 }
 
 fn no_match(reason: &NoMatch) -> v1::NoMatch {
-    v1::NoMatch { reason: reason.name().into(), message: reason.to_string() }
+    v1::NoMatch { reason: v1::NoMatchReason::named(reason.name()).into(), message: reason.to_string() }
 }
 
 /// Returns the most frequently queried prefixes of all these tenants together, in descending order.
@@ -196,19 +196,19 @@ pub(crate) fn hot_response(
     v1::HotPrefixesResponse { prefixes, queries_per_s }
 }
 
-fn reason_name(reason: &Reason) -> &'static str {
+fn end_reason(reason: &Reason) -> v1::EndReason {
     match reason {
-        Reason::Complete => "complete",
-        Reason::NeverStored => "never_stored",
-        Reason::Removed { .. } => "removed",
-        Reason::Evicted { .. } => "evicted",
-        Reason::Cleared { .. } => "cleared",
-        Reason::LostInGap { .. } => "lost_in_gap",
-        Reason::OtherNamespace { .. } => "other_namespace",
-        Reason::GenerationChanged { .. } => "generation_changed",
-        Reason::GroupLacks { .. } => "group_lacks",
-        Reason::NoEvents => "no_events",
-        Reason::BeforeJournal { .. } => "before_journal",
+        Reason::Complete => v1::EndReason::Complete,
+        Reason::NeverStored => v1::EndReason::NeverStored,
+        Reason::Removed { .. } => v1::EndReason::Removed,
+        Reason::Evicted { .. } => v1::EndReason::Evicted,
+        Reason::Cleared { .. } => v1::EndReason::Cleared,
+        Reason::LostInGap { .. } => v1::EndReason::LostInGap,
+        Reason::OtherNamespace { .. } => v1::EndReason::OtherNamespace,
+        Reason::GenerationChanged { .. } => v1::EndReason::GenerationChanged,
+        Reason::GroupLacks { .. } => v1::EndReason::GroupLacks,
+        Reason::NoEvents => v1::EndReason::NoEvents,
+        Reason::BeforeJournal { .. } => v1::EndReason::BeforeJournal,
     }
 }
 
@@ -247,7 +247,7 @@ fn worker_match(found: &TrustedMatch, prompt_tokens: usize, pool: Option<&PoolAn
         trust: Some(trust(&found.trust)),
         drained: found.trust.drained,
         ambiguous: !doubts.is_empty(),
-        doubts: doubts.iter().map(|doubt| doubt.name().to_owned()).collect(),
+        doubts: doubts.iter().map(|doubt| v1::Doubt::named(doubt.name()).into()).collect(),
         with_pool_tokens: pool
             .and_then(|pool| pool.reachable_tokens(&found.matched))
             .map(|tokens| tokens as u64),
@@ -290,14 +290,14 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
     }
     worker.message(14, |fields| {
         let Trust { state, generation, applied, lag_ms, reason, .. } = &found.trust;
-        fields.text(6, state.name());
+        fields.number(6, v1::TrustState::from(*state) as u64);
         fields.number(2, generation.0);
         fields.optional(3, applied.map(|seq| seq.0));
         fields.number(4, *lag_ms);
         fields.text(5, reason);
     });
     worker.number(15, (!doubts.is_empty()).into()); // ambiguous
-    doubts.iter().for_each(|doubt| worker.text(17, doubt.name()));
+    doubts.iter().for_each(|doubt| worker.number(17, v1::Doubt::named(doubt.name()) as u64));
     worker.number(20, found.trust.drained.into());
 }
 
@@ -307,7 +307,7 @@ fn pod(pod: &kvindex_core::worker::PodRef) -> v1::Pod {
 
 fn trust(trust: &Trust) -> v1::Trust {
     v1::Trust {
-        state: trust.state.name().into(),
+        state: v1::TrustState::from(trust.state).into(),
         generation: trust.generation.0,
         applied_seq: trust.applied.map(|seq| seq.0),
         lag_ms: trust.lag_ms,
@@ -317,11 +317,11 @@ fn trust(trust: &Trust) -> v1::Trust {
 
 fn group(group: &kvindex_core::engine::GroupSpec) -> v1::KvCacheGroup {
     let kind = match group.kind {
-        GroupKind::Full => "full_attention",
-        GroupKind::SlidingWindow => "sliding_window",
-        GroupKind::Mamba => "mamba",
-        GroupKind::DrafterWindow => "drafter_window",
-        GroupKind::Other => "other",
+        GroupKind::Full => v1::GroupKind::FullAttention,
+        GroupKind::SlidingWindow => v1::GroupKind::SlidingWindow,
+        GroupKind::Mamba => v1::GroupKind::Mamba,
+        GroupKind::DrafterWindow => v1::GroupKind::DrafterWindow,
+        GroupKind::Other => v1::GroupKind::Unspecified,
     };
     v1::KvCacheGroup {
         group_idx: u32::from(group.group.0),
@@ -341,7 +341,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         trust: Some(trust(&stream.trust)),
         blocks: stream.blocks as u64,
         accepts_reports: stream.accepts_reports,
-        hash_check: stream.hash_check.name().into(),
+        hash_check: v1::HashCheck::named(stream.hash_check.name()).into(),
         address: listed.definition.rank_address(stream.dp_rank),
         rank_header: listed.definition.rank_header(stream.dp_rank),
     };
@@ -349,26 +349,26 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
     let WorkerDefinition { spec, gap_policy, hash_profile, https, .. } = listed.definition;
     v1::Worker {
         worker_id: spec.id.as_str().to_owned(),
-        engine: spec.engine.name().into(),
+        engine: v1::EngineKind::named(spec.engine.name()).into(),
         copies: match spec.copies {
-            kvindex_core::worker::CopyPolicy::Count => "count",
-            kvindex_core::worker::CopyPolicy::Set => "set",
+            kvindex_core::worker::CopyPolicy::Count => v1::CopyPolicy::Count,
+            kvindex_core::worker::CopyPolicy::Set => v1::CopyPolicy::Set,
         }
         .into(),
         gap_policy: match gap_policy {
-            kvindex_core::command::GapPolicy::Purge => "purge",
-            kvindex_core::command::GapPolicy::KeepAsSuspect => "keep_as_suspect",
+            kvindex_core::command::GapPolicy::Purge => v1::GapPolicy::Purge,
+            kvindex_core::command::GapPolicy::KeepAsSuspect => v1::GapPolicy::KeepAsSuspect,
         }
         .into(),
         groups: spec.groups.iter().map(group).collect(),
         cleared: match spec.cleared {
-            kvindex_core::engine::ClearPolicy::Device => "device",
-            kvindex_core::engine::ClearPolicy::AllTiers => "all_tiers",
+            kvindex_core::engine::ClearPolicy::Device => v1::ClearPolicy::Device,
+            kvindex_core::engine::ClearPolicy::AllTiers => v1::ClearPolicy::AllTiers,
         }
         .into(),
         hidden_identity: match spec.hidden_identity {
-            kvindex_core::engine::HiddenIdentity::Possible => "possible",
-            kvindex_core::engine::HiddenIdentity::Unused => "unused",
+            kvindex_core::engine::HiddenIdentity::Possible => v1::HiddenIdentity::Possible,
+            kvindex_core::engine::HiddenIdentity::Unused => v1::HiddenIdentity::Unused,
         }
         .into(),
         offload_chunk: spec.offload_chunk.unwrap_or(0),
@@ -417,7 +417,7 @@ pub(crate) fn watch_event(event: &FeedEvent) -> v1::WatchResponse {
         generation: event.generation.0,
         seq: event.seq.map(|seq| seq.0),
         at_ms: event.at_ms,
-        kind: event.kind.name().into(),
+        kind: v1::ChangeKind::named(event.kind.name()).into(),
         tier: event.tier.as_ref().map(|tier| tier.name().to_owned()).unwrap_or_default(),
         lora_name: event.lora.as_deref().map(str::to_owned),
         block_size: event.block_size,

@@ -16,7 +16,7 @@ pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
     };
     let group = |group: v1::KvCacheGroup| RawGroup {
         group_idx: group.group_idx,
-        kind: group.kind,
+        kind: v1::GroupKind::word(group.kind),
         block_size: group.block_size,
         sliding_window: group.sliding_window,
     };
@@ -27,7 +27,7 @@ pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
         by_tenant: false,
         rank_routing: RankRouting::default(),
         tenant: request.tenant,
-        engine: request.engine,
+        engine: v1::EngineKind::word(request.engine),
         engine_version: request.engine_version,
         address: request.address,
         pod: request.pod.map(|pod| PodRef { namespace: pod.namespace, name: pod.name, uid: pod.uid }),
@@ -35,16 +35,16 @@ pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
         role: request.role,
         pd_group: request.pd_group,
         labels: request.labels,
-        copies: request.copies,
-        gap_policy: request.gap_policy,
+        copies: v1::CopyPolicy::word(request.copies),
+        gap_policy: v1::GapPolicy::word(request.gap_policy),
         streams: request.streams.into_iter().map(stream).collect(),
         endpoint: request.endpoint,
         replay_endpoint: request.replay_endpoint,
         topic: request.topic,
         data_parallel_size: request.data_parallel_size,
         groups: request.groups.into_iter().map(group).collect(),
-        cleared: request.cleared,
-        hidden_identity: request.hidden_identity,
+        cleared: v1::ClearPolicy::word(request.cleared),
+        hidden_identity: v1::HiddenIdentity::word(request.hidden_identity),
         offload_chunk: request.offload_chunk,
         hash_profile: request.hash_profile.map(hash_profile),
     }

@@ -56,16 +56,16 @@ fn event(event: v1::PublishEvent) -> Result<KvEvent, ApiError> {
     }
     let group = u16::try_from(event.group_idx)
         .map_err(|_| ApiError::invalid("group_idx", format!("is {}, the limit is 65535", event.group_idx)))?;
-    match event.r#type.as_str() {
-        "stored" => stored(event, Group(group)).map(KvEvent::BlockStored),
-        "removed" => Ok(KvEvent::BlockRemoved(
+    match event.r#type() {
+        v1::EventType::Stored => stored(event, Group(group)).map(KvEvent::BlockStored),
+        v1::EventType::Removed => Ok(KvEvent::BlockRemoved(
             BlockRemoved::new(event.block_hashes.iter().map(|hash| EngineBlockHash(*hash)).collect())
                 .with_tier(tier(&event.medium))
                 .with_group(Group(group)),
         )),
-        "cleared" => Ok(KvEvent::AllBlocksCleared),
-        other => {
-            Err(ApiError::invalid("type", format!("is {other:?}, must be one of stored, removed, cleared")))
+        v1::EventType::Cleared => Ok(KvEvent::AllBlocksCleared),
+        v1::EventType::Unspecified => {
+            Err(ApiError::invalid("type", "must be one of stored, removed, cleared"))
         }
     }
 }

@@ -91,7 +91,11 @@ impl<'a> ValidatedSchedule<'a> {
         at_most("lease_ms", message.lease_ms, MAX_LEASE_MS)?;
         at_most("fallbacks", message.fallbacks, MAX_FALLBACKS)?;
         let name_count = check_candidates(&message.candidates, limits)?;
-        let policy = if message.policy.is_empty() { Ok(Policy::Cost) } else { message.policy.parse() };
+        let policy = v1::SchedulePolicy::checked(message.policy).map(|policy| match policy {
+            v1::SchedulePolicy::Unspecified | v1::SchedulePolicy::Cost => Policy::Cost,
+            v1::SchedulePolicy::Random => Policy::Random,
+            v1::SchedulePolicy::LengthBuckets => Policy::LengthBuckets,
+        });
         let id = RequestId(if message.request_id == 0 {
             fastrand::u64(1..=MAX_EXACT)
         } else {
@@ -175,7 +179,7 @@ impl<'a> ValidatedSchedule<'a> {
         &self,
         matches: &EngineMatches,
         candidates: &[Candidate],
-    ) -> Option<&'static str> {
+    ) -> Option<v1::BlindReason> {
         let states =
             candidates.iter().filter_map(|candidate| Some(matches.engines.get(&candidate.engine)?.state));
         let mut states = states.filter(|state| *state != TrustState::Pending).peekable();
@@ -184,9 +188,9 @@ impl<'a> ValidatedSchedule<'a> {
         if !self.message.unmatched.is_empty() {
             None
         } else if cannot_match || states.peek().is_none() {
-            Some("not_indexed")
+            Some(v1::BlindReason::NotIndexed)
         } else {
-            states.all(|state| state == TrustState::Suspect).then_some("suspect")
+            states.all(|state| state == TrustState::Suspect).then_some(v1::BlindReason::Suspect)
         }
     }
 
@@ -274,7 +278,7 @@ impl<'a> ValidatedSchedule<'a> {
             engine: Some(engine),
             decode,
             fallbacks: assignment.fallbacks.iter().map(|engine| self.describe(known, *engine)).collect(),
-            reason: assignment.reason.name().into(),
+            reason: v1::ScheduleReason::named(assignment.reason.name()).into(),
             best_match_tokens: assignment.best_match.into(),
             held_ms: (assignment.held * 1e3) as u32,
             reservation: Some(reservation),
@@ -322,12 +326,12 @@ impl MatchedFleet<'_> {
 
 /// Checks and converts the state of one request.
 pub(crate) fn report(progress: &v1::Progress, reservation: &v1::Reservation) -> Result<Report, ApiError> {
-    let state = match progress.state.as_str() {
-        "sent" => RequestState::Sent,
-        "prefilled" => RequestState::Prefilled,
-        "ended" => RequestState::Ended(Ending::Served),
-        "cancelled" => RequestState::Ended(Ending::Cancelled),
-        "failed" => RequestState::Ended(Ending::Failed),
+    let state = match progress.state() {
+        v1::ProgressState::Sent => RequestState::Sent,
+        v1::ProgressState::Prefilled => RequestState::Prefilled,
+        v1::ProgressState::Ended => RequestState::Ended(Ending::Served),
+        v1::ProgressState::Cancelled => RequestState::Ended(Ending::Cancelled),
+        v1::ProgressState::Failed => RequestState::Ended(Ending::Failed),
         _ => {
             return Err(ApiError::invalid(
                 "state",

@@ -131,7 +131,7 @@ pub(in crate::compat) async fn services(
             services.push(ServiceEntry {
                 endpoint: stream.endpoint.clone().unwrap_or_default(),
                 replay_endpoint: stream.replay_endpoint.clone().unwrap_or_default(),
-                r#type: if worker.engine == "sglang" { "SGLang" } else { "vLLM" },
+                r#type: if worker.engine() == v1::EngineKind::Sglang { "SGLang" } else { "vLLM" },
                 model_name: worker.model.clone(),
                 lora_name: label(worker, LORA_LABEL),
                 tenant_id: worker.tenant.clone(),

@@ -46,7 +46,7 @@ async fn received(
     let mut events: Vec<(String, String)> = Vec::new();
     while !events.last().is_some_and(|last| last.0 == kind && last.1.starts_with(worker)) {
         let event = timeout(PATIENCE, changes.message()).await.expect(kind).unwrap().unwrap();
-        events.push((event.kind, event.worker_id));
+        events.push((event.kind().to_string(), event.worker_id));
     }
     events
 }
@@ -149,7 +149,7 @@ async fn removing_a_token_ends_only_its_streams() {
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
     register(&node, "b", "b/w").await;
     let event = timeout(PATIENCE, of_b.message()).await.unwrap().unwrap().unwrap();
-    assert_eq!(event.kind, "registered");
+    assert_eq!(event.kind().name(), "registered");
 }
 
 #[tokio::test(flavor = "multi_thread")]

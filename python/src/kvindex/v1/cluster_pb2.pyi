@@ -1,9 +1,25 @@
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class ShardRole(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SHARD_ROLE_UNSPECIFIED: _ClassVar[ShardRole]
+    SHARD_ROLE_LEADER: _ClassVar[ShardRole]
+    SHARD_ROLE_FOLLOWER: _ClassVar[ShardRole]
+    SHARD_ROLE_CANDIDATE: _ClassVar[ShardRole]
+    SHARD_ROLE_LEARNER: _ClassVar[ShardRole]
+    SHARD_ROLE_STOPPED: _ClassVar[ShardRole]
+SHARD_ROLE_UNSPECIFIED: ShardRole
+SHARD_ROLE_LEADER: ShardRole
+SHARD_ROLE_FOLLOWER: ShardRole
+SHARD_ROLE_CANDIDATE: ShardRole
+SHARD_ROLE_LEARNER: ShardRole
+SHARD_ROLE_STOPPED: ShardRole
 
 class ClusterStatusRequest(_message.Message):
     __slots__ = ("digests", "probe")
@@ -59,7 +75,7 @@ class ShardState(_message.Message):
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     shard: int
-    role: str
+    role: ShardRole
     leader: int
     term: int
     applied: int
@@ -71,7 +87,7 @@ class ShardState(_message.Message):
     changing: bool
     stopped: str
     digest: int
-    def __init__(self, shard: _Optional[int] = ..., role: _Optional[str] = ..., leader: _Optional[int] = ..., term: _Optional[int] = ..., applied: _Optional[int] = ..., entries_behind: _Optional[int] = ..., age_ms: _Optional[int] = ..., last: _Optional[int] = ..., snapshot: _Optional[int] = ..., members: _Optional[_Iterable[_Union[ShardMember, _Mapping]]] = ..., changing: bool = ..., stopped: _Optional[str] = ..., digest: _Optional[int] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., role: _Optional[_Union[ShardRole, str]] = ..., leader: _Optional[int] = ..., term: _Optional[int] = ..., applied: _Optional[int] = ..., entries_behind: _Optional[int] = ..., age_ms: _Optional[int] = ..., last: _Optional[int] = ..., snapshot: _Optional[int] = ..., members: _Optional[_Iterable[_Union[ShardMember, _Mapping]]] = ..., changing: bool = ..., stopped: _Optional[str] = ..., digest: _Optional[int] = ...) -> None: ...
 
 class ShardMember(_message.Message):
     __slots__ = ("node_id", "voter", "matched")

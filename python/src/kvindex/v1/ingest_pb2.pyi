@@ -1,10 +1,33 @@
 from kvindex.v1 import query_pb2 as _query_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class RegisterOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    REGISTER_OUTCOME_UNSPECIFIED: _ClassVar[RegisterOutcome]
+    REGISTER_OUTCOME_CREATED: _ClassVar[RegisterOutcome]
+    REGISTER_OUTCOME_UNCHANGED: _ClassVar[RegisterOutcome]
+    REGISTER_OUTCOME_REPLACED: _ClassVar[RegisterOutcome]
+
+class EventType(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    EVENT_TYPE_UNSPECIFIED: _ClassVar[EventType]
+    EVENT_TYPE_STORED: _ClassVar[EventType]
+    EVENT_TYPE_REMOVED: _ClassVar[EventType]
+    EVENT_TYPE_CLEARED: _ClassVar[EventType]
+REGISTER_OUTCOME_UNSPECIFIED: RegisterOutcome
+REGISTER_OUTCOME_CREATED: RegisterOutcome
+REGISTER_OUTCOME_UNCHANGED: RegisterOutcome
+REGISTER_OUTCOME_REPLACED: RegisterOutcome
+EVENT_TYPE_UNSPECIFIED: EventType
+EVENT_TYPE_STORED: EventType
+EVENT_TYPE_REMOVED: EventType
+EVENT_TYPE_CLEARED: EventType
 
 class RegisterRequest(_message.Message):
     __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "endpoint", "replay_endpoint", "topic", "data_parallel_size", "replace", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk")
@@ -42,7 +65,7 @@ class RegisterRequest(_message.Message):
     worker_id: str
     model: str
     tenant: str
-    engine: str
+    engine: _query_pb2.EngineKind
     engine_version: str
     address: str
     pod: _query_pb2.Pod
@@ -50,8 +73,8 @@ class RegisterRequest(_message.Message):
     role: str
     pd_group: str
     labels: _containers.ScalarMap[str, str]
-    copies: str
-    gap_policy: str
+    copies: _query_pb2.CopyPolicy
+    gap_policy: _query_pb2.GapPolicy
     streams: _containers.RepeatedCompositeFieldContainer[StreamSource]
     endpoint: str
     replay_endpoint: str
@@ -60,10 +83,10 @@ class RegisterRequest(_message.Message):
     replace: bool
     hash_profile: _query_pb2.HashProfile
     groups: _containers.RepeatedCompositeFieldContainer[_query_pb2.KvCacheGroup]
-    cleared: str
-    hidden_identity: str
+    cleared: _query_pb2.ClearPolicy
+    hidden_identity: _query_pb2.HiddenIdentity
     offload_chunk: int
-    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[_query_pb2.Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[str] = ..., gap_policy: _Optional[str] = ..., streams: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., data_parallel_size: _Optional[int] = ..., replace: bool = ..., hash_profile: _Optional[_Union[_query_pb2.HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[_query_pb2.KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[str] = ..., hidden_identity: _Optional[str] = ..., offload_chunk: _Optional[int] = ...) -> None: ...
+    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[_query_pb2.EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[_query_pb2.Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[_query_pb2.CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[_query_pb2.GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., data_parallel_size: _Optional[int] = ..., replace: bool = ..., hash_profile: _Optional[_Union[_query_pb2.HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[_query_pb2.KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[_query_pb2.ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[_query_pb2.HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ...) -> None: ...
 
 class StreamSource(_message.Message):
     __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic")
@@ -81,9 +104,9 @@ class RegisterResponse(_message.Message):
     __slots__ = ("outcome", "worker_id")
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
-    outcome: str
+    outcome: RegisterOutcome
     worker_id: str
-    def __init__(self, outcome: _Optional[str] = ..., worker_id: _Optional[str] = ...) -> None: ...
+    def __init__(self, outcome: _Optional[_Union[RegisterOutcome, str]] = ..., worker_id: _Optional[str] = ...) -> None: ...
 
 class UnregisterRequest(_message.Message):
     __slots__ = ("worker_id",)
@@ -154,7 +177,7 @@ class PublishEvent(_message.Message):
     GROUP_IDX_FIELD_NUMBER: _ClassVar[int]
     KV_CACHE_SPEC_KIND_FIELD_NUMBER: _ClassVar[int]
     KV_CACHE_SPEC_SLIDING_WINDOW_FIELD_NUMBER: _ClassVar[int]
-    type: str
+    type: EventType
     block_hashes: _containers.RepeatedScalarFieldContainer[int]
     parent_block_hash: int
     token_ids: _containers.RepeatedScalarFieldContainer[int]
@@ -167,7 +190,7 @@ class PublishEvent(_message.Message):
     group_idx: int
     kv_cache_spec_kind: str
     kv_cache_spec_sliding_window: int
-    def __init__(self, type: _Optional[str] = ..., block_hashes: _Optional[_Iterable[int]] = ..., parent_block_hash: _Optional[int] = ..., token_ids: _Optional[_Iterable[int]] = ..., token_ids_le: _Optional[bytes] = ..., block_size: _Optional[int] = ..., medium: _Optional[str] = ..., lora_name: _Optional[str] = ..., cache_salt: _Optional[str] = ..., extra_keys: _Optional[_Iterable[_Union[BlockExtraKeys, _Mapping]]] = ..., group_idx: _Optional[int] = ..., kv_cache_spec_kind: _Optional[str] = ..., kv_cache_spec_sliding_window: _Optional[int] = ...) -> None: ...
+    def __init__(self, type: _Optional[_Union[EventType, str]] = ..., block_hashes: _Optional[_Iterable[int]] = ..., parent_block_hash: _Optional[int] = ..., token_ids: _Optional[_Iterable[int]] = ..., token_ids_le: _Optional[bytes] = ..., block_size: _Optional[int] = ..., medium: _Optional[str] = ..., lora_name: _Optional[str] = ..., cache_salt: _Optional[str] = ..., extra_keys: _Optional[_Iterable[_Union[BlockExtraKeys, _Mapping]]] = ..., group_idx: _Optional[int] = ..., kv_cache_spec_kind: _Optional[str] = ..., kv_cache_spec_sliding_window: _Optional[int] = ...) -> None: ...
 
 class BlockExtraKeys(_message.Message):
     __slots__ = ("keys",)

@@ -1,9 +1,255 @@
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class Consistency(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    CONSISTENCY_UNSPECIFIED: _ClassVar[Consistency]
+    CONSISTENCY_LOCAL: _ClassVar[Consistency]
+    CONSISTENCY_LEASE: _ClassVar[Consistency]
+    CONSISTENCY_LINEARIZABLE: _ClassVar[Consistency]
+
+class TrustState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    TRUST_STATE_UNSPECIFIED: _ClassVar[TrustState]
+    TRUST_STATE_LIVE: _ClassVar[TrustState]
+    TRUST_STATE_SUSPECT: _ClassVar[TrustState]
+    TRUST_STATE_REBUILDING: _ClassVar[TrustState]
+    TRUST_STATE_PENDING: _ClassVar[TrustState]
+
+class Doubt(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    DOUBT_UNSPECIFIED: _ClassVar[Doubt]
+    DOUBT_HIDDEN_IDENTITY: _ClassVar[Doubt]
+    DOUBT_CONTENT_HASHES: _ClassVar[Doubt]
+    DOUBT_REPEATED_REPORTS: _ClassVar[Doubt]
+    DOUBT_UNKNOWN_GROUPS: _ClassVar[Doubt]
+    DOUBT_UNPLACED_BLOCKS: _ClassVar[Doubt]
+    DOUBT_SILENT_CLEAR: _ClassVar[Doubt]
+    DOUBT_GUESSED_CHUNK: _ClassVar[Doubt]
+    DOUBT_OTHER_BLOCK_SIZE: _ClassVar[Doubt]
+    DOUBT_EXTERNAL_STORE: _ClassVar[Doubt]
+
+class NoMatchReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    NO_MATCH_REASON_UNSPECIFIED: _ClassVar[NoMatchReason]
+    NO_MATCH_REASON_UNKNOWN_MODEL: _ClassVar[NoMatchReason]
+    NO_MATCH_REASON_FILTERED_OUT: _ClassVar[NoMatchReason]
+    NO_MATCH_REASON_SHORT_PROMPT: _ClassVar[NoMatchReason]
+    NO_MATCH_REASON_UNKNOWN_ADAPTER: _ClassVar[NoMatchReason]
+    NO_MATCH_REASON_OTHER_BLOCK_SIZE: _ClassVar[NoMatchReason]
+
+class PoolState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    POOL_STATE_UNSPECIFIED: _ClassVar[PoolState]
+    POOL_STATE_LIVE: _ClassVar[PoolState]
+    POOL_STATE_UNPROVEN: _ClassVar[PoolState]
+    POOL_STATE_UNKNOWN: _ClassVar[PoolState]
+
+class EndReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    END_REASON_UNSPECIFIED: _ClassVar[EndReason]
+    END_REASON_COMPLETE: _ClassVar[EndReason]
+    END_REASON_NEVER_STORED: _ClassVar[EndReason]
+    END_REASON_REMOVED: _ClassVar[EndReason]
+    END_REASON_EVICTED: _ClassVar[EndReason]
+    END_REASON_CLEARED: _ClassVar[EndReason]
+    END_REASON_LOST_IN_GAP: _ClassVar[EndReason]
+    END_REASON_OTHER_NAMESPACE: _ClassVar[EndReason]
+    END_REASON_GENERATION_CHANGED: _ClassVar[EndReason]
+    END_REASON_GROUP_LACKS: _ClassVar[EndReason]
+    END_REASON_NO_EVENTS: _ClassVar[EndReason]
+    END_REASON_BEFORE_JOURNAL: _ClassVar[EndReason]
+
+class RequestApi(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    REQUEST_API_UNSPECIFIED: _ClassVar[RequestApi]
+    REQUEST_API_CHAT: _ClassVar[RequestApi]
+    REQUEST_API_COMPLETIONS: _ClassVar[RequestApi]
+    REQUEST_API_RESPONSES: _ClassVar[RequestApi]
+    REQUEST_API_MESSAGES: _ClassVar[RequestApi]
+    REQUEST_API_VLLM_GENERATE: _ClassVar[RequestApi]
+    REQUEST_API_SGLANG_GENERATE: _ClassVar[RequestApi]
+
+class EngineKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    ENGINE_KIND_UNSPECIFIED: _ClassVar[EngineKind]
+    ENGINE_KIND_VLLM: _ClassVar[EngineKind]
+    ENGINE_KIND_SGLANG: _ClassVar[EngineKind]
+
+class GroupKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    GROUP_KIND_UNSPECIFIED: _ClassVar[GroupKind]
+    GROUP_KIND_FULL_ATTENTION: _ClassVar[GroupKind]
+    GROUP_KIND_SLIDING_WINDOW: _ClassVar[GroupKind]
+    GROUP_KIND_MAMBA: _ClassVar[GroupKind]
+    GROUP_KIND_DRAFTER_WINDOW: _ClassVar[GroupKind]
+
+class CopyPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    COPY_POLICY_UNSPECIFIED: _ClassVar[CopyPolicy]
+    COPY_POLICY_COUNT: _ClassVar[CopyPolicy]
+    COPY_POLICY_SET: _ClassVar[CopyPolicy]
+
+class GapPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    GAP_POLICY_UNSPECIFIED: _ClassVar[GapPolicy]
+    GAP_POLICY_PURGE: _ClassVar[GapPolicy]
+    GAP_POLICY_KEEP_AS_SUSPECT: _ClassVar[GapPolicy]
+
+class ClearPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    CLEAR_POLICY_UNSPECIFIED: _ClassVar[ClearPolicy]
+    CLEAR_POLICY_DEVICE: _ClassVar[ClearPolicy]
+    CLEAR_POLICY_ALL_TIERS: _ClassVar[ClearPolicy]
+
+class HiddenIdentity(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    HIDDEN_IDENTITY_UNSPECIFIED: _ClassVar[HiddenIdentity]
+    HIDDEN_IDENTITY_POSSIBLE: _ClassVar[HiddenIdentity]
+    HIDDEN_IDENTITY_UNUSED: _ClassVar[HiddenIdentity]
+
+class HashCheck(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    HASH_CHECK_UNSPECIFIED: _ClassVar[HashCheck]
+    HASH_CHECK_UNCHECKED: _ClassVar[HashCheck]
+    HASH_CHECK_MATCHES: _ClassVar[HashCheck]
+    HASH_CHECK_DIFFERS: _ClassVar[HashCheck]
+
+class RequestKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    REQUEST_KIND_UNSPECIFIED: _ClassVar[RequestKind]
+    REQUEST_KIND_MATCHED: _ClassVar[RequestKind]
+    REQUEST_KIND_ESTIMATED: _ClassVar[RequestKind]
+    REQUEST_KIND_UNMATCHED: _ClassVar[RequestKind]
+
+class TokenFate(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    TOKEN_FATE_UNSPECIFIED: _ClassVar[TokenFate]
+    TOKEN_FATE_REUSED: _ClassVar[TokenFate]
+    TOKEN_FATE_UNUSED: _ClassVar[TokenFate]
+    TOKEN_FATE_AT_CHOSEN: _ClassVar[TokenFate]
+    TOKEN_FATE_ELSEWHERE: _ClassVar[TokenFate]
+    TOKEN_FATE_UNREPORTED: _ClassVar[TokenFate]
+    TOKEN_FATE_EVICTED: _ClassVar[TokenFate]
+    TOKEN_FATE_CLEARED: _ClassVar[TokenFate]
+    TOKEN_FATE_NEVER_SEEN: _ClassVar[TokenFate]
+    TOKEN_FATE_PARTIAL_BLOCK: _ClassVar[TokenFate]
+    TOKEN_FATE_NOT_QUERIED: _ClassVar[TokenFate]
+    TOKEN_FATE_UNKNOWN: _ClassVar[TokenFate]
+
+class ChangeKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    CHANGE_KIND_UNSPECIFIED: _ClassVar[ChangeKind]
+    CHANGE_KIND_STORED: _ClassVar[ChangeKind]
+    CHANGE_KIND_REMOVED: _ClassVar[ChangeKind]
+    CHANGE_KIND_CLEARED: _ClassVar[ChangeKind]
+    CHANGE_KIND_GAP: _ClassVar[ChangeKind]
+    CHANGE_KIND_GENERATION: _ClassVar[ChangeKind]
+    CHANGE_KIND_REGISTERED: _ClassVar[ChangeKind]
+    CHANGE_KIND_UNREGISTERED: _ClassVar[ChangeKind]
+    CHANGE_KIND_DROPPED: _ClassVar[ChangeKind]
+CONSISTENCY_UNSPECIFIED: Consistency
+CONSISTENCY_LOCAL: Consistency
+CONSISTENCY_LEASE: Consistency
+CONSISTENCY_LINEARIZABLE: Consistency
+TRUST_STATE_UNSPECIFIED: TrustState
+TRUST_STATE_LIVE: TrustState
+TRUST_STATE_SUSPECT: TrustState
+TRUST_STATE_REBUILDING: TrustState
+TRUST_STATE_PENDING: TrustState
+DOUBT_UNSPECIFIED: Doubt
+DOUBT_HIDDEN_IDENTITY: Doubt
+DOUBT_CONTENT_HASHES: Doubt
+DOUBT_REPEATED_REPORTS: Doubt
+DOUBT_UNKNOWN_GROUPS: Doubt
+DOUBT_UNPLACED_BLOCKS: Doubt
+DOUBT_SILENT_CLEAR: Doubt
+DOUBT_GUESSED_CHUNK: Doubt
+DOUBT_OTHER_BLOCK_SIZE: Doubt
+DOUBT_EXTERNAL_STORE: Doubt
+NO_MATCH_REASON_UNSPECIFIED: NoMatchReason
+NO_MATCH_REASON_UNKNOWN_MODEL: NoMatchReason
+NO_MATCH_REASON_FILTERED_OUT: NoMatchReason
+NO_MATCH_REASON_SHORT_PROMPT: NoMatchReason
+NO_MATCH_REASON_UNKNOWN_ADAPTER: NoMatchReason
+NO_MATCH_REASON_OTHER_BLOCK_SIZE: NoMatchReason
+POOL_STATE_UNSPECIFIED: PoolState
+POOL_STATE_LIVE: PoolState
+POOL_STATE_UNPROVEN: PoolState
+POOL_STATE_UNKNOWN: PoolState
+END_REASON_UNSPECIFIED: EndReason
+END_REASON_COMPLETE: EndReason
+END_REASON_NEVER_STORED: EndReason
+END_REASON_REMOVED: EndReason
+END_REASON_EVICTED: EndReason
+END_REASON_CLEARED: EndReason
+END_REASON_LOST_IN_GAP: EndReason
+END_REASON_OTHER_NAMESPACE: EndReason
+END_REASON_GENERATION_CHANGED: EndReason
+END_REASON_GROUP_LACKS: EndReason
+END_REASON_NO_EVENTS: EndReason
+END_REASON_BEFORE_JOURNAL: EndReason
+REQUEST_API_UNSPECIFIED: RequestApi
+REQUEST_API_CHAT: RequestApi
+REQUEST_API_COMPLETIONS: RequestApi
+REQUEST_API_RESPONSES: RequestApi
+REQUEST_API_MESSAGES: RequestApi
+REQUEST_API_VLLM_GENERATE: RequestApi
+REQUEST_API_SGLANG_GENERATE: RequestApi
+ENGINE_KIND_UNSPECIFIED: EngineKind
+ENGINE_KIND_VLLM: EngineKind
+ENGINE_KIND_SGLANG: EngineKind
+GROUP_KIND_UNSPECIFIED: GroupKind
+GROUP_KIND_FULL_ATTENTION: GroupKind
+GROUP_KIND_SLIDING_WINDOW: GroupKind
+GROUP_KIND_MAMBA: GroupKind
+GROUP_KIND_DRAFTER_WINDOW: GroupKind
+COPY_POLICY_UNSPECIFIED: CopyPolicy
+COPY_POLICY_COUNT: CopyPolicy
+COPY_POLICY_SET: CopyPolicy
+GAP_POLICY_UNSPECIFIED: GapPolicy
+GAP_POLICY_PURGE: GapPolicy
+GAP_POLICY_KEEP_AS_SUSPECT: GapPolicy
+CLEAR_POLICY_UNSPECIFIED: ClearPolicy
+CLEAR_POLICY_DEVICE: ClearPolicy
+CLEAR_POLICY_ALL_TIERS: ClearPolicy
+HIDDEN_IDENTITY_UNSPECIFIED: HiddenIdentity
+HIDDEN_IDENTITY_POSSIBLE: HiddenIdentity
+HIDDEN_IDENTITY_UNUSED: HiddenIdentity
+HASH_CHECK_UNSPECIFIED: HashCheck
+HASH_CHECK_UNCHECKED: HashCheck
+HASH_CHECK_MATCHES: HashCheck
+HASH_CHECK_DIFFERS: HashCheck
+REQUEST_KIND_UNSPECIFIED: RequestKind
+REQUEST_KIND_MATCHED: RequestKind
+REQUEST_KIND_ESTIMATED: RequestKind
+REQUEST_KIND_UNMATCHED: RequestKind
+TOKEN_FATE_UNSPECIFIED: TokenFate
+TOKEN_FATE_REUSED: TokenFate
+TOKEN_FATE_UNUSED: TokenFate
+TOKEN_FATE_AT_CHOSEN: TokenFate
+TOKEN_FATE_ELSEWHERE: TokenFate
+TOKEN_FATE_UNREPORTED: TokenFate
+TOKEN_FATE_EVICTED: TokenFate
+TOKEN_FATE_CLEARED: TokenFate
+TOKEN_FATE_NEVER_SEEN: TokenFate
+TOKEN_FATE_PARTIAL_BLOCK: TokenFate
+TOKEN_FATE_NOT_QUERIED: TokenFate
+TOKEN_FATE_UNKNOWN: TokenFate
+CHANGE_KIND_UNSPECIFIED: ChangeKind
+CHANGE_KIND_STORED: ChangeKind
+CHANGE_KIND_REMOVED: ChangeKind
+CHANGE_KIND_CLEARED: ChangeKind
+CHANGE_KIND_GAP: ChangeKind
+CHANGE_KIND_GENERATION: ChangeKind
+CHANGE_KIND_REGISTERED: ChangeKind
+CHANGE_KIND_UNREGISTERED: ChangeKind
+CHANGE_KIND_DROPPED: ChangeKind
 
 class Prompt(_message.Message):
     __slots__ = ("model", "tenant", "lora_name", "cache_salt", "token_ids", "token_ids_le", "sequence_hashes", "engine_block_hashes", "block_size", "items")
@@ -73,14 +319,14 @@ class MatchRequest(_message.Message):
     top_k: int
     min_matched_blocks: int
     group_rollup: bool
-    consistency: str
+    consistency: Consistency
     report_applied: bool
     pool: bool
     will_report: bool
     total_tokens: int
     skip_hits: bool
     lengths: bool
-    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., min_matched_blocks: _Optional[int] = ..., group_rollup: bool = ..., consistency: _Optional[str] = ..., report_applied: bool = ..., pool: bool = ..., will_report: bool = ..., total_tokens: _Optional[int] = ..., skip_hits: bool = ..., lengths: bool = ...) -> None: ...
+    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., min_matched_blocks: _Optional[int] = ..., group_rollup: bool = ..., consistency: _Optional[_Union[Consistency, str]] = ..., report_applied: bool = ..., pool: bool = ..., will_report: bool = ..., total_tokens: _Optional[int] = ..., skip_hits: bool = ..., lengths: bool = ...) -> None: ...
 
 class MatchResponse(_message.Message):
     __slots__ = ("workers", "prompt_tokens", "groups", "timing", "freshness", "no_match", "pool", "lengths")
@@ -116,13 +362,13 @@ class MatchLength(_message.Message):
     matched_tokens: int
     device_tokens: int
     block_size: int
-    state: str
+    state: TrustState
     drained: bool
     worker_ids: _containers.RepeatedScalarFieldContainer[str]
     dp_ranks: _containers.RepeatedScalarFieldContainer[int]
     generations: _containers.RepeatedScalarFieldContainer[int]
     sample_id: int
-    def __init__(self, matched_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[str] = ..., drained: bool = ..., worker_ids: _Optional[_Iterable[str]] = ..., dp_ranks: _Optional[_Iterable[int]] = ..., generations: _Optional[_Iterable[int]] = ..., sample_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, matched_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[_Union[TrustState, str]] = ..., drained: bool = ..., worker_ids: _Optional[_Iterable[str]] = ..., dp_ranks: _Optional[_Iterable[int]] = ..., generations: _Optional[_Iterable[int]] = ..., sample_id: _Optional[int] = ...) -> None: ...
 
 class PoolMatch(_message.Message):
     __slots__ = ("pool_id", "state", "reason", "matched_tokens", "age_ms", "hosts")
@@ -140,20 +386,20 @@ class PoolMatch(_message.Message):
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
     HOSTS_FIELD_NUMBER: _ClassVar[int]
     pool_id: str
-    state: str
+    state: PoolState
     reason: str
     matched_tokens: int
     age_ms: int
     hosts: _containers.ScalarMap[str, int]
-    def __init__(self, pool_id: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., matched_tokens: _Optional[int] = ..., age_ms: _Optional[int] = ..., hosts: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    def __init__(self, pool_id: _Optional[str] = ..., state: _Optional[_Union[PoolState, str]] = ..., reason: _Optional[str] = ..., matched_tokens: _Optional[int] = ..., age_ms: _Optional[int] = ..., hosts: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class NoMatch(_message.Message):
     __slots__ = ("reason", "message")
     REASON_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
-    reason: str
+    reason: NoMatchReason
     message: str
-    def __init__(self, reason: _Optional[str] = ..., message: _Optional[str] = ...) -> None: ...
+    def __init__(self, reason: _Optional[_Union[NoMatchReason, str]] = ..., message: _Optional[str] = ...) -> None: ...
 
 class Freshness(_message.Message):
     __slots__ = ("age_ms", "entries_behind", "applied")
@@ -210,11 +456,11 @@ class WorkerMatch(_message.Message):
     trust: Trust
     ambiguous: bool
     labels: _containers.ScalarMap[str, str]
-    doubts: _containers.RepeatedScalarFieldContainer[str]
+    doubts: _containers.RepeatedScalarFieldContainer[Doubt]
     with_pool_tokens: int
     sample_id: int
     drained: bool
-    def __init__(self, worker_id: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., model: _Optional[str] = ..., dp_rank: _Optional[int] = ..., block_size: _Optional[int] = ..., matched_blocks: _Optional[int] = ..., matched_tokens: _Optional[int] = ..., uncached_tokens: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[TierMatch, _Mapping]]] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., ambiguous: bool = ..., labels: _Optional[_Mapping[str, str]] = ..., doubts: _Optional[_Iterable[str]] = ..., with_pool_tokens: _Optional[int] = ..., sample_id: _Optional[int] = ..., drained: bool = ...) -> None: ...
+    def __init__(self, worker_id: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., model: _Optional[str] = ..., dp_rank: _Optional[int] = ..., block_size: _Optional[int] = ..., matched_blocks: _Optional[int] = ..., matched_tokens: _Optional[int] = ..., uncached_tokens: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[TierMatch, _Mapping]]] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., ambiguous: bool = ..., labels: _Optional[_Mapping[str, str]] = ..., doubts: _Optional[_Iterable[_Union[Doubt, str]]] = ..., with_pool_tokens: _Optional[int] = ..., sample_id: _Optional[int] = ..., drained: bool = ...) -> None: ...
 
 class KvCacheGroup(_message.Message):
     __slots__ = ("group_idx", "kind", "block_size", "sliding_window")
@@ -223,10 +469,10 @@ class KvCacheGroup(_message.Message):
     BLOCK_SIZE_FIELD_NUMBER: _ClassVar[int]
     SLIDING_WINDOW_FIELD_NUMBER: _ClassVar[int]
     group_idx: int
-    kind: str
+    kind: GroupKind
     block_size: int
     sliding_window: int
-    def __init__(self, group_idx: _Optional[int] = ..., kind: _Optional[str] = ..., block_size: _Optional[int] = ..., sliding_window: _Optional[int] = ...) -> None: ...
+    def __init__(self, group_idx: _Optional[int] = ..., kind: _Optional[_Union[GroupKind, str]] = ..., block_size: _Optional[int] = ..., sliding_window: _Optional[int] = ...) -> None: ...
 
 class HashProfile(_message.Message):
     __slots__ = ("algorithm", "hash_seed", "none_hash")
@@ -267,12 +513,12 @@ class Trust(_message.Message):
     APPLIED_SEQ_FIELD_NUMBER: _ClassVar[int]
     LAG_MS_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    state: str
+    state: TrustState
     generation: int
     applied_seq: int
     lag_ms: int
     reason: str
-    def __init__(self, state: _Optional[str] = ..., generation: _Optional[int] = ..., applied_seq: _Optional[int] = ..., lag_ms: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, state: _Optional[_Union[TrustState, str]] = ..., generation: _Optional[int] = ..., applied_seq: _Optional[int] = ..., lag_ms: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class GroupMatch(_message.Message):
     __slots__ = ("pd_group", "prefill", "decode")
@@ -368,8 +614,8 @@ class ExplainRequest(_message.Message):
     labels: _containers.ScalarMap[str, str]
     tier: str
     top_k: int
-    consistency: str
-    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., consistency: _Optional[str] = ...) -> None: ...
+    consistency: Consistency
+    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, str]] = ...) -> None: ...
 
 class ExplainResponse(_message.Message):
     __slots__ = ("workers", "prompt_tokens", "timing", "no_match", "pool")
@@ -400,12 +646,12 @@ class WorkerExplanation(_message.Message):
     prompt_blocks: int
     broke_at: int
     held_beyond: int
-    reason: str
+    reason: EndReason
     detail: str
     at_ms: int
     seq: int
     tier: str
-    def __init__(self, matched: _Optional[_Union[WorkerMatch, _Mapping]] = ..., prompt_blocks: _Optional[int] = ..., broke_at: _Optional[int] = ..., held_beyond: _Optional[int] = ..., reason: _Optional[str] = ..., detail: _Optional[str] = ..., at_ms: _Optional[int] = ..., seq: _Optional[int] = ..., tier: _Optional[str] = ...) -> None: ...
+    def __init__(self, matched: _Optional[_Union[WorkerMatch, _Mapping]] = ..., prompt_blocks: _Optional[int] = ..., broke_at: _Optional[int] = ..., held_beyond: _Optional[int] = ..., reason: _Optional[_Union[EndReason, str]] = ..., detail: _Optional[str] = ..., at_ms: _Optional[int] = ..., seq: _Optional[int] = ..., tier: _Optional[str] = ...) -> None: ...
 
 class TokenizeRequest(_message.Message):
     __slots__ = ("model", "tenant", "text", "request", "api")
@@ -418,8 +664,8 @@ class TokenizeRequest(_message.Message):
     tenant: str
     text: str
     request: str
-    api: str
-    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., text: _Optional[str] = ..., request: _Optional[str] = ..., api: _Optional[str] = ...) -> None: ...
+    api: RequestApi
+    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., text: _Optional[str] = ..., request: _Optional[str] = ..., api: _Optional[_Union[RequestApi, str]] = ...) -> None: ...
 
 class TokenizeResponse(_message.Message):
     __slots__ = ("prompt", "estimate")
@@ -475,9 +721,9 @@ class Pool(_message.Message):
     pool_id: str
     model: str
     tenant: str
-    state: str
+    state: PoolState
     reason: str
-    def __init__(self, pool_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, pool_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., state: _Optional[_Union[PoolState, str]] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Worker(_message.Message):
     __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "https", "drained", "served", "problems")
@@ -514,7 +760,7 @@ class Worker(_message.Message):
     worker_id: str
     model: str
     tenant: str
-    engine: str
+    engine: EngineKind
     engine_version: str
     address: str
     pod: Pod
@@ -522,19 +768,19 @@ class Worker(_message.Message):
     role: str
     pd_group: str
     labels: _containers.ScalarMap[str, str]
-    copies: str
-    gap_policy: str
+    copies: CopyPolicy
+    gap_policy: GapPolicy
     streams: _containers.RepeatedCompositeFieldContainer[WorkerStream]
     hash_profile: HashProfile
     groups: _containers.RepeatedCompositeFieldContainer[KvCacheGroup]
-    cleared: str
-    hidden_identity: str
+    cleared: ClearPolicy
+    hidden_identity: HiddenIdentity
     offload_chunk: int
     https: bool
     drained: bool
     served: Served
     problems: _containers.RepeatedCompositeFieldContainer[EngineProblem]
-    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[str] = ..., gap_policy: _Optional[str] = ..., streams: _Optional[_Iterable[_Union[WorkerStream, _Mapping]]] = ..., hash_profile: _Optional[_Union[HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[str] = ..., hidden_identity: _Optional[str] = ..., offload_chunk: _Optional[int] = ..., https: bool = ..., drained: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[EngineProblem, _Mapping]]] = ...) -> None: ...
+    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[WorkerStream, _Mapping]]] = ..., hash_profile: _Optional[_Union[HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., https: bool = ..., drained: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[EngineProblem, _Mapping]]] = ...) -> None: ...
 
 class EngineProblem(_message.Message):
     __slots__ = ("message", "remedy", "alarm")
@@ -576,11 +822,11 @@ class WorkerStream(_message.Message):
     topic: str
     trust: Trust
     blocks: int
-    hash_check: str
+    hash_check: HashCheck
     accepts_reports: bool
     address: str
     rank_header: int
-    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[str] = ..., accepts_reports: bool = ..., address: _Optional[str] = ..., rank_header: _Optional[int] = ...) -> None: ...
+    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[_Union[HashCheck, str]] = ..., accepts_reports: bool = ..., address: _Optional[str] = ..., rank_header: _Optional[int] = ...) -> None: ...
 
 class HotPrefixesRequest(_message.Message):
     __slots__ = ("model", "tenant", "limit", "sequence_hash")
@@ -714,11 +960,11 @@ class RequestGroup(_message.Message):
     REASON_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
-    kind: str
+    kind: RequestKind
     reason: str
     requests: int
     tokens: int
-    def __init__(self, kind: _Optional[str] = ..., reason: _Optional[str] = ..., requests: _Optional[int] = ..., tokens: _Optional[int] = ...) -> None: ...
+    def __init__(self, kind: _Optional[_Union[RequestKind, str]] = ..., reason: _Optional[str] = ..., requests: _Optional[int] = ..., tokens: _Optional[int] = ...) -> None: ...
 
 class EngineHits(_message.Message):
     __slots__ = ("prompt_tokens", "cached_tokens", "hit_rate")
@@ -747,10 +993,10 @@ class TokenBin(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
-    name: str
+    name: TokenFate
     description: str
     tokens: int
-    def __init__(self, name: _Optional[str] = ..., description: _Optional[str] = ..., tokens: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[_Union[TokenFate, str]] = ..., description: _Optional[str] = ..., tokens: _Optional[int] = ...) -> None: ...
 
 class HitPeriod(_message.Message):
     __slots__ = ("start_ms", "tokens")
@@ -807,11 +1053,11 @@ class WatchResponse(_message.Message):
     generation: int
     seq: int
     at_ms: int
-    kind: str
+    kind: ChangeKind
     tier: str
     lora_name: str
     block_size: int
     sequence_hashes: _containers.RepeatedScalarFieldContainer[int]
     count: int
     group_idx: int
-    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., generation: _Optional[int] = ..., seq: _Optional[int] = ..., at_ms: _Optional[int] = ..., kind: _Optional[str] = ..., tier: _Optional[str] = ..., lora_name: _Optional[str] = ..., block_size: _Optional[int] = ..., sequence_hashes: _Optional[_Iterable[int]] = ..., count: _Optional[int] = ..., group_idx: _Optional[int] = ...) -> None: ...
+    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., generation: _Optional[int] = ..., seq: _Optional[int] = ..., at_ms: _Optional[int] = ..., kind: _Optional[_Union[ChangeKind, str]] = ..., tier: _Optional[str] = ..., lora_name: _Optional[str] = ..., block_size: _Optional[int] = ..., sequence_hashes: _Optional[_Iterable[int]] = ..., count: _Optional[int] = ..., group_idx: _Optional[int] = ...) -> None: ...

@@ -1,10 +1,63 @@
 from kvindex.v1 import query_pb2 as _query_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class SchedulePolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SCHEDULE_POLICY_UNSPECIFIED: _ClassVar[SchedulePolicy]
+    SCHEDULE_POLICY_COST: _ClassVar[SchedulePolicy]
+    SCHEDULE_POLICY_RANDOM: _ClassVar[SchedulePolicy]
+    SCHEDULE_POLICY_LENGTH_BUCKETS: _ClassVar[SchedulePolicy]
+
+class ScheduleReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SCHEDULE_REASON_UNSPECIFIED: _ClassVar[ScheduleReason]
+    SCHEDULE_REASON_BEST_MATCH: _ClassVar[ScheduleReason]
+    SCHEDULE_REASON_BEST_MATCH_BUSY: _ClassVar[ScheduleReason]
+    SCHEDULE_REASON_SAME_CONVERSATION: _ClassVar[ScheduleReason]
+    SCHEDULE_REASON_LEAST_LOADED: _ClassVar[ScheduleReason]
+    SCHEDULE_REASON_RANDOM: _ClassVar[ScheduleReason]
+    SCHEDULE_REASON_LENGTH_BUCKET: _ClassVar[ScheduleReason]
+
+class BlindReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    BLIND_REASON_UNSPECIFIED: _ClassVar[BlindReason]
+    BLIND_REASON_NOT_INDEXED: _ClassVar[BlindReason]
+    BLIND_REASON_SUSPECT: _ClassVar[BlindReason]
+
+class ProgressState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    PROGRESS_STATE_UNSPECIFIED: _ClassVar[ProgressState]
+    PROGRESS_STATE_SENT: _ClassVar[ProgressState]
+    PROGRESS_STATE_PREFILLED: _ClassVar[ProgressState]
+    PROGRESS_STATE_ENDED: _ClassVar[ProgressState]
+    PROGRESS_STATE_CANCELLED: _ClassVar[ProgressState]
+    PROGRESS_STATE_FAILED: _ClassVar[ProgressState]
+SCHEDULE_POLICY_UNSPECIFIED: SchedulePolicy
+SCHEDULE_POLICY_COST: SchedulePolicy
+SCHEDULE_POLICY_RANDOM: SchedulePolicy
+SCHEDULE_POLICY_LENGTH_BUCKETS: SchedulePolicy
+SCHEDULE_REASON_UNSPECIFIED: ScheduleReason
+SCHEDULE_REASON_BEST_MATCH: ScheduleReason
+SCHEDULE_REASON_BEST_MATCH_BUSY: ScheduleReason
+SCHEDULE_REASON_SAME_CONVERSATION: ScheduleReason
+SCHEDULE_REASON_LEAST_LOADED: ScheduleReason
+SCHEDULE_REASON_RANDOM: ScheduleReason
+SCHEDULE_REASON_LENGTH_BUCKET: ScheduleReason
+BLIND_REASON_UNSPECIFIED: BlindReason
+BLIND_REASON_NOT_INDEXED: BlindReason
+BLIND_REASON_SUSPECT: BlindReason
+PROGRESS_STATE_UNSPECIFIED: ProgressState
+PROGRESS_STATE_SENT: ProgressState
+PROGRESS_STATE_PREFILLED: ProgressState
+PROGRESS_STATE_ENDED: ProgressState
+PROGRESS_STATE_CANCELLED: ProgressState
+PROGRESS_STATE_FAILED: ProgressState
 
 class ScheduleRequest(_message.Message):
     __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "max_hold_ms", "wait_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "skip_hits")
@@ -33,14 +86,14 @@ class ScheduleRequest(_message.Message):
     max_hold_ms: int
     wait_ms: int
     lease_ms: int
-    policy: str
+    policy: SchedulePolicy
     fallbacks: int
     always_split: bool
     scope: int
     previous: PreviousTurn
     unmatched: str
     skip_hits: bool
-    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., max_hold_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[str] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., skip_hits: bool = ...) -> None: ...
+    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., max_hold_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., skip_hits: bool = ...) -> None: ...
 
 class CandidateSet(_message.Message):
     __slots__ = ("names", "dp_rank", "role", "pd_group")
@@ -78,13 +131,13 @@ class ScheduleResponse(_message.Message):
     engine: ScheduledEngine
     decode: ScheduledEngine
     fallbacks: _containers.RepeatedCompositeFieldContainer[ScheduledEngine]
-    reason: str
+    reason: ScheduleReason
     best_match_tokens: int
     held_ms: int
-    blind: str
+    blind: BlindReason
     reservation: Reservation
     freshness: _query_pb2.Freshness
-    def __init__(self, engine: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., decode: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., fallbacks: _Optional[_Iterable[_Union[ScheduledEngine, _Mapping]]] = ..., reason: _Optional[str] = ..., best_match_tokens: _Optional[int] = ..., held_ms: _Optional[int] = ..., blind: _Optional[str] = ..., reservation: _Optional[_Union[Reservation, _Mapping]] = ..., freshness: _Optional[_Union[_query_pb2.Freshness, _Mapping]] = ...) -> None: ...
+    def __init__(self, engine: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., decode: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., fallbacks: _Optional[_Iterable[_Union[ScheduledEngine, _Mapping]]] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., best_match_tokens: _Optional[int] = ..., held_ms: _Optional[int] = ..., blind: _Optional[_Union[BlindReason, str]] = ..., reservation: _Optional[_Union[Reservation, _Mapping]] = ..., freshness: _Optional[_Union[_query_pb2.Freshness, _Mapping]] = ...) -> None: ...
 
 class ScheduledEngine(_message.Message):
     __slots__ = ("worker_id", "dp_rank", "address", "cached_tokens", "backlog_tokens", "device_tokens", "block_size", "state")
@@ -150,11 +203,11 @@ class Progress(_message.Message):
     TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
     CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     reservation: Reservation
-    state: str
+    state: ProgressState
     first_token_ms: float
     token_ms: float
     cached_tokens: int
-    def __init__(self, reservation: _Optional[_Union[Reservation, _Mapping]] = ..., state: _Optional[str] = ..., first_token_ms: _Optional[float] = ..., token_ms: _Optional[float] = ..., cached_tokens: _Optional[int] = ...) -> None: ...
+    def __init__(self, reservation: _Optional[_Union[Reservation, _Mapping]] = ..., state: _Optional[_Union[ProgressState, str]] = ..., first_token_ms: _Optional[float] = ..., token_ms: _Optional[float] = ..., cached_tokens: _Optional[int] = ...) -> None: ...
 
 class ReportProgressResponse(_message.Message):
     __slots__ = ()
@@ -228,10 +281,10 @@ class ScheduleDecision(_message.Message):
     age_ms: int
     worker_id: str
     dp_rank: int
-    reason: str
+    reason: ScheduleReason
     prompt_tokens: int
     cached_tokens: int
     best_match_tokens: int
     backlog_tokens: int
     held_ms: int
-    def __init__(self, age_ms: _Optional[int] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., reason: _Optional[str] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., best_match_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., held_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, age_ms: _Optional[int] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., best_match_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., held_ms: _Optional[int] = ...) -> None: ...

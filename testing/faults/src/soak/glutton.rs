@@ -71,7 +71,7 @@ impl IndexFiller {
     async fn push(&mut self, worker: usize, seq: u64) -> anyhow::Result<()> {
         let seed = splitmix64((worker as u64) << 48 | seq);
         let event = v1::PublishEvent {
-            r#type: "stored".into(),
+            r#type: v1::EventType::Stored.into(),
             block_hashes: (0..BLOCKS).map(|i| splitmix64(seed ^ i)).collect(),
             token_ids: (0..BLOCKS * BLOCK_TOKENS)
                 .map(|i| (splitmix64(seed ^ (i << 20)) % 128_256) as u32)

@@ -1,0 +1,92 @@
+//! The protocol's enums as words, for JSON, flags and messages: `TRUST_STATE_LIVE` is `live`, and the unspecified value is
+//! empty.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::v1::{self, Doubt, Trust, TrustState, WorkerMatch};
+
+/// The build script calls this for each enum, with its words in the order of their numbers.
+macro_rules! words {
+    ($name:ident, $words:expr) => {
+        impl v1::$name {
+            const WORDS: &[&str] = &$words;
+
+            /// Returns the value as a word.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                Self::WORDS[self as usize]
+            }
+
+            /// Returns the value for the name of the same thing in another type. Input needs [`str::parse`] instead.
+            ///
+            /// # Panics
+            /// Panics in debug builds if there is no such value. Otherwise the result is unspecified then.
+            #[must_use]
+            pub fn named(name: &str) -> Self {
+                debug_assert!(Self::WORDS.contains(&name), "{} lacks {name}", stringify!($name));
+                name.parse().unwrap_or_default()
+            }
+
+            /// Returns the word for a field's number, or the number if this version does not know it.
+            #[must_use]
+            pub fn word(number: i32) -> String {
+                Self::try_from(number).map_or_else(|_| number.to_string(), |value| value.name().into())
+            }
+
+            /// Returns the value of a request's field. The field's getter would turn an unknown one into the default.
+            ///
+            /// # Errors
+            /// Returns the accepted words if this version does not know the number.
+            pub fn checked(number: i32) -> Result<Self, String> {
+                Self::try_from(number).map_err(|_| refusal(&number.to_string(), Self::WORDS))
+            }
+        }
+
+        impl FromStr for v1::$name {
+            type Err = String;
+
+            fn from_str(text: &str) -> Result<Self, String> {
+                let number = Self::WORDS.iter().position(|word| *word == text);
+                Self::checked(number.ok_or_else(|| refusal(text, Self::WORDS))? as i32)
+            }
+        }
+
+        impl fmt::Display for v1::$name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(self.name())
+            }
+        }
+
+        #[cfg(feature = "server")]
+        impl utoipa::PartialSchema for v1::$name {
+            fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+                let text = utoipa::openapi::ObjectBuilder::new().schema_type(utoipa::openapi::Type::String);
+                text.enum_values(Some(Self::WORDS.iter().copied())).into()
+            }
+        }
+
+        #[cfg(feature = "server")]
+        impl utoipa::ToSchema for v1::$name {}
+    };
+}
+
+include!(concat!(env!("OUT_DIR"), "/words.rs"));
+
+fn refusal(text: &str, words: &[&str]) -> String {
+    format!("is \"{text:.64}\", must be one of {}", words[1..].join(", "))
+}
+
+impl WorkerMatch {
+    /// Returns how reliable the match is.
+    #[must_use]
+    pub fn trust_state(&self) -> TrustState {
+        self.trust.as_ref().map(Trust::state).unwrap_or_default()
+    }
+
+    /// Returns the doubts as words, including those that this version does not know.
+    #[must_use]
+    pub fn doubt_names(&self) -> Vec<String> {
+        self.doubts.iter().copied().map(Doubt::word).collect()
+    }
+}

@@ -1,0 +1,17 @@
+"""The protocol's enums as the words of JSON and of the documentation."""
+
+from google.protobuf.message import Message
+
+
+def word(message: Message, field: str) -> str:
+    """Returns an enum field as a word: `word(worker.trust, "state")` is `live` for `v1.TRUST_STATE_LIVE`.
+
+    The word is empty if the value is unspecified, or unknown to this version.
+    """
+    enum, number = message.DESCRIPTOR.fields_by_name[field].enum_type, getattr(message, field)
+    if enum is None:
+        raise TypeError(f"{field} is no enum")
+    if number == 0 or number not in enum.values_by_number:
+        return ""
+    prefix = enum.values_by_number[0].name.removesuffix("UNSPECIFIED")
+    return str(enum.values_by_number[number].name.removeprefix(prefix).lower())
