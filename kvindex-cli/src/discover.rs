@@ -4,7 +4,7 @@
 use anyhow::Context;
 use clap::Args;
 use kvindex_kubernetes::DiscoveryConfig;
-use kvindex_kubernetes::{NearTerm, PodReport, Selection, Survey, SurveyError, survey};
+use kvindex_kubernetes::{NO_ENGINES_NOTE, NearTerm, PodReport, Selection, Survey, SurveyError, survey};
 use kvindex_server::config::Flags;
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -59,10 +59,6 @@ fn survey_error(error: SurveyError) -> anyhow::Error {
         _ => error.into(),
     }
 }
-
-/// What a running node does if its settings match no engine.
-pub(crate) const NO_ENGINES_NOTE: &str = "a node also asks the pods that --explain names; if none is an engine, it keeps its workers for one \
-     discovery.resync, then unregisters them";
 
 fn as_text(survey: &Survey, explain: bool) -> String {
     let Survey { server, namespace, selection, pods, .. } = survey;

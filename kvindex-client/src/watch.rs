@@ -161,7 +161,7 @@ impl Client {
     ///         Followed::Resync { .. } => {
     ///             workers = client.list_workers(v1::ListWorkersRequest::default()).await?.workers;
     ///         }
-    ///         Followed::Change(change) if change.kind == "unregistered" => {
+    ///         Followed::Change(change) if change.kind() == v1::ChangeKind::Unregistered => {
     ///             workers.retain(|worker| worker.worker_id != change.worker_id);
     ///         }
     ///         _ => {}

@@ -1,5 +1,5 @@
-//! kvindex-server: one node that follows engines' KV events and answers routers. Start reading in `app/mod.rs`, the
-//! only module that uses all others.
+//! kvindex-server: one node that follows engines' KV events and answers routers. Start reading in `app/mod.rs`,
+//! which starts all other parts.
 
 mod access;
 mod api;
@@ -13,6 +13,7 @@ pub mod fuzz;
 pub mod hits;
 pub mod node;
 pub mod pool;
+pub mod preflight;
 mod schedule;
 mod tasks;
 #[cfg(test)]

@@ -45,6 +45,6 @@ pub use plan::{KnownWorker, ReconcilePlan, plan};
 pub use probe::PortState;
 pub use selector::{Selector, SelectorError};
 pub use states::{EngineState, EngineStates};
-pub use survey::{Survey, SurveyError, nearest_labels, survey};
+pub use survey::{NO_ENGINES_NOTE, Survey, SurveyError, nearest_labels, survey};
 pub use verdict::{PodReport, Selection, ServiceReport, Verdict};
 pub use view::{View, WatchHealth};

@@ -15,6 +15,10 @@ use super::verdict::{PodReport, Selection};
 use crate::config::DiscoveryConfig;
 use crate::selector::Selector;
 
+/// What a running node does if its settings match no engine.
+pub const NO_ENGINES_NOTE: &str = "a node also asks the pods that --explain names; if none is an engine, it keeps its workers for one \
+     discovery.resync, then unregisters them";
+
 /// The pods of a cluster with discovery's verdicts, and its labels compared with the selectors.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Survey {

@@ -117,7 +117,7 @@ data:
     size = 3
     
     [compat]
-    infernex = true
+    dialects = ["infernex"]
     
     [discovery]
     pod_selector = "openfuyao.com/engine=vllm"
@@ -261,7 +261,7 @@ spec:
         app.kubernetes.io/name: kvindex
         app.kubernetes.io/instance: kvindex
       annotations:
-        kvindex/restart-when-changed: eb24e6ac0cd4d6d9c474e72eaade9930b6fe36c231e4ddb43872b596c5aa5417
+        kvindex/restart-when-changed: b12a9b735936a773d1b9668fe2ee12f5170af45a3fe2cdeed1ee4f2dee294071
     spec:
       serviceAccountName: kvindex
       # Only discovery uses the API server.

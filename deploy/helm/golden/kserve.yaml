@@ -117,7 +117,7 @@ data:
     size = 3
     
     [discovery]
-    label_role = "llm-d.ai/role"
+    labels = "role=llm-d.ai/role"
     pod_selector = "app.kubernetes.io/part-of=llminferenceservice,kserve.io/component=workload"
     source = "kubernetes"
     

@@ -116,7 +116,7 @@ data:
     
     [discovery]
     pod_selector = "openfuyao.com/engine in (vllm,sglang),openfuyao.com/pdRole in (prefill,decode)"
-    replay_port_name = "zmq-replay"
+    replay_port = "zmq-replay"
     source = "kubernetes"
     
     [server]

@@ -145,9 +145,6 @@ data:
     peer_key = "/etc/kvindex/tls/peer/tls.key"
     peer_name = "kvindex-peers.ai-inference.svc"
     
-    [trace]
-    endpoint = "http://collector.tracing:4317"
-    
     [[workers]]
     address = "192.0.2.7:8000"
     endpoint = "tcp://192.0.2.7:5557"
@@ -327,7 +324,7 @@ spec:
         app.kubernetes.io/name: kvindex
         app.kubernetes.io/instance: kvindex
       annotations:
-        kvindex/restart-when-changed: 3b650b046a3242455da521a35553106054c386fca0598bf53e1d600118751623
+        kvindex/restart-when-changed: daccf4536e0395c19ccb6ad7d341c6f3f86680acb773c80b9a88accaa396ba0d
     spec:
       serviceAccountName: kvindex
       # Only discovery uses the API server.
@@ -377,6 +374,9 @@ spec:
               value: $(POD_NAME).kvindex-peers.ai-inference.svc:9591
             - name: KVINDEX_ADVERTISE
               value: $(POD_NAME).kvindex-peers.ai-inference.svc:9590
+            - {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "http://collector.tracing:4317"}
+            - {name: OTEL_TRACES_SAMPLER, value: parentbased_traceidratio}
+            - {name: OTEL_TRACES_SAMPLER_ARG, value: "0.01"}
           ports:
             - name: http
               containerPort: 9590

@@ -1,24 +1,19 @@
 //! `kvindex doctor`: checks everything that a node depends on, and reports problems with the next step. It leaves
 //! nothing changed.
 
-mod engines;
-mod files;
-mod finding;
-mod kubernetes;
-mod machine;
-mod network;
 mod running;
 
 use anyhow::Context;
 use clap::Args;
-use kvindex_server::config::{Config, ConfigError, Flags};
+use kvindex_server::config::Flags;
+use kvindex_server::preflight::{self, CheckStatus, Finding};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use crate::connect::ServerArgs;
 use crate::output;
 use crate::output::Output;
-use finding::{Finding, Findings};
+use crate::tables;
 
 /// Check a node's configuration, machine, network and engines for problems.
 #[derive(Debug, Args)]
@@ -46,31 +41,15 @@ pub(crate) fn run(args: &DoctorArgs, output: Output) -> anyhow::Result<ExitCode>
         .context("cannot start the async runtime")?;
     let findings = runtime.block_on(run_checks(args));
     match output {
-        Output::Json => output::json_line(&findings.all())?,
-        Output::Table => output::line(&findings.table(args.all))?,
+        Output::Json => output::json_line(&findings)?,
+        Output::Table => output::line(&table(&findings, args.all))?,
     }
-    Ok(if findings.failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    let failed = findings.iter().any(|finding| finding.verdict == CheckStatus::Failed);
+    Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-async fn run_checks(args: &DoctorArgs) -> Findings {
-    let mut findings = Findings::default();
-    if let Some(config) = configuration(args, &mut findings) {
-        files::check(&config, &mut findings);
-        machine::check(&config, &mut findings).await;
-        network::check(&config, &mut findings).await;
-        kubernetes::check(&config.discovery, &mut findings).await;
-        engines::check(&config, &mut findings).await;
-        for pool in &config.pools {
-            findings.push(match kvindex_server::pool::check_master(pool).await {
-                Ok(()) => Finding::ok("pools", format!("pool {}: the master responds", pool.id)),
-                Err(error) => Finding::failed(
-                    "pools",
-                    format!("pool {}: {error}", pool.id),
-                    "start the master, or correct `masters`: see docs/pools.md",
-                ),
-            });
-        }
-    }
+async fn run_checks(args: &DoctorArgs) -> Vec<Finding> {
+    let mut findings = preflight::check(args.config.as_deref(), &args.settings).await;
     if args.offline {
         findings.push(Finding::skipped("node", "not checked (--offline)"));
     } else {
@@ -79,27 +58,27 @@ async fn run_checks(args: &DoctorArgs) -> Findings {
     findings
 }
 
-/// Loads the configuration that `serve` would use. Without it the machine cannot be checked.
-fn configuration(args: &DoctorArgs, findings: &mut Findings) -> Option<Config> {
-    match Config::load(args.config.as_deref(), &args.settings) {
-        Ok(loaded) => {
-            for variable in &loaded.unknown_variables {
-                let what = format!("unknown environment variable {variable}");
-                findings.push(Finding::warning("configuration", what, "correct the name, or unset it"));
-            }
-            findings.push(Finding::ok("configuration", "valid"));
-            Some(loaded.config)
-        }
-        Err(error) => {
-            let next = match &error {
-                ConfigError::Unknown { .. } => "`kvindex config keys` lists every key",
-                ConfigError::Unreadable { .. } => "set --config or KVINDEX_CONFIG to a readable file",
-                ConfigError::Malformed { .. } | ConfigError::Invalid { .. } => {
-                    "correct it and run this again; the machine was not checked"
-                }
-            };
-            findings.push(Finding::failed("configuration", error.to_string(), next));
-            None
-        }
+/// Formats the results, failures first. Passed checks are included only with `all`.
+fn table(findings: &[Finding], all: bool) -> String {
+    let mut shown: Vec<&Finding> =
+        findings.iter().filter(|finding| all || finding.verdict != CheckStatus::Ok).collect();
+    shown.sort_by_key(|finding| finding.verdict);
+    let mut rows = tables::table(&["", "check", "found", "next step"]);
+    for finding in &shown {
+        rows.add_row([label(finding.verdict), finding.check, &finding.what, &finding.next].map(tables::cell));
+    }
+    let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count();
+    let (failed, warnings) = (count(CheckStatus::Failed), count(CheckStatus::Warning));
+    let (skipped, ok) = (count(CheckStatus::Skipped), count(CheckStatus::Ok));
+    let summary = format!("{failed} failed, {warnings} with warnings, {skipped} skipped, {ok} ok");
+    if shown.is_empty() { summary } else { format!("{}\n{summary}", tables::lines(&rows)) }
+}
+
+fn label(status: CheckStatus) -> &'static str {
+    match status {
+        CheckStatus::Failed => "FAILED",
+        CheckStatus::Warning => "warning",
+        CheckStatus::Skipped => "skipped",
+        CheckStatus::Ok => "ok",
     }
 }

@@ -3,11 +3,11 @@
 
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{CallError, Client};
+use kvindex_server::preflight::Finding;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use ureq::http::Response;
 
-use super::finding::{Finding, Findings};
 use crate::connect;
 use crate::connect::ServerArgs;
 
@@ -19,7 +19,7 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 const FORM_CLUSTER: &str = "start all `cluster.size` nodes (in Kubernetes, look for Pending pods), and check that they \
                             reach each other at `cluster.peers`: see docs/operations.md";
 
-pub(super) async fn check(server: &ServerArgs, findings: &mut Findings) {
+pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) {
     let connected = connect::config(server)
         .and_then(|config| Client::connect(config).map_err(|error| anyhow::anyhow!("--server: {error}")));
     let client = match connected {
@@ -68,7 +68,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Findings) {
     clock(server, findings).await;
 }
 
-async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Findings) {
+async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Finding>) {
     match client.probe_cluster(false).await {
         Ok(status) if status.cluster_id.is_empty() || !status.waits_for.is_empty() => {
             let colon = if status.waits_for.is_empty() { "" } else { ": " };
@@ -109,7 +109,7 @@ async fn http_get(server: &ServerArgs, path: &str) -> Option<Response<String>> {
     request.await.ok()?
 }
 
-async fn hits(client: &Client, findings: &mut Findings) {
+async fn hits(client: &Client, findings: &mut Vec<Finding>) {
     let models = match client.hits(v1::HitsRequest::default()).await {
         Ok(response) => response.models,
         Err(error) => return findings.push(Finding::skipped("hit rate", error.to_string())),
@@ -130,7 +130,7 @@ async fn hits(client: &Client, findings: &mut Findings) {
 }
 
 /// Reports what the node has found by asking the engines. Workers with the same problem share a finding.
-fn engines(workers: &[v1::Worker], findings: &mut Findings) {
+fn engines(workers: &[v1::Worker], findings: &mut Vec<Finding>) {
     let mut affected: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for worker in workers {
         let problems = worker.problems.iter().map(|found| (found.alarm, &*found.message, &*found.remedy));
@@ -151,7 +151,7 @@ fn engines(workers: &[v1::Worker], findings: &mut Findings) {
     }
 }
 
-fn streams(worker: &v1::Worker, findings: &mut Findings) {
+fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
     for stream in &worker.streams {
         let subject = format!("worker {}, rank {}", worker.worker_id, stream.dp_rank);
         if stream.hash_check() == v1::HashCheck::Differs {
@@ -183,7 +183,7 @@ fn streams(worker: &v1::Worker, findings: &mut Findings) {
 }
 
 /// Compares the clocks by the `Date` header of an HTTP response, which is accurate to the second.
-async fn clock(server: &ServerArgs, findings: &mut Findings) {
+async fn clock(server: &ServerArgs, findings: &mut Vec<Finding>) {
     if !server.url().starts_with("http://") {
         return findings.push(Finding::skipped("clock", "not compared over TLS"));
     }

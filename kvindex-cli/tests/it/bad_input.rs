@@ -4,7 +4,7 @@ use crate::node::{Folder, Node, nowhere, run, run_with_input};
 
 #[test]
 fn usage_errors_name_the_flag_and_the_limit() {
-    let cases: [(&[&str], &[&str]); 18] = [
+    let cases: [(&[&str], &[&str]); 19] = [
         (&["match"], &["--text", "--tokens"]),
         (&["match", "--model", "m"], &["--tokens", "--engine-hashes"]),
         (&["match", "--model", "m", "--tokens", "1", "--tokens-file", "-"], &["--tokens", "--tokens-file"]),
@@ -28,6 +28,7 @@ fn usage_errors_name_the_flag_and_the_limit() {
             &["--salt", "--engine-hashes"],
         ),
         (&["register", "w", "--model", "m", "--data-parallel-size", "2"], &["--endpoint"]),
+        (&["register", "w", "--model", "m", "--engine", "trt"], &["--engine", "vllm, sglang"]),
         (&["register", "w", "--model", "m", "--hash-seed", "0"], &["--hash-algorithm"]),
     ];
     for (arguments, expected) in cases {
@@ -90,8 +91,7 @@ fn malformed_server_address_is_a_usage_error() {
 #[test]
 fn request_error_exits_with_1_and_names_the_field() {
     let node = Node::start(&[]);
-    let cases: [(&[&str], &str); 6] = [
-        (&["register", "w", "--model", "m", "--engine", "trt"], "engine"),
+    let cases: [(&[&str], &str); 5] = [
         (&["register", "https://127.0.0.1:1"], "address: https://127.0.0.1:1: cannot connect"),
         (&["register", "w", "--model", "m", "--hash-algorithm", "md5"], "hash_profile.algorithm"),
         (&["register", "w", "--model", "m", "--endpoint", "10.0.0.1"], "endpoint"),

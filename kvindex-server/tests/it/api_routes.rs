@@ -64,7 +64,7 @@ async fn openapi_lists_every_route_and_describes_the_messages() {
     assert_eq!(schemas["Prompt"]["properties"]["token_ids_le"]["format"], "byte");
     let described = schemas["WorkerMatch"]["properties"]["uncached_tokens"]["description"].as_str();
     assert!(described.is_some_and(|text| text.contains("compute")), "{described:?}");
-    let states = schemas["Trust"]["properties"]["state"]["description"].as_str().unwrap();
+    let states = schemas["Trust"]["properties"]["state"]["oneOf"][0]["description"].as_str().unwrap();
     assert!(states.contains("`live`"), "{states:?}");
 }
 

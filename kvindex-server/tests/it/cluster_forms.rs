@@ -1,6 +1,7 @@
 //! Three nodes bootstrap a cluster. Every node accepts changes, and all give the same answers.
 
 use kvindex_proto::v1;
+use kvindex_proto::v1::Consistency::{Lease, Linearizable, Local, Unspecified};
 use serde_json::json;
 use tonic::Code;
 
@@ -12,11 +13,11 @@ async fn ask(
     rig: &mut Rig,
     slot: usize,
     count: u32,
-    consistency: &str,
+    consistency: impl Into<i32>,
 ) -> Result<v1::MatchResponse, tonic::Status> {
     let request = v1::MatchRequest {
         prompt: Some(prompt(tokens(count))),
-        consistency: v1::Consistency::named(consistency).into(),
+        consistency: consistency.into(),
         report_applied: true,
         ..v1::MatchRequest::default()
     };
@@ -69,7 +70,7 @@ async fn every_node_accepts_changes_and_answers_queries() {
         rig.node(slot).register(&name).await;
         // An acknowledged publish is immediately visible to linearizable reads on every node.
         rig.node((slot + 1) % 3).push(&name, 0, vec![stored(3)]).await;
-        let answer = ask(&mut rig, (slot + 2) % 3, 48, "linearizable").await.unwrap();
+        let answer = ask(&mut rig, (slot + 2) % 3, 48, Linearizable).await.unwrap();
         let held = blocks(&answer).into_iter().find(|(worker, _)| *worker == name);
         assert_eq!(held, Some((name.as_str(), 3)));
         let freshness = answer.freshness.unwrap();
@@ -78,14 +79,17 @@ async fn every_node_accepts_changes_and_answers_queries() {
     }
     rig.wait_equal().await;
     for slot in 0..3 {
-        for level in ["", "local", "lease"] {
+        for level in [Unspecified, Local, Lease] {
             let answer = ask(&mut rig, slot, 48, level).await.unwrap();
             assert!(blocks(&answer).iter().all(|(_, held)| *held == 3), "{level}: {answer:?}");
             assert_eq!(answer.workers.len(), 9);
         }
-        let status = ask(&mut rig, slot, 48, "nonsense").await.unwrap_err();
+        let status = ask(&mut rig, slot, 48, 99).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
-        assert!(status.message().contains("consistency: must be local, lease or linearizable"), "{status}");
+        assert!(
+            status.message().contains(r#"consistency: is "99", must be one of local, lease, linearizable"#),
+            "{status}"
+        );
         let misspelt =
             v1::MatchRequest { prompt: Some(prompt(tokens(48))), consistency: 99, ..Default::default() };
         let batch =
@@ -96,7 +100,7 @@ async fn every_node_accepts_changes_and_answers_queries() {
     let gone = v1::UnregisterRequest { worker_id: "w4".into() };
     assert!(rig.node(2).ingest.unregister(gone.clone()).await.unwrap().into_inner().removed);
     assert!(!rig.node(0).ingest.unregister(gone).await.unwrap().into_inner().removed);
-    let answer = ask(&mut rig, 1, 48, "linearizable").await.unwrap();
+    let answer = ask(&mut rig, 1, 48, Linearizable).await.unwrap();
     assert!(answer.workers.len() == 8 && blocks(&answer).iter().all(|(worker, _)| *worker != "w4"));
 }
 
@@ -106,7 +110,7 @@ async fn cluster_rejects_the_same_requests_as_a_single_node() {
     let mut rig = Rig::start_three().await;
     rig.node(0).register("a").await;
     for slot in 0..3 {
-        let seen = ask(&mut rig, slot, 16, "linearizable").await.unwrap();
+        let seen = ask(&mut rig, slot, 16, Linearizable).await.unwrap();
         assert_eq!(blocks(&seen), [("a", 0)]);
         let status = rig.node(slot).ingest.publish(batch("a", 1, 5, vec![])).await.unwrap_err();
         assert_eq!(status.code(), Code::FailedPrecondition);
@@ -127,10 +131,10 @@ async fn cluster_rejects_the_same_requests_as_a_single_node() {
     }
     // Two copies were stored, although the batches were sent several times.
     rig.node(0).push("a", 2, vec![removed(&[100, 101])]).await;
-    assert_eq!(blocks(&ask(&mut rig, 1, 32, "linearizable").await.unwrap()), [("a", 2)]);
+    assert_eq!(blocks(&ask(&mut rig, 1, 32, Linearizable).await.unwrap()), [("a", 2)]);
     rig.node(1).ingest.publish(batch("a", 2, 0, vec![stored(1)])).await.unwrap();
     for slot in 0..3 {
-        assert_eq!(blocks(&ask(&mut rig, slot, 32, "linearizable").await.unwrap()), [("a", 1)]);
+        assert_eq!(blocks(&ask(&mut rig, slot, 32, Linearizable).await.unwrap()), [("a", 1)]);
         let status = rig.node(slot).ingest.publish(batch("a", 1, 3, vec![])).await.unwrap_err();
         assert_eq!(status.code(), Code::FailedPrecondition);
         assert!(status.message().starts_with("generation: "), "{status}");

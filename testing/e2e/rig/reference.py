@@ -55,7 +55,7 @@ def type_of(schema):
     if choices := schema.get("oneOf") or schema.get("anyOf") or schema.get("allOf"):
         return " or ".join(type_of(choice) for choice in choices if choice.get("type") != "null")
     if "enum" in schema:
-        return ", ".join(f"`{value}`" for value in schema["enum"])
+        return ", ".join(f"`{value}`" if value else "empty" for value in schema["enum"])
     if "items" in schema:
         return f"list of {type_of(schema['items'])}"
     if isinstance(schema.get("additionalProperties"), dict):

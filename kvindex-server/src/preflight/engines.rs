@@ -1,15 +1,15 @@
 //! Checks that the engines of static workers tell what the configuration omits, and speak ZeroMQ at their endpoints.
 
 use kvindex_engines::workers::WorkerDefinition;
-use kvindex_server::Engines;
-use kvindex_server::config::Config;
 use std::io;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use super::finding::{Finding, Findings};
+use super::finding::Finding;
 use super::network::resolve;
+use crate::config::Config;
+use crate::engines::Engines;
 
 /// Time limit for a connection, and for its first bytes.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -22,7 +22,7 @@ const UNREACHABLE_HINT: &str =
 /// First and last of the ten bytes that a ZeroMQ peer sends first (ZMTP 3.1, greeting).
 const SIGNATURE: (u8, u8) = (0xff, 0x7f);
 
-pub(super) async fn check(config: &Config, findings: &mut Findings) {
+pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
     let engines = match Engines::open(config.engine_key_file.as_deref()) {
         Ok(engines) => engines,
         Err(error) => {
@@ -44,7 +44,7 @@ pub(super) async fn check(config: &Config, findings: &mut Findings) {
     }
 }
 
-async fn check_streams(worker: &WorkerDefinition, findings: &mut Findings) {
+async fn check_streams(worker: &WorkerDefinition, findings: &mut Vec<Finding>) {
     let id = &worker.spec.id;
     for stream in &worker.streams {
         let replay = stream.replay_endpoint.iter().map(|endpoint| ("replay_endpoint", endpoint));

@@ -1,18 +1,18 @@
 //! Checks the network: listen addresses, advertised addresses, peers and interfaces.
 
-use kvindex_server::config::{ClusterConfig, Config};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
-use super::finding::{Finding, Findings};
+use super::finding::Finding;
+use crate::config::{ClusterConfig, Config};
 
 /// Time limit for a DNS lookup or a connection, the same as between nodes.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) async fn check(config: &Config, findings: &mut Findings) {
+pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
     check_address_families(findings);
     listen_address("server.listen", config.listen, findings).await;
     if let Some(listen) = config.cluster.listen {
@@ -24,7 +24,7 @@ pub(super) async fn check(config: &Config, findings: &mut Findings) {
 }
 
 /// Reports which address families the machine has. Addresses of a missing one are unreachable.
-fn check_address_families(findings: &mut Findings) {
+fn check_address_families(findings: &mut Vec<Finding>) {
     let has = |address: &str| std::net::UdpSocket::bind(address).is_ok();
     findings.push(match (has("127.0.0.1:0"), has("[::1]:0")) {
         (true, true) => Finding::ok("address families", "IPv4 and IPv6"),
@@ -38,7 +38,7 @@ fn check_address_families(findings: &mut Findings) {
 }
 
 /// Checks that a listen address is free, or that a kvindex node already uses it.
-async fn listen_address(key: &'static str, address: SocketAddr, findings: &mut Findings) {
+async fn listen_address(key: &'static str, address: SocketAddr, findings: &mut Vec<Finding>) {
     let finding = match TcpListener::bind(address).await {
         Ok(_) => Finding::ok(key, format!("{address} is free")),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
@@ -93,7 +93,7 @@ async fn answers_as_kvindex(address: SocketAddr) -> bool {
 }
 
 /// Checks that the advertised addresses can be resolved, and that other machines can reach them.
-async fn check_addresses(config: &Config, cluster: &ClusterConfig, findings: &mut Findings) {
+async fn check_addresses(config: &Config, cluster: &ClusterConfig, findings: &mut Vec<Finding>) {
     let addresses = [
         ("cluster.advertise", &cluster.peer_address, cluster.listen),
         ("server.advertise", &cluster.client_address, Some(config.listen)),
@@ -123,7 +123,7 @@ async fn check_addresses(config: &Config, cluster: &ClusterConfig, findings: &mu
     }
 }
 
-async fn peers(peers: &[String], findings: &mut Findings) {
+async fn peers(peers: &[String], findings: &mut Vec<Finding>) {
     for peer in peers {
         let name = peer.strip_prefix("dns:").unwrap_or(peer);
         let found = match resolve(name).await {
@@ -150,7 +150,7 @@ async fn peers(peers: &[String], findings: &mut Findings) {
 }
 
 /// Reports interfaces whose networks overlap, because packets for one may leave through the other.
-fn check_overlaps(findings: &mut Findings) {
+fn check_overlaps(findings: &mut Vec<Finding>) {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let networks: BTreeSet<(String, IpAddr, u8)> = interfaces
         .iter()

@@ -1,14 +1,13 @@
 //! Checks Kubernetes discovery: the API server, its version, the permissions, and the pods that the selectors match.
 
-use kvindex_kubernetes::DiscoveryConfig;
-use kvindex_kubernetes::{Survey, survey};
+use kvindex_kubernetes::{DiscoveryConfig, NO_ENGINES_NOTE, Survey, survey};
 
-use super::finding::{Finding, Findings};
+use super::finding::Finding;
 
 /// Oldest supported minor version of Kubernetes 1.
 const OLDEST_MINOR: u32 = 33;
 
-pub(super) async fn check(config: &DiscoveryConfig, findings: &mut Findings) {
+pub(super) async fn check(config: &DiscoveryConfig, findings: &mut Vec<Finding>) {
     if !config.enabled {
         return findings.push(Finding::skipped("kubernetes", "discovery is off"));
     }
@@ -21,7 +20,7 @@ pub(super) async fn check(config: &DiscoveryConfig, findings: &mut Findings) {
     }
 }
 
-fn check_version(survey: &Survey, findings: &mut Findings) {
+fn check_version(survey: &Survey, findings: &mut Vec<Finding>) {
     let Survey { server, api_version, .. } = survey;
     let what = format!("{server} runs Kubernetes {api_version}");
     // For example v1.33.2 or v1.34.1-gke.100.
@@ -36,7 +35,7 @@ fn check_version(survey: &Survey, findings: &mut Findings) {
     });
 }
 
-fn check_selection(survey: &Survey, findings: &mut Findings) {
+fn check_selection(survey: &Survey, findings: &mut Vec<Finding>) {
     let selection = &survey.selection;
     let what = format!(
         "{} pods in namespace {}, {} selected, {} engines, {} starting",
@@ -53,11 +52,7 @@ fn check_selection(survey: &Survey, findings: &mut Findings) {
     findings.push(match selection.no_engines_reason() {
         Some(why) => {
             let near = survey.nearest_text();
-            Finding::failed(
-                "discovery",
-                format!("{what}: {why}{near}; {}", crate::discover::NO_ENGINES_NOTE),
-                next,
-            )
+            Finding::failed("discovery", format!("{what}: {why}{near}; {NO_ENGINES_NOTE}"), next)
         }
         None if selection.engines + others < selection.selected => Finding::warning("discovery", what, next),
         None => Finding::ok("discovery", what),

@@ -1,11 +1,11 @@
 //! Checks the limits of the machine: open files, memory, disk space and disk speed.
 
-use kvindex_server::config::{Config, MemoryLimit};
 use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::finding::{Finding, Findings};
+use super::finding::Finding;
+use crate::config::{Config, MemoryLimit};
 
 /// Open files of a node besides those for engines and callers: logs, peers and event descriptors.
 const BASE_FILES: u64 = 128;
@@ -21,7 +21,7 @@ const SLOW_FLUSH: Duration = Duration::from_millis(20);
 /// Number of flushes to time, of which the median counts.
 const FLUSHES: usize = 9;
 
-pub(super) async fn check(config: &Config, findings: &mut Findings) {
+pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
     files(config, findings);
     memory(config, findings);
     let Some(folder) = config.cluster.data_dir.clone() else {
@@ -35,7 +35,7 @@ pub(super) async fn check(config: &Config, findings: &mut Findings) {
     probed.unwrap_or_default().into_iter().for_each(|finding| findings.push(finding));
 }
 
-fn files(config: &Config, findings: &mut Findings) {
+fn files(config: &Config, findings: &mut Vec<Finding>) {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let Some(limit) = limit else {
         return findings.push(Finding::ok("open files", "no limit"));
@@ -56,7 +56,7 @@ fn files(config: &Config, findings: &mut Findings) {
     });
 }
 
-fn memory(config: &Config, findings: &mut Findings) {
+fn memory(config: &Config, findings: &mut Vec<Finding>) {
     let limit = MemoryLimit::of_this_process();
     let (available, source) = (limit.bytes, limit.source());
     let cap = config.limits.index_bytes as u64;

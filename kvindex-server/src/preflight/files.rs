@@ -1,18 +1,19 @@
 //! Checks the files that a node reads besides its configuration: certificates and the access file.
 
 use kvindex_net::examine_certificates;
-use kvindex_server::config::Config;
-use kvindex_server::{check_access, unprotected};
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use super::finding::{Finding, Findings};
+use super::finding::Finding;
+use crate::access::check_access;
+use crate::app::unprotected;
+use crate::config::Config;
 
 /// Remaining validity below which a certificate should have been renewed.
 const RENEWAL_MARGIN: Duration = Duration::from_secs(14 * 24 * 3600);
 const SECS_PER_DAY: u64 = 24 * 3600;
 
-pub(super) fn check(config: &Config, findings: &mut Findings) {
+pub(super) fn check(config: &Config, findings: &mut Vec<Finding>) {
     certificates(config, findings);
     access(config, findings);
     for open in unprotected(config, config.listen, config.net.metrics_listen) {
@@ -22,7 +23,7 @@ pub(super) fn check(config: &Config, findings: &mut Findings) {
     }
 }
 
-fn certificates(config: &Config, findings: &mut Findings) {
+fn certificates(config: &Config, findings: &mut Vec<Finding>) {
     let public = config.tls.public.as_ref().map(|tls| (&tls.files, tls.client_auth));
     let certificates = examine_certificates(public, config.tls.peer.as_ref().map(|tls| &tls.files));
     let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
@@ -53,7 +54,7 @@ fn certificates(config: &Config, findings: &mut Findings) {
     }
 }
 
-fn access(config: &Config, findings: &mut Findings) {
+fn access(config: &Config, findings: &mut Vec<Finding>) {
     let Some(path) = &config.access.file else {
         if config.listen.ip().to_canonical().is_loopback() {
             findings.push(Finding::ok("access", "not needed: the node listens only on a loopback address"));
