@@ -36,23 +36,26 @@ e2e *args:
 
 # Compares the index with others and three nodes with one, and measures the ingest of recorded engines; needs an idle machine; writes bench/results/.
 bench *args:
-    cargo run --profile dist -p kvindex-bench -- ingest --out bench/results/ingest.md
-    cargo run --profile dist -p kvindex-bench -- consensus-bytes --out bench/results/consensus-bytes.md
+    cargo run --profile dist -p kvindex-bench -- ingest > bench/results/ingest.json
+    cargo run --profile dist -p kvindex-bench -- consensus-bytes > bench/results/consensus-bytes.json
     cargo build --profile dist --bin kvindex
-    cargo run --profile dist -p kvindex-bench -- replication --out bench/results/replication.md
-    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- report {{ args }}
-    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets > bench/results/fleets.md
+    cargo run --profile dist -p kvindex-bench -- replication > bench/results/replication.json
+    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- report {{ args }} > bench/results/indexes.json
+    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets > bench/results/fleets.json
+    python3 bench/report.py
 
-# Routing policies on traces, for bench/results/routing.md: `just routing conversation_trace.jsonl`.
+# Compares routing policies on traces: `just routing conversation_trace.jsonl`.
 routing *args:
-    cargo run --release -p kvindex-routing-bench -- {{ args }}
+    cargo run --release -p kvindex-routing-bench -- {{ args }} | python3 bench/report.py -
 
-# Compares answers, latency and memory of the server with Dynamo's standalone indexer; writes bench/results/service.md.
+# Compares answers, latency and memory of the server with Dynamo's standalone indexer; writes bench/results/service.json.
 bench-service *args:
     cargo build --profile dist --bin kvindex
-    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- service --kvindex target/dist/kvindex {{ args }}
+    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- service --kvindex target/dist/kvindex {{ args }} > bench/results/service.json
+    python3 bench/report.py
 
-# Compares instruction counts of the index with others under valgrind; writes bench/results/instructions.md.
+# Compares instruction counts of the index with others under valgrind; writes bench/results/instructions.json.
 bench-instructions *args:
-    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- instructions {{ args }}
+    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- instructions {{ args }} > bench/results/instructions.json
+    python3 bench/report.py
 

@@ -1,7 +1,7 @@
 """Compares real routers in front of four real vLLM servers, whose forward pass is a sleep. Takes about an hour.
 
 cargo build --release -p kvindex-cli
-KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/arena.py --plot bench/results/arena.svg
+KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/arena.py > bench/results/arena.json
 
 Conversations run in a closed loop. Every router gets the same texts and empty caches.
 """
@@ -9,14 +9,16 @@ Conversations run in a closed loop. Every router gets the same texts and empty c
 import argparse
 import json
 import random
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import groupby
-from pathlib import Path
 from statistics import mean
 
-from rig import TARGET, processes, tools, web
+from report import print_results
+
+from rig import processes, tools, web
 from rig.engines import BLOCK_SIZE, CHAT, MODEL, Vllm
 from rig.gateway import Router
 from rig.node import Node
@@ -142,30 +144,18 @@ def average(runs, load, router, figure="mean"):
     return mean(run[figure] for run in runs if (run["load"], run["router"]) == (load, router))
 
 
-def table(runs, loads, routers):
-    lines = ["| load | router | mean s | p90 s | hit rate | mean ÷ best peer |", "|---|---|---:|---:|---:|---:|"]
+def averages(runs, loads, routers):
     for load in loads:
-        best = min((average(runs, load, router) for router in routers if "kvindex" not in router), default=float("nan"))
+        best = min((average(runs, load, router) for router in routers if "kvindex" not in router), default=None)
         for router in routers:
-            seconds, p90, hit_rate = (average(runs, load, router, figure) for figure in ("mean", "p90", "hit_rate"))
-            lines.append(f"| {load} | {router} | {seconds:.3f} | {p90:.2f} | {hit_rate:.1%} | {seconds / best:.2f} |")
-    return "\n".join(lines)
-
-
-def plot(runs, loads, routers):
-    """Returns an SVG with a column of bars for each load."""
-    parts = ['<text x="10" y="22" font-weight="bold">Mean time to first token, four vLLM servers</text>']
-    parts += [f'<text x="140" y="{74 + 24 * row}" text-anchor="end">{name}</text>' for row, name in enumerate(routers)]
-    for column, load in enumerate(loads):
-        x, means = 150 + 220 * column, [average(runs, load, router) for router in routers]
-        parts.append(f'<text x="{x}" y="50">{load}</text>')
-        for row, (router, seconds) in enumerate(zip(routers, means, strict=True)):
-            width, colour = round(155 * seconds / max(means)), "#0969da" if "kvindex" in router else "#afb8c1"
-            parts.append(f'<rect x="{x}" y="{60 + 24 * row}" width="{width}" height="18" fill="{colour}"/>')
-            parts.append(f'<text x="{x + width + 5}" y="{74 + 24 * row}">{seconds:.2f} s</text>')
-    size = f'width="{150 + 220 * len(loads)}" height="{66 + 24 * len(routers)}"'
-    head = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13">'
-    return "\n".join([head, f'<rect {size} fill="#fff"/>', *parts, "</svg>\n"])
+            yield {
+                "load": load,
+                "router": router,
+                "mean, s": average(runs, load, router),
+                "p90, s": average(runs, load, router, "p90"),
+                "hit rate, %": 100 * average(runs, load, router, "hit_rate"),
+                "mean ÷ best peer": average(runs, load, router) / best if best else None,
+            }
 
 
 def main():
@@ -173,7 +163,6 @@ def main():
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
     parser.add_argument("--routers", nargs="+", choices=ROUTERS, default=list(ROUTERS))
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
-    parser.add_argument("--plot", type=Path, default=TARGET / "arena.svg")
     args, runs = parser.parse_args(), []
     for tool in tools.VLLM, tools.MODEL_FILES, PEERS:
         tool.install()
@@ -183,9 +172,8 @@ def main():
             engines = start_engines(*engine)
             for case in [(load, router, seed) for load in loads for seed in args.seeds for router in args.routers]:
                 runs.append(run(engines, *case))
-                print(json.dumps(runs[-1]), flush=True)
-    print(table(runs, args.loads, args.routers))
-    args.plot.write_text(plot(runs, args.loads, args.routers))
+                print(json.dumps(runs[-1]), file=sys.stderr)
+    print_results({"seeds": len(args.seeds)}, {"routers": list(averages(runs, args.loads, args.routers))})
 
 
 if __name__ == "__main__":

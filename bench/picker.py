@@ -11,6 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from statistics import median
 
+from report import print_results
+
 from rig import processes, tools
 from rig.endpoints import EchoEngine
 from rig.gateway import Envoy, InferencePool, Picker
@@ -82,22 +84,25 @@ def cpu_ms_per_request(picker, envoy, request):
     return (cpu_ms(picker) - before[0]) / REQUESTS, (cpu_ms(envoy) - before[1]) / REQUESTS
 
 
-def measure_requests(title, *flags):
+def measure_requests(*flags):
     # A slow index or engine must not make picks blind, which would be cheaper.
     engines, picker = pool(8, "--match-timeout", "5s", "--tokenize-timeout", "5s", *flags)
     envoy = Envoy([picker], engines)
     alone, picked = timer(Envoy([], engines)), timer(envoy)
-    print(f"{title}, in milliseconds:\n")
-    print("| body | token ids | Envoy alone | added by the picker | CPU of the picker | CPU of Envoy |")
-    print("| --- " * 6 + "|")
     for size in SIZES:
         for source, request in SOURCES.items():
             times = [(alone(*request(size)), picked(*request(size))) for _ in range(REQUESTS)]
             base, total = map(median, zip(*times, strict=True))
             cpu = cpu_ms_per_request(picker, envoy, lambda: request(size))
-            print(f"| {size // 1000} kB | {source} | {base:.2f} | {total - base:.2f} | {cpu[0]:.2f} | {cpu[1]:.2f} |")
+            yield {
+                "body, kB": size // 1000,
+                "token ids": source,
+                "Envoy alone, ms": base,
+                "added by the picker, ms": total - base,
+                "CPU of the picker, ms": cpu[0],
+                "CPU of Envoy, ms": cpu[1],
+            }
     assert picker.metric("matched_tokens_total") >= 8 * REQUESTS * 2048
-    print()
 
 
 def measure_hanging_tokenizers():
@@ -106,8 +111,7 @@ def measure_hanging_tokenizers():
     for engine in engines:
         engine.tokenizer_hangs = True
     first, *others = [time.sleep(0.03) or picked(chat(SIZES[0], next(numbers))) for _ in range(101)]
-    longest = f"of 100 more in 3 s, the longest takes {max(others):.1f} ms"
-    print(f"All tokenizers hang: the first request takes {first:.0f} ms; {longest}.")
+    yield {"first request, ms": first, "longest of the next 100, ms": max(others)}
 
 
 def measure_idle_picker():
@@ -118,16 +122,18 @@ def measure_idle_picker():
     time.sleep(2)
     before = cpu_ms(picker)
     time.sleep(10)
-    print(f"\nIdle with 100 pods, each with 70 kB of metrics: {(cpu_ms(picker) - before) / 10_000:.3f} cores.")
+    yield {"pods": len(engines), "cores": (cpu_ms(picker) - before) / 10_000}
 
 
 tools.ENVOY.install()
 processes.isolate_network()
-for measure, *arguments in [
-    (measure_requests, "Without TLS", "--plaintext"),
-    (measure_requests, "With TLS"),
-    (measure_hanging_tokenizers,),
-    (measure_idle_picker,),
+tables = {}
+for name, measure, *flags in [
+    ("without TLS", measure_requests, "--plaintext"),
+    ("with TLS", measure_requests),
+    ("hanging tokenizers", measure_hanging_tokenizers),
+    ("idle", measure_idle_picker),
 ]:
     with processes.scope("bench-picker"):
-        measure(*arguments)
+        tables[name] = list(measure(*flags))
+print_results({"requests": REQUESTS, "callers": CALLERS}, tables)

@@ -9,6 +9,8 @@ import signal
 import time
 from statistics import median
 
+from report import print_results
+
 from rig import processes, tools
 from rig.pool import Master, StoreClient, ascend_keys, node_with_pools, pool_config, vllm_hashes, vllm_keys
 
@@ -57,7 +59,7 @@ def main():
     ours, native = map(
         median, zip(*[(hit_rate(plain, tokens)[0], match(plain, tokens)) for tokens in stored * 10], strict=True)
     )
-    print(f"Without a pool: hit rate {ours:.2f} ms, `/v1/match` {native:.2f} ms, ratio {ours / native:.2f}.\n")
+    without_pool = [{"hit-rate call, ms": ours, "/v1/match, ms": native, "ratio": ours / native}]
 
     master = Master()
     client, _ = StoreClient(master, "127.0.0.7"), StoreClient(master, "127.0.0.8")
@@ -75,13 +77,7 @@ def main():
     while (count := int(master.metric("key_count"))) < KEYS:
         client.store(vllm_keys(f"{count + i:064x}" for i in range(2000)))
 
-    print(f"Milliseconds that a pool of {count:,} keys adds:\n")
-    print(
-        "| key form | block size | tp | whole prompt in the pool | the same again | not in the pool | timed out |\n"
-        + "| --- " * 7
-        + "|"
-    )
-    nodes = []
+    nodes, lookups, failures = [], [], []
     for form, size, tp in cases:
         nodes.append(
             node := fleet(
@@ -98,15 +94,22 @@ def main():
             [hit_rate(plain, hit), hit_rate(node, hit), hit_rate(node, hit), hit_rate(node, miss)]
             for hit, miss in zip(stored, absent, strict=True)
         ]
-        added = " | ".join(f"{median(row[i][0] - row[0][0] for row in rows):.1f}" for i in (1, 2, 3))
-        print(f"| {form} | {size} | {tp} | {added} | {sum(row[1][1] != 1 for row in rows)} of {PROMPTS} |")
+        added = {
+            column: median(row[i][0] - row[0][0] for row in rows)
+            for i, column in enumerate(["whole prompt in the pool, ms", "the same again, ms", "not in the pool, ms"], 1)
+        }
+        timed_out = sum(row[1][1] != 1 for row in rows)
+        lookups.append({"key form": form, "block size": size, "tp": tp, **added, "timed out": timed_out})
 
     for what, sign, node in [("frozen", signal.SIGSTOP, nodes[0]), ("killed", signal.SIGKILL, nodes[1])]:
         time.sleep(3)
         master.process.send_signal(sign)
         times = [hit_rate(node, tokens)[0] for tokens in stored]
         master.process.send_signal(signal.SIGCONT)
-        print(f"\nMaster {what}, the next {PROMPTS} calls: median {median(times):.1f} ms, longest {max(times):.1f} ms.")
+        failures.append({"master": what, "median, ms": median(times), "longest, ms": max(times)})
+
+    conditions = {"tokens": TOKENS, "candidates": len(PODS), "keys in the pool": count, "prompts": PROMPTS}
+    print_results(conditions, {"without a pool": without_pool, "lookups": lookups, "failures": failures})
 
 
 tools.MOONCAKE.install()

@@ -13,6 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from statistics import median
 
+from report import print_results
+
 from rig import ROOT, processes, tools
 from rig.node import Node
 
@@ -65,14 +67,16 @@ def main(node):
     matches = {tokens: [microseconds(node, match, tokens, it) for it in (False, True)] for tokens in (4000, 100_000)}
     assert all(schedule(4000) for _ in range(IN_FLIGHT))
     time.sleep(3)
-    print("| tokens | Match, best 16 | Match, with all lengths | Schedule | Schedule, 1,000 named candidates |")
-    print("|---:|---:|---:|---:|---:|")
+    rows = []
     for tokens, (best, lengths) in matches.items():
-        costs = [microseconds(node, schedule, tokens, candidates) for candidates in ((), named)]
-        cells = " | ".join(f"{cost:.0f} µs ({cost / lengths:.1f} ×)" for cost in costs)
-        print(f"| {tokens:,} | {best:.0f} µs | {lengths:.0f} µs | {cells} |", flush=True)
+        row = {"tokens": tokens, "Match, best 16, µs": best, "Match with all lengths, µs": lengths}
+        for column, candidates in [("Schedule, µs", ()), ("Schedule with named candidates, µs", named)]:
+            row[column] = microseconds(node, schedule, tokens, candidates)
+            row[f"{column} (ratio)"] = row[column] / lengths
+        rows.append(row)
     (model,) = node.call("/v1/schedule")["models"]
-    print(f"\nIn flight at the end: {sum(engine['requests'] for engine in model['engines'])}")
+    at_end = sum(engine["requests"] for engine in model["engines"])
+    print_results({"engines": ENGINES, "in flight": IN_FLIGHT, "in flight at the end": at_end}, {"calls": rows})
 
 
 processes.isolate_network()

@@ -7,6 +7,8 @@ KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/streams.py
 import time
 from statistics import median
 
+from report import print_results
+
 from rig import processes
 from rig.background import repeating
 from rig.node import Node
@@ -39,6 +41,9 @@ def microseconds_per_batch(streams):
 
 processes.isolate_network()
 rounds = [[microseconds_per_batch(streams) for streams in STREAMS] for _ in range(ROUNDS)]
-for streams, times in zip(STREAMS, zip(*rounds, strict=True), strict=True):
-    print(f"{streams:5} streams: {median(times):.0f} us per batch ({min(times):.0f} to {max(times):.0f})")
-print(f"ratio: {median(many / few for few, many in rounds):.2f}")
+rows = [
+    {"streams": streams, "µs/batch": median(times), "µs/batch (min)": min(times), "µs/batch (max)": max(times)}
+    for streams, times in zip(STREAMS, zip(*rounds, strict=True), strict=True)
+]
+ratio = {"many ÷ few streams": median(many / few for few, many in rounds)}
+print_results({"batches/s": BATCHES_PER_S, "rounds": ROUNDS}, {"streams": rows, "ratio": [ratio]})

@@ -1,10 +1,10 @@
 //! Size of the replicated log per stored block, measured by encoding the commands of recorded engines as log entries.
 
-use std::fmt::Write;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use kvindex_bench_output::{Results, median};
 use kvindex_core::Command;
 use kvindex_core::command::Change;
 use kvindex_core::ids::Registration;
@@ -12,7 +12,7 @@ use kvindex_core::replication::{EntryEncoder, ShardCommand, Versions, decode, en
 use kvindex_demo::recording::Recording;
 
 use crate::ingest::{commands, decode_all, hash_all, workers};
-use crate::stopwatch::{median, timed};
+use crate::stopwatch::timed;
 
 /// Size in bytes at which an entry is closed.
 const ENTRY_BYTES: usize = 16 << 10;
@@ -28,16 +28,6 @@ const BASE_MS: u64 = 1_760_000_000_000;
 struct Log {
     entries: usize,
     bytes: usize,
-}
-
-/// Result of one recording: `Cost` of entries as a leader gathers them, and of entries with one batch each.
-struct Row {
-    case: String,
-    batches: usize,
-    stored: usize,
-    removed: usize,
-    gathered: Cost,
-    alone: Cost,
 }
 
 /// Size of the log of all commands, and of the same commands without removals.
@@ -128,7 +118,8 @@ fn without_removals(commands: &[(u64, ShardCommand)]) -> Vec<(u64, ShardCommand)
     stores
 }
 
-fn row(case: &str, commands: &[(u64, ShardCommand)]) -> anyhow::Result<Row> {
+/// Adds the row of a recording. Returns the number of its stored and removed blocks.
+fn add_sizes(results: &mut Results, case: &str, commands: &[(u64, ShardCommand)]) -> anyhow::Result<usize> {
     let (mut stored, mut removed) = (0, 0);
     for change in changes(commands) {
         match change {
@@ -138,7 +129,21 @@ fn row(case: &str, commands: &[(u64, ShardCommand)]) -> anyhow::Result<Row> {
         }
     }
     let (gathered, alone) = (Cost::of(commands, true)?, Cost::of(commands, false)?);
-    Ok(Row { case: case.to_owned(), batches: commands.len(), stored, removed, gathered, alone })
+    let [per_stored, per_removed, total] = gathered.shares(stored, removed);
+    let [alone_per_stored, _, alone_total] = alone.shares(stored, removed);
+    results
+        .row("log size")
+        .set("recording", case)
+        .set("stored blocks", stored)
+        .set("removed blocks", removed)
+        .set("stored blocks per batch", stored as f64 / commands.len().max(1) as f64)
+        .set("batches per entry", commands.len() as f64 / gathered.all.entries.max(1) as f64)
+        .set("stored, B/block", per_stored)
+        .set("removed, B/block", per_removed)
+        .set("total, B/block", total)
+        .set("one batch per entry: stored, B/block", alone_per_stored)
+        .set("one batch per entry: total, B/block", alone_total);
+    Ok(stored + removed)
 }
 
 /// Returns the cost of encoding and decoding in nanoseconds per block, in entries of about 16 KiB.
@@ -155,14 +160,14 @@ fn times(commands: &[(u64, ShardCommand)], blocks: usize, rounds: usize) -> anyh
             reading += time;
             anyhow::ensure!(read?.commands == part, "an entry changed in a round trip");
         }
-        encoding.push(writing);
-        decoding.push(reading);
+        encoding.push(writing.as_nanos() as f64);
+        decoding.push(reading.as_nanos() as f64);
     }
-    Ok([encoding, decoding].map(|times| median(times).0.as_nanos() as f64 / blocks.max(1) as f64))
+    Ok([encoding, decoding].map(|times| median(times) / blocks.max(1) as f64))
 }
 
-/// Measures all recordings of a folder. Returns a Markdown page.
-pub(crate) fn run(folder: &Path, rounds: usize) -> anyhow::Result<String> {
+/// Measures all recordings of a folder.
+pub(crate) fn run(results: &mut Results, folder: &Path, rounds: usize) -> anyhow::Result<()> {
     let files = std::fs::read_dir(folder).with_context(|| format!("folder {}", folder.display()))?;
     let mut cases = Vec::new();
     for file in files {
@@ -170,57 +175,19 @@ pub(crate) fn run(folder: &Path, rounds: usize) -> anyhow::Result<String> {
         cases.extend(name.to_str().and_then(|name| name.strip_suffix(".kvrec.gz")).map(str::to_owned));
     }
     cases.sort_unstable();
-    let (mut rows, mut speed) = (Vec::new(), String::new());
+    results.conditions.set("rounds", rounds);
     for case in &cases {
         let commands = recorded(&Recording::open(&folder.join(case))?)?;
-        let row = row(case, &commands)?;
+        let blocks = add_sizes(results, case, &commands)?;
         if case.as_str() == "conv-a" {
-            let [encoding, decoding] = times(&commands, row.stored + row.removed, rounds)?;
-            let _ = write!(
-                speed,
-                "\nOn one thread, encoding {case} takes {encoding:.1} ns and decoding {decoding:.1} ns per stored or \
-                 removed block, with {BATCHES_PER_ENTRY} batches per entry (median of {rounds} rounds).\n"
-            );
+            let [encoding, decoding] = times(&commands, blocks, rounds)?;
+            results
+                .row("log speed")
+                .set("recording", case.as_str())
+                .set("batches per entry", BATCHES_PER_ENTRY)
+                .set("encode, ns/block", encoding)
+                .set("decode, ns/block", decoding);
         }
-        rows.push(row);
     }
-    Ok(page(&rows) + &speed)
-}
-
-const INTRODUCTION: &str = "# Log size per stored block
-
-Written by `kvindex-bench consensus-bytes`. Size of the replicated log per stored block, for each recording. A stored block has two \
-hashes (16 bytes), a removed block has one (8 bytes); the rest is overhead. Entries are closed as by a shard's \
-leader: at 16 KiB before compression, or 2 ms of recorded time after their first batch. The last two columns show the worst case of one \
-entry per batch.
-
-- *stored*: log without removals ÷ stored blocks. Values below 16 occur if a stream reports the same hashes again for \
-other tiers and groups, because compression removes the repetition.
-- *removed*: bytes added by removals ÷ removed blocks.
-- *total*: whole log ÷ stored blocks.
-
-Each batch adds its header and the digest of its payload, and each chain its description and its parent. So \
-recordings with few stored blocks per batch take more bytes per block. These recordings are small and each shows one \
-behaviour. The traces of real load are conv-a, hot-a, mixed-a and synth-a.
-
-| recording | stored blocks | removed blocks | stored blocks per batch | batches per entry | stored, B/block | \
-removed, B/block | total, B/block | one batch per entry: stored, B/block | one batch per entry: total, B/block |
-|---|---|---|---|---|---|---|---|---|---|
-";
-
-fn page(rows: &[Row]) -> String {
-    let mut page = INTRODUCTION.to_owned();
-    for row in rows {
-        let each = row.stored as f64 / row.batches.max(1) as f64;
-        let gathered = row.batches as f64 / row.gathered.all.entries.max(1) as f64;
-        let [stored, removed, all] = row.gathered.shares(row.stored, row.removed);
-        let [alone, _, alone_all] = row.alone.shares(row.stored, row.removed);
-        let _ = writeln!(
-            page,
-            "| {} | {} | {} | {each:.1} | {gathered:.1} | {stored:.2} | {removed:.2} | {all:.2} | {alone:.2} | \
-             {alone_all:.2} |",
-            row.case, row.stored, row.removed,
-        );
-    }
-    page
+    Ok(())
 }

@@ -1,15 +1,15 @@
-//! CPU time that a query costs a node, in user space and in the kernel, as a multiple of an empty gRPC call. Real
-//! `kvindex serve` processes and the empty server run on one core and are asked in turn from another one. A last table
-//! compares a node on two cores with one on one core, while both receive events.
+//! CPU time that a query costs a node, in user space and in the kernel, compared with a bare tonic service that
+//! receives the same request. All servers run on one core and are queried in turn from another one.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use bytes::Bytes;
 use clap::Args;
+use kvindex_bench_output::{Results, median};
 use kvindex_core::SequenceHash;
 use kvindex_core::hash::BlockHasher;
 use kvindex_faults::cluster::{Channel, Cluster, Options};
@@ -29,8 +29,8 @@ const WORKERS: usize = 16;
 const TOKENS: usize = 32_000;
 /// Blocks of the queries by hashes.
 const BLOCKS: usize = 118;
-/// Events per second while two cores are compared with one.
-const EVENTS: u32 = 200;
+/// Highest accepted ratio of a query's CPU time to that of the bare service.
+const TARGET: f64 = 1.5;
 const CONNECTIONS: usize = 4;
 /// Queries that are open at a time on each connection.
 const IN_FLIGHT: usize = 4;
@@ -47,197 +47,89 @@ pub(crate) struct CpuArgs {
     /// Path of the kvindex program [default: next to this program]
     #[arg(long)]
     program: Option<PathBuf>,
-    /// Path of another kvindex program to compare with
+    /// Path of another kvindex program to compare with; can be repeated
     #[arg(long)]
-    baseline: Option<PathBuf>,
-    /// Also write the page to this file
-    #[arg(long)]
-    pub(crate) out: Option<PathBuf>,
+    baseline: Vec<PathBuf>,
 }
 
-/// A query, and at most how many empty calls it is to cost.
+/// A named query.
 pub(crate) struct QueryCase {
     name: String,
-    target: f64,
     request: v1::MatchRequest,
 }
 
 /// A server under load.
 pub(crate) struct Server {
-    pub(crate) name: &'static str,
     pub(crate) pid: u32,
     pub(crate) address: String,
 }
 
-/// The empty server's process, which ends with this value.
-struct EmptyServer(Child);
+/// The bare service's process, which ends with this value.
+struct BareServer(Child);
 
-impl Drop for EmptyServer {
+impl Drop for BareServer {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Returns all rounds as a Markdown page.
-pub(crate) async fn run(args: &CpuArgs) -> anyhow::Result<String> {
+/// Measures each query on each server.
+pub(crate) async fn run(results: &mut Results, args: &CpuArgs) -> anyhow::Result<()> {
     let program = args.program.clone().map_or_else(crate::replication::program, Ok)?;
     ensure!(program.exists(), "{} not found; run `cargo build --release --bin kvindex`", program.display());
     let tokens = some_tokens(TOKENS);
-    let questions = queries(&tokens);
     pin("0")?;
-    let (empty_process, empty) = start_empty()?;
-    let ignoring = Server { name: "request ignored", address: empty.address.clone(), ..empty };
-    let mut nodes = vec![start_node(&program, "kvindex", &tokens).await?];
-    if let Some(baseline) = &args.baseline {
-        nodes.push(start_node(baseline, "baseline", &tokens).await?);
+    let (_bare_process, bare) = start_bare()?;
+    let (node, server) = start_node(&program, "kvindex", &tokens).await?;
+    let (mut nodes, mut servers) =
+        (vec![node], vec![("bare tonic".into(), bare), ("kvindex".into(), server)]);
+    for (number, baseline) in args.baseline.iter().enumerate() {
+        let (node, server) = start_node(baseline, &format!("baseline-{number}"), &tokens).await?;
+        nodes.push(node);
+        servers.push((baseline.file_name().unwrap_or_default().to_string_lossy(), server));
     }
-    let servers: Vec<&Server> =
-        [&ignoring].into_iter().chain(nodes.iter().map(|(_, server)| server)).collect();
     pin("1")?;
-    let mut page = page_head(&servers);
+    results
+        .conditions
+        .set("rounds", args.rounds)
+        .set("seconds", args.seconds)
+        .set("workers", WORKERS)
+        .set("connections", CONNECTIONS)
+        .set("concurrent queries per connection", IN_FLIGHT)
+        .set("target ÷ bare tonic", TARGET);
     let time = Duration::from_secs_f64(args.seconds);
-    for question in &questions {
-        let (mut empty_costs, mut rounds) = (Vec::new(), vec![Vec::new(); servers.len()]);
+    for query in queries(&tokens) {
+        eprintln!("measuring {}", query.name);
+        let mut costs = vec![Vec::new(); servers.len()];
         for _ in 0..args.rounds {
-            empty_costs.push(empty.cost(framed(&()), time).await?);
-            for (server, costs) in servers.iter().zip(&mut rounds) {
-                costs.push(server.cost(question.body(), time).await?);
+            for ((_, server), rounds) in servers.iter().zip(&mut costs) {
+                let (seconds, answered) = run_load(server, query.body(), time).await?;
+                rounds.push(1e6 * seconds / f64::from(answered));
             }
         }
-        let columns: String = rounds.iter().map(|costs| ratio_and_micros(costs, &empty_costs)).collect();
-        let (name, micros) = (&question.name, median(&empty_costs) * 1e6);
-        page += &format!("| {name} | {micros:.1} |{columns} ≤ {} |\n", question.target);
-    }
-    drop((nodes, empty_process));
-    Ok(page + &two_cores(args, &program, &tokens).await?)
-}
-
-/// Compares a query's CPU time on a node that has two cores with that on a node that has one. Two separate nodes with
-/// one core each are the control: they share no data, but they share their cores with the client in the same way.
-async fn two_cores(args: &CpuArgs, program: &Path, tokens: &[u32]) -> anyhow::Result<String> {
-    let time = Duration::from_secs_f64(args.seconds);
-    let mut page = format!(
-        "\nCPU time per query while {EVENTS} events of {BLOCKS} blocks arrive per second, without the CPU \
-         time of the events. With one core, the client has the other one. Otherwise it shares both cores with the \
-         nodes. *Two nodes* have one core each, and each gets half of the connections and events.\n\n\
-         | query | one core, µs | two cores ÷ one | µs | target | two nodes ÷ one | µs | two cores ÷ two nodes |\n\
-         |---|---:|---:|---:|---:|---:|---:|---:|\n"
-    );
-    let mut nodes = Vec::new();
-    for (name, cores) in [("first-core", "0"), ("second-core", "1"), ("both-cores", "0,1")] {
-        pin(cores)?;
-        nodes.push(start_node(program, name, tokens).await?);
-    }
-    for question in queries(tokens) {
-        let (mut one, mut two, mut separate) = (Vec::new(), Vec::new(), Vec::new());
-        for _ in 0..args.rounds {
-            let setups = [
-                (&nodes[..1], "1", &mut one),
-                (&nodes[2..], "0,1", &mut two),
-                (&nodes[..2], "0,1", &mut separate),
-            ];
-            for (nodes, client_cores, costs) in setups {
-                pin(client_cores)?;
-                costs.push(cost_during_ingest(nodes, question.body(), tokens, time).await?);
-            }
+        for ((name, _), rounds) in servers.iter().zip(&costs) {
+            results
+                .row("cpu")
+                .set("query", query.name.as_str())
+                .set("server", name.clone())
+                .set("µs", median(rounds.iter().copied()))
+                .set("÷ bare tonic", median(rounds.iter().zip(&costs[0]).map(|(cost, bare)| cost / bare)));
         }
-        page += &format!(
-            "| {} | {:.1} |{} ≤ 1.1 |{} {:.2} |\n",
-            question.name,
-            median(&one) * 1e6,
-            ratio_and_micros(&two, &one),
-            ratio_and_micros(&separate, &one),
-            median_ratio(&two, &separate)
-        );
     }
-    Ok(page)
+    Ok(())
 }
 
 /// Starts a node on the cores of this process, with workers that hold the prompt.
-async fn start_node(program: &Path, name: &'static str, tokens: &[u32]) -> anyhow::Result<(Cluster, Server)> {
+async fn start_node(program: &Path, name: &str, tokens: &[u32]) -> anyhow::Result<(Cluster, Server)> {
     let options = Options { program: program.into(), network: Network::Loopback, flags: Vec::new() };
     let mut node = Cluster::standalone(options, name)?;
     node.run(0)?;
     node.until_serving(0, TIMEOUT).await?;
     fill(node.channel(0)?, tokens).await?;
     check(node.channel(0)?, &queries(tokens)).await?;
-    let server = Server { name, pid: node.pid(0)?, address: node.address(0) };
+    let server = Server { pid: node.pid(0)?, address: node.address(0) };
     Ok((node, server))
-}
-
-/// Returns the CPU seconds of one query while the nodes receive events, without the CPU time of the events.
-async fn cost_during_ingest(
-    nodes: &[(Cluster, Server)],
-    body: Bytes,
-    tokens: &[u32],
-    time: Duration,
-) -> anyhow::Result<f64> {
-    let (mut ingest, mut servers) = (JoinSet::new(), Vec::new());
-    for (node, server) in nodes {
-        ingest.spawn(publish_steadily(node.channel(0)?, tokens.to_vec(), EVENTS / nodes.len() as u32));
-        servers.push(server);
-    }
-    let before = cpu_of(&servers)?;
-    tokio::time::sleep(time).await;
-    let of_events = cpu_of(&servers)? - before;
-    let (cost, answered) = run_load(&servers, body, time).await?;
-    if let Some(ended) = ingest.try_join_next() {
-        bail!("a node rejected the events: {ended:?}");
-    }
-    Ok((cost - of_events) / f64::from(answered))
-}
-
-/// Publishes the same blocks of one more worker again and again.
-async fn publish_steadily(channel: Channel, tokens: Vec<u32>, per_second: u32) -> anyhow::Result<()> {
-    let mut ingest = IngestServiceClient::new(channel);
-    let (worker_id, model) = ("writer".to_owned(), MODEL.to_owned());
-    ingest.register(v1::RegisterRequest { worker_id, model, ..Default::default() }).await?;
-    let mut ticks = tokio::time::interval(Duration::from_secs(1) / per_second);
-    loop {
-        ticks.tick().await;
-        let stored = stored(&tokens[..BLOCKS * BLOCK]);
-        let removed = v1::PublishEvent {
-            r#type: v1::EventType::Removed.into(),
-            block_hashes: stored.block_hashes.clone(),
-            ..Default::default()
-        };
-        let events = vec![removed, stored];
-        let worker_id = "writer".into();
-        ingest.publish(v1::PublishRequest { worker_id, generation: 1, events, ..Default::default() }).await?;
-    }
-}
-
-fn median(values: &[f64]) -> f64 {
-    let mut values = values.to_vec();
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
-}
-
-fn page_head(servers: &[&Server]) -> String {
-    let others: String = servers.iter().map(|server| format!(" {} | µs |", server.name)).collect();
-    format!(
-        "# CPU time per query\n\n\
-         Written by `kvindex-bench cpu --out bench/results/cpu.md` (profile `dist`). The *empty call* is answered by \
-         a `tonic` service with empty messages and without kvindex. *Request ignored* is the same service when it \
-         receives the query. All servers run on one core and are queried from another one. \
-         [Notes on the targets](missed-targets.md).\n\n\
-         CPU time per query, as a multiple of an empty call. {WORKERS} workers, all in the answer; {CONNECTIONS} \
-         connections with {IN_FLIGHT} concurrent queries each.\n\n\
-         | query | empty call, µs |{others} target |\n\
-         |---|{}---:|\n",
-        "---:|".repeat(servers.len() * 2 + 1)
-    )
-}
-
-/// Returns the median ratio of `costs` to those of the same round in `base`.
-fn median_ratio(costs: &[f64], base: &[f64]) -> f64 {
-    median(&costs.iter().zip(base).map(|(cost, base)| cost / base).collect::<Vec<_>>())
-}
-
-/// Returns two cells of a table: the [`median_ratio`], and the median cost.
-fn ratio_and_micros(costs: &[f64], base: &[f64]) -> String {
-    format!(" {:.2} | {:.1} |", median_ratio(costs, base), median(costs) * 1e6)
 }
 
 impl QueryCase {
@@ -246,26 +138,13 @@ impl QueryCase {
     }
 }
 
-impl Server {
-    /// Returns the CPU seconds of one call, of those made in `time`.
-    async fn cost(&self, body: Bytes, time: Duration) -> anyhow::Result<f64> {
-        let (cost, answered) = run_load(&[self], body, time).await?;
-        Ok(cost / f64::from(answered))
-    }
-}
-
-fn cpu_of(servers: &[&Server]) -> anyhow::Result<f64> {
-    servers.iter().map(|server| cpu_seconds(server.pid)).sum()
-}
-
-/// Spreads the connections over the servers. Returns the CPU seconds that they used in about `time`, and how many calls
-/// they answered.
-pub(crate) async fn run_load(servers: &[&Server], body: Bytes, time: Duration) -> anyhow::Result<(f64, u32)> {
+/// Returns the CPU seconds that the server used in about `time`, and how many calls it answered.
+pub(crate) async fn run_load(server: &Server, body: Bytes, time: Duration) -> anyhow::Result<(f64, u32)> {
     let mut askers = Vec::new();
-    for server in servers.iter().cycle().take(CONNECTIONS) {
+    for _ in 0..CONNECTIONS {
         askers.push(QueryClient::connect(&server.address.parse()?, body.clone(), Some(TIMEOUT)).await?);
     }
-    let (before, began, mut asking) = (cpu_of(servers)?, Instant::now(), JoinSet::new());
+    let (before, began, mut asking) = (cpu_seconds(server.pid)?, Instant::now(), JoinSet::new());
     for asker in askers.iter().flat_map(|asker| std::iter::repeat_n(asker, IN_FLIGHT)) {
         let mut asker = asker.clone();
         asking.spawn(async move {
@@ -279,17 +158,17 @@ pub(crate) async fn run_load(servers: &[&Server], body: Bytes, time: Duration) -
         });
     }
     let answered: u32 = asking.join_all().await.into_iter().sum::<anyhow::Result<_>>()?;
-    Ok((cpu_of(servers)? - before, answered))
+    Ok((cpu_seconds(server.pid)? - before, answered))
 }
 
-fn start_empty() -> anyhow::Result<(EmptyServer, Server)> {
+fn start_bare() -> anyhow::Result<(BareServer, Server)> {
     let mut command = Command::new(std::env::current_exe()?);
-    let mut child = command.arg("empty-server").stdout(Stdio::piped()).spawn()?;
+    let mut child = command.arg("bare-server").stdout(Stdio::piped()).spawn()?;
     let output = child.stdout.take().context("no output")?;
-    let (server, mut address) = (EmptyServer(child), String::new());
+    let (server, mut address) = (BareServer(child), String::new());
     BufReader::new(output).read_line(&mut address)?;
     let pid = server.0.id();
-    Ok((server, Server { name: "empty call", pid, address: address.trim().to_owned() }))
+    Ok((server, Server { pid, address: address.trim().to_owned() }))
 }
 
 /// Returns the queries, the longest last.
@@ -298,10 +177,10 @@ pub(crate) fn queries(tokens: &[u32]) -> Vec<QueryCase> {
         prompt: Some(v1::Prompt { model: MODEL.into(), ..prompt }),
         ..Default::default()
     };
-    let by_tokens = |count: usize, target| {
+    let by_tokens = |count: usize| {
         let token_ids_le = tokens[..count].iter().flat_map(|token| token.to_le_bytes()).collect();
         let request = of(v1::Prompt { token_ids_le, ..Default::default() });
-        QueryCase { name: format!("{count} tokens"), target, request }
+        QueryCase { name: format!("{count} tokens"), request }
     };
     let block_size = BLOCK as u32;
     let sequence_hashes = sequence_hashes(tokens).take(BLOCKS).collect();
@@ -309,10 +188,10 @@ pub(crate) fn queries(tokens: &[u32]) -> Vec<QueryCase> {
     let engine_block_hashes = engine_hashes(tokens).take(BLOCKS).collect();
     let by_engine = v1::Prompt { engine_block_hashes, block_size, ..Default::default() };
     vec![
-        QueryCase { name: format!("{BLOCKS} sequence hashes"), target: 1.5, request: of(by_sequence) },
-        QueryCase { name: format!("{BLOCKS} engine hashes"), target: 2.0, request: of(by_engine) },
-        by_tokens(2_000, 1.7),
-        by_tokens(tokens.len(), 3.0),
+        QueryCase { name: format!("{BLOCKS} sequence hashes"), request: of(by_sequence) },
+        QueryCase { name: format!("{BLOCKS} engine hashes"), request: of(by_engine) },
+        by_tokens(2_000),
+        by_tokens(tokens.len()),
     ]
 }
 

@@ -3,15 +3,15 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
 
 use anyhow::Context;
+use kvindex_bench_output::{Results, median};
 use kvindex_server::App;
 use kvindex_server::config::{Config, MooncakeJson};
 use tokio::net::TcpListener;
 
 use crate::prompt::{BLOCK, MODEL, fill, some_tokens};
-use crate::stopwatch::{median, timed};
+use crate::stopwatch::{micros, timed};
 
 /// Calls of each format per round.
 const CALLS: usize = 50;
@@ -24,11 +24,11 @@ struct RequestFormat {
     body: Vec<u8>,
     /// Text that a correct response contains.
     wanted: String,
-    times: Vec<Duration>,
+    times_us: Vec<f64>,
 }
 
-/// Prints medians and ratios.
-pub(crate) async fn run(tokens: usize, rounds: usize) -> anyhow::Result<()> {
+/// Measures all formats.
+pub(crate) async fn run(results: &mut Results, tokens: usize, rounds: usize) -> anyhow::Result<()> {
     let mut config = Config::defaults();
     (config.dialects.served.mooncake, config.dialects.served.dynamo) = (Some(MooncakeJson::Rfc), true);
     let server = App::start(config, TcpListener::bind("127.0.0.1:0").await?).await?;
@@ -38,14 +38,11 @@ pub(crate) async fn run(tokens: usize, rounds: usize) -> anyhow::Result<()> {
     let done = tokio::task::spawn_blocking(move || measure(address, forms(&ids)?, rounds)).await?;
     let forms = done?;
     server.shutdown().await?;
-    println!("match of {tokens} tokens over HTTP/1.1, {} calls of each format", rounds * CALLS);
-    println!("| format | median, µs | minimum | maximum | ÷ native |\n|---|---|---|---|---|");
-    let native = forms.first().map_or(Duration::ZERO, |form| median(form.times.clone()).0);
+    results.conditions.set("tokens", tokens).set("calls", rounds * CALLS);
+    let native = median(forms[0].times_us.clone());
     for form in forms {
-        let (middle, least, greatest) = median(form.times);
-        let ratio = middle.as_secs_f64() / native.as_secs_f64().max(1e-9);
-        let (middle, least, greatest) = (middle.as_micros(), least.as_micros(), greatest.as_micros());
-        println!("| {} | {middle} | {least} | {greatest} | {ratio:.2} |", form.name);
+        let ratio = median(form.times_us.clone()) / native;
+        results.row("dialects").set("format", form.name).spread("µs", form.times_us).set("÷ native", ratio);
     }
     Ok(())
 }
@@ -59,7 +56,7 @@ fn forms(ids: &[u32]) -> anyhow::Result<Vec<RequestFormat>> {
         content_type,
         body,
         wanted: format!("{wanted}{matched}"),
-        times: Vec::new(),
+        times_us: Vec::new(),
     };
     let json = "application/json";
     let native = format!("{{\"prompt\":{{\"model\":\"{MODEL}\",\"token_ids\":[{list}]}}}}");
@@ -106,7 +103,7 @@ fn measure(
             anyhow::ensure!(found, "{}: the response does not contain {}", form.name, form.wanted);
             // The first round is a warm-up.
             if round > 0 {
-                form.times.push(time);
+                form.times_us.push(micros(time));
             }
         }
     }

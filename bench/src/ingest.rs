@@ -1,8 +1,6 @@
 //! Ingest speed: decodes, hashes and applies a recording's batches to a real index, on one thread.
 
-use std::fmt::Write;
-use std::time::Duration;
-
+use kvindex_bench_output::{Results, median};
 use kvindex_core::command::{Batch, Change, Changes, StreamEvents};
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
@@ -12,7 +10,7 @@ use kvindex_core::{
 use kvindex_demo::recording::Recording;
 use kvindex_ingest::decode::decode;
 
-use crate::stopwatch::{median, timed};
+use crate::stopwatch::timed;
 
 /// Returns the registrations and streams of a recording's engines.
 pub(crate) fn workers(recording: &Recording) -> anyhow::Result<Vec<(WorkerSpec, StreamId)>> {
@@ -85,8 +83,8 @@ pub(crate) fn blocks(hashed: &[Changes]) -> (usize, usize) {
     (stored.sum(), removed.sum())
 }
 
-/// Runs all rounds. Returns a Markdown page.
-pub(crate) fn run(recording: &Recording, rounds: usize) -> anyhow::Result<String> {
+/// Runs all rounds.
+pub(crate) fn run(results: &mut Results, recording: &Recording, rounds: usize) -> anyhow::Result<()> {
     let workers = workers(recording)?;
     let (mut decoding, mut hashing, mut applying) = (Vec::new(), Vec::new(), Vec::new());
     let mut counted = (0, 0);
@@ -102,34 +100,21 @@ pub(crate) fn run(recording: &Recording, rounds: usize) -> anyhow::Result<String
         let (time, ()) = timed(|| commands.iter().for_each(|command| _ = index.apply(command)));
         applying.push(time);
     }
-    Ok(page(recording, rounds, counted, [("decode", decoding), ("hash", hashing), ("apply", applying)]))
-}
-
-fn page(
-    recording: &Recording,
-    rounds: usize,
-    (stored, removed): (usize, usize),
-    steps: [(&str, Vec<Duration>); 3],
-) -> String {
-    let all = stored + removed;
-    let case = &recording.header.case;
-    let mut page = format!(
-        "# Ingest speed\n\n\
-         Written by `kvindex-bench ingest`. Recording `{case}`: {} messages of {} engines with {stored} stored and {removed} \
-         removed blocks. {rounds} rounds on one thread, without sockets.\n\n\
-         | step | median, ns/block | minimum | maximum |\n\
-         |---|---|---|---|\n",
-        recording.records.len(),
-        recording.header.engines.len(),
-    );
-    let mut total = Duration::ZERO;
-    for (name, times) in steps {
-        let (middle, least, greatest) = median(times);
-        total += middle;
-        let each = |time: Duration| time.as_nanos() / all.max(1) as u128;
-        let _ = writeln!(page, "| {name} | {} | {} | {} |", each(middle), each(least), each(greatest));
+    let (stored, removed) = counted;
+    results
+        .conditions
+        .set("recording", recording.header.case.as_str())
+        .set("messages", recording.records.len())
+        .set("engines", workers.len())
+        .set("stored blocks", stored)
+        .set("removed blocks", removed)
+        .set("rounds", rounds);
+    let mut total_ns = 0.0;
+    for (step, times) in [("decode", decoding), ("hash", hashing), ("apply", applying)] {
+        let per_block = times.iter().map(|time| time.as_nanos() as f64 / (stored + removed) as f64);
+        total_ns += median(per_block.clone());
+        results.row("ingest steps").set("step", step).spread("ns/block", per_block);
     }
-    let rate = all as f64 / total.as_secs_f64() / 1e6;
-    let _ = writeln!(page, "\nDecode, hash and apply together: {rate:.2} M blocks/s.");
-    page
+    results.row("ingest rate").set("M blocks/s", 1e3 / total_ns);
+    Ok(())
 }

@@ -2,13 +2,13 @@
 //! and of the hit statistics. The comparisons with other indexes and routers are in `peers/` and `routing/`. `--smoke`
 //! runs everything once, briefly.
 //!
-//! Absolute times depend on the machine. Use them to compare commits on one machine.
+//! Results go to stdout as JSON. Absolute times depend on the machine. Use them to compare commits on one machine.
 
 mod asker;
+mod bare_server;
 mod consensus_bytes;
 mod cpu;
 mod dialects;
-mod empty_server;
 mod hits;
 #[path = "../../kvindex-core/tests/it/hostile.rs"]
 #[allow(clippy::unwrap_used)]
@@ -24,10 +24,12 @@ mod steps;
 mod stopwatch;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use anyhow::Context;
 use clap::{Args, Parser, Subcommand};
+use kvindex_bench_output::Results;
 use kvindex_demo::recording::Recording;
+use tokio::runtime::{Builder, Runtime};
 
 use replication::Scale;
 
@@ -51,11 +53,11 @@ struct Cli {
 enum Task {
     /// Size of the replicated log per stored block
     ConsensusBytes(ConsensusArgs),
-    /// CPU time of a query, compared with an empty gRPC call
+    /// CPU time of a query, compared with a bare tonic service
     Cpu(cpu::CpuArgs),
-    /// Serve empty gRPC calls until killed, and print the address
+    /// Run the bare tonic service until killed, and print the address
     #[command(hide = true)]
-    EmptyServer,
+    BareServer,
     /// Queries in other indexers' formats over HTTP, compared with the native API
     Dialects {
         /// Prompt length in tokens
@@ -98,9 +100,6 @@ enum Task {
         /// Path of the kvindex program [default: next to this program]
         #[arg(long)]
         program: Option<PathBuf>,
-        /// Also write the page to this file
-        #[arg(long)]
-        out: Option<PathBuf>,
     },
     /// Accuracy of `kvindex hits`, on a published trace with simulated engines
     Hits(hits::HitsArgs),
@@ -152,9 +151,6 @@ struct ReplicationArgs {
     /// (Block, holder) entries for restart and catch-up [default: 10 million]
     #[arg(long)]
     entries: Option<usize>,
-    /// Also write the page to this file
-    #[arg(long)]
-    out: Option<PathBuf>,
 }
 
 #[derive(Args)]
@@ -172,9 +168,6 @@ struct ConsensusArgs {
     /// Number of rounds; the median is printed
     #[arg(long, default_value_t = ROUNDS)]
     rounds: usize,
-    /// Also write the page to this file
-    #[arg(long)]
-    out: Option<PathBuf>,
 }
 
 #[derive(Args)]
@@ -184,9 +177,6 @@ struct IngestArgs {
     /// Number of rounds; the median is printed
     #[arg(long, default_value_t = ROUNDS)]
     rounds: usize,
-    /// Also write the page to this file
-    #[arg(long)]
-    out: Option<PathBuf>,
 }
 
 const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/demo/cases");
@@ -195,87 +185,73 @@ const TOKENS: usize = 100_000;
 const ROUNDS: usize = 7;
 
 fn main() -> anyhow::Result<()> {
-    let cli = Cli::parse();
-    match cli.command {
-        None => everything(cli.smoke),
-        Some(Task::ConsensusBytes(args)) => {
-            publish(&consensus_bytes::run(&args.recordings, args.rounds)?, args.out.as_deref())
-        }
-        Some(Task::Cpu(args)) => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            publish(&runtime.block_on(cpu::run(&args))?, args.out.as_deref())
-        }
-        Some(Task::EmptyServer) => tokio::runtime::Runtime::new()?.block_on(empty_server::run()),
-        Some(Task::Dialects { tokens, rounds }) => {
-            tokio::runtime::Runtime::new()?.block_on(dialects::run(tokens, rounds))
-        }
-        Some(Task::Ingest(args)) => {
-            let recording = Recording::open(&args.recording.recording)?;
-            publish(&ingest::run(&recording, args.rounds)?, args.out.as_deref())
-        }
-        Some(Task::Memory(args)) => memory::run(&Recording::open(&args.recording)?),
-        Some(Task::Mirrors { rounds }) => mirrors::run(rounds),
-        Some(Task::Prompt { tokens, rounds }) => prompt::run(tokens, rounds),
-        Some(Task::Overload { seconds, rounds, load, program, out }) => {
+    let (cli, mut results) = (Cli::parse(), Results::default());
+    let outcome = match cli.command {
+        Some(task) => run(&mut results, task),
+        None => everything(&mut results, cli.smoke),
+    };
+    results.print();
+    outcome
+}
+
+fn run(results: &mut Results, task: Task) -> anyhow::Result<()> {
+    let one_thread = || Builder::new_current_thread().enable_all().build();
+    match task {
+        Task::ConsensusBytes(args) => consensus_bytes::run(results, &args.recordings, args.rounds),
+        Task::Cpu(args) => one_thread()?.block_on(cpu::run(results, &args)),
+        Task::BareServer => Runtime::new()?.block_on(bare_server::run()),
+        Task::Dialects { tokens, rounds } => Runtime::new()?.block_on(dialects::run(results, tokens, rounds)),
+        Task::Ingest(args) => ingest::run(results, &Recording::open(&args.recording.recording)?, args.rounds),
+        Task::Memory(args) => memory::run(results, &Recording::open(&args.recording)?),
+        Task::Mirrors { rounds } => mirrors::run(results, rounds),
+        Task::Prompt { tokens, rounds } => prompt::run(results, tokens, rounds),
+        Task::Overload { seconds, rounds, load, program } => {
             let program = program.map_or_else(replication::program, Ok)?;
-            let plan = overload::Plan { time: std::time::Duration::from_secs(seconds), rounds, load };
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            publish(&runtime.block_on(overload::run(program, plan))?, out.as_deref())
+            let plan = overload::Plan { time: Duration::from_secs(seconds), rounds, load };
+            one_thread()?.block_on(overload::run(results, program, plan))
         }
-        Some(Task::Hits(args)) => publish(&hits::run(&args)?, args.out.as_deref()),
-        Some(Task::Sizing { entries, seconds, program }) => {
+        Task::Hits(args) => hits::run(results, &args),
+        Task::Sizing { entries, seconds, program } => {
             let program = program.map_or_else(replication::program, Ok)?;
-            let time = std::time::Duration::from_secs(seconds);
-            let run = replication::sizing::run(program, Path::new(RECORDING), entries, time);
-            publish(&tokio::runtime::Runtime::new()?.block_on(run)?, None)
+            let time = Duration::from_secs(seconds);
+            let run = replication::sizing::run(results, program, Path::new(RECORDING), entries, time);
+            Runtime::new()?.block_on(run)
         }
-        Some(Task::Snapshots { entries, program }) => {
-            let run = replication::snapshots::run(program.map_or_else(replication::program, Ok)?, entries);
-            publish(&tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run)?, None)
+        Task::Snapshots { entries, program } => {
+            let program = program.map_or_else(replication::program, Ok)?;
+            one_thread()?.block_on(replication::snapshots::run(results, program, entries))
         }
-        Some(Task::Steps { runs, sequences }) => {
-            steps::run(runs, sequences);
+        Task::Steps { runs, sequences } => {
+            steps::run(results, runs, sequences);
             Ok(())
         }
-        Some(Task::Replication(args)) => replicate(args),
+        Task::Replication(args) => replicate(results, args),
     }
 }
 
-/// Prints a page and writes it to `out`, if given.
-fn publish(page: &str, out: Option<&Path>) -> anyhow::Result<()> {
-    println!("{page}");
-    let Some(file) = out else { return Ok(()) };
-    if let Some(folder) = file.parent() {
-        std::fs::create_dir_all(folder).with_context(|| format!("folder {}", folder.display()))?;
-    }
-    std::fs::write(file, page).with_context(|| format!("file {}", file.display()))
-}
-
-fn replicate(args: ReplicationArgs) -> anyhow::Result<()> {
+fn replicate(results: &mut Results, args: ReplicationArgs) -> anyhow::Result<()> {
     let program = args.program.map_or_else(replication::program, Ok)?;
-    let scale = if args.smoke { Scale::smoke() } else { Scale::full() };
-    let run = replication::run(program, Path::new(RECORDING), scale.with_entries(args.entries), &args.only);
-    publish(&tokio::runtime::Runtime::new()?.block_on(run)?, args.out.as_deref())
+    let scale = if args.smoke { Scale::smoke() } else { Scale::full() }.with_entries(args.entries);
+    Runtime::new()?.block_on(replication::run(results, program, Path::new(RECORDING), scale, &args.only))
 }
 
-fn everything(smoke: bool) -> anyhow::Result<()> {
+fn everything(results: &mut Results, smoke: bool) -> anyhow::Result<()> {
     let rounds = if smoke { 1 } else { ROUNDS };
     let recording = Recording::open(&PathBuf::from(RECORDING))?;
-    println!("{}", ingest::run(&recording, rounds)?);
-    println!("{}", consensus_bytes::run(Path::new(RECORDINGS), rounds)?);
-    memory::run(&recording)?;
-    mirrors::run(rounds)?;
-    prompt::run(TOKENS, rounds)?;
+    ingest::run(results, &recording, rounds)?;
+    consensus_bytes::run(results, Path::new(RECORDINGS), rounds)?;
+    memory::run(results, &recording)?;
+    mirrors::run(results, rounds)?;
+    prompt::run(results, TOKENS, rounds)?;
     let (runs, sequences) = if smoke { (1_000, 5) } else { (1_000_000, 200) };
-    steps::run(runs, sequences);
+    steps::run(results, runs, sequences);
     let program = replication::program()?;
     if !program.exists() {
-        println!(
+        eprintln!(
             "replication: skipped; {} not found; run `cargo build --release --bin kvindex`",
             program.display()
         );
         return Ok(());
     }
-    let (program, only, out) = (Some(program), Vec::new(), None);
-    replicate(ReplicationArgs { smoke, program, only, entries: None, out })
+    replicate(results, ReplicationArgs { smoke, program: Some(program), only: Vec::new(), entries: None })
 }

@@ -5,6 +5,7 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use kvindex_bench_output::Results;
 use kvindex_core::Command;
 use kvindex_demo::recording::Recording;
 use mimalloc::MiMalloc;
@@ -44,9 +45,9 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Prints the memory used by a recording's blocks after applying only its stores, and the memory left after all workers
+/// Counts the memory used by a recording's blocks after applying only its stores, and the memory left after all workers
 /// are removed.
-pub(crate) fn run(recording: &Recording) -> anyhow::Result<()> {
+pub(crate) fn run(results: &mut Results, recording: &Recording) -> anyhow::Result<()> {
     let workers = workers(recording)?;
     let hashed = hash_all(recording, &workers, &decode_all(recording)?);
     let stores = hashed.into_iter().map(|changes| {
@@ -63,18 +64,19 @@ pub(crate) fn run(recording: &Recording) -> anyhow::Result<()> {
     }
     let live = LIVE.load(Ordering::Relaxed).saturating_sub(before);
     let stats = index.stats();
-    println!(
-        "memory: {} entries of {} owners, {} distinct blocks in {} runs",
-        stats.entries, stats.streams, stats.blocks, stats.runs
-    );
-    println!("| figure | bytes |\n|---|---|");
-    println!("| live, counted by the allocator | {live} |");
-    println!("| estimated by the index | {} |", stats.bytes);
-    println!("| live per (block, owner) entry | {:.1} |", live as f64 / stats.entries.max(1) as f64);
     for (spec, _) in &workers {
         index.apply(&Command::Unregister { worker: spec.id.clone() });
     }
     let left = LIVE.load(Ordering::Relaxed).saturating_sub(before);
-    println!("| left after all workers are removed | {left} |\n");
+    results
+        .row("memory")
+        .set("entries", stats.entries)
+        .set("owners", stats.streams)
+        .set("distinct blocks", stats.blocks)
+        .set("runs", stats.runs)
+        .set("live, B", live)
+        .set("estimated by the index, B", stats.bytes)
+        .set("live, B/entry", live as f64 / stats.entries.max(1) as f64)
+        .set("left without workers, B", left);
     Ok(())
 }

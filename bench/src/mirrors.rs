@@ -3,6 +3,7 @@
 use std::hint::black_box;
 use std::time::Instant;
 
+use kvindex_bench_output::{Results, median};
 use kvindex_core::SequenceHash;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::mirror::{HashProfile, MirrorPrompt, VllmAlgorithm};
@@ -10,11 +11,11 @@ use kvindex_core::mirror::{HashProfile, MirrorPrompt, VllmAlgorithm};
 const BLOCKS: u32 = 8192;
 const BLOCK_SIZE: usize = 16;
 
-/// Prints the median over `rounds` for each algorithm.
+/// Measures the median over `rounds` for each algorithm.
 ///
 /// # Errors
 /// Returns an error if a hash profile cannot be created, which would be a bug here.
-pub(crate) fn run(rounds: usize) -> anyhow::Result<()> {
+pub(crate) fn run(results: &mut Results, rounds: usize) -> anyhow::Result<()> {
     let tokens = BLOCKS * BLOCK_SIZE as u32;
     let narrow: Vec<u32> = (0..tokens).map(|i| i.wrapping_mul(2_654_435_761) % 151_936).collect();
     let wide: Vec<u64> = narrow.iter().copied().map(u64::from).collect();
@@ -25,28 +26,26 @@ pub(crate) fn run(rounds: usize) -> anyhow::Result<()> {
             .fold(None, |parent, tokens| Some(SequenceHash::chain(parent, hasher.local(tokens, &[]))));
         black_box(chained);
     });
-    println!("block hashes from tokens, {BLOCK_SIZE} tokens per block, {rounds} rounds, one thread");
-    println!("| hash | median ns/block | ratio to kvindex |\n|---|---|---|\n| kvindex | {own:.0} | 1 |");
+    results.conditions.set("tokens per block", BLOCK_SIZE).set("rounds", rounds);
+    let mut add = |hash: &str, cost: f64| {
+        results.row("hashes").set("hash", hash).set("ns/block", cost).set("÷ kvindex", cost / own);
+    };
+    add("kvindex", own);
     for algorithm in HashProfile::ALGORITHMS {
         let seed = VllmAlgorithm::ALL.iter().any(|vllm| vllm.name() == algorithm).then_some("0");
         let profile = HashProfile::parse(algorithm, seed, None, None)?;
         let prompt = MirrorPrompt { extra_key: Some("a"), ..MirrorPrompt::tokens(&wide) };
         profile.block_hashes(&prompt, BLOCK_SIZE)?;
         let cost = nanos(rounds, &mut || drop(black_box(profile.block_hashes(&prompt, BLOCK_SIZE))));
-        println!("| {algorithm} | {cost:.0} | {:.1} |", cost / own);
+        add(algorithm, cost);
     }
-    println!();
     Ok(())
 }
 
 fn nanos(rounds: usize, run: &mut dyn FnMut()) -> f64 {
-    let mut rounds: Vec<f64> = (0..rounds.max(1))
-        .map(|_| {
-            let start = Instant::now();
-            run();
-            start.elapsed().as_nanos() as f64 / f64::from(BLOCKS)
-        })
-        .collect();
-    rounds.sort_by(f64::total_cmp);
-    rounds[rounds.len() / 2]
+    median((0..rounds.max(1)).map(|_| {
+        let start = Instant::now();
+        run();
+        start.elapsed().as_nanos() as f64 / f64::from(BLOCKS)
+    }))
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use kvindex_bench_output::Results;
 use kvindex_faults::cluster::{Channel, Cluster, Options};
 use kvindex_faults::network::Network;
 use kvindex_proto::v1;
@@ -19,6 +20,7 @@ use tonic::codegen::http::uri::Authority;
 
 use crate::asker::{Outcome, QueryClient, framed};
 use crate::machine::pin;
+use crate::stopwatch::micros;
 
 /// Query length in tokens; long enough to make the node the bottleneck, not the client.
 const TOKENS: u32 = 8_192;
@@ -76,9 +78,9 @@ impl Calls {
     }
 }
 
-fn quantile(sorted: &[Duration], share: f64) -> Duration {
+fn quantile_us(sorted: &[Duration], share: f64) -> f64 {
     let last = sorted.len().saturating_sub(1);
-    sorted.get((last as f64 * share) as usize).copied().unwrap_or_default()
+    sorted.get((last as f64 * share) as usize).copied().map_or(f64::NAN, micros)
 }
 
 /// A node with its clients.
@@ -197,11 +199,19 @@ async fn fill(channel: Channel, tokens: &[u32]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs all rounds. Returns a Markdown page.
-pub(crate) async fn run(program: PathBuf, plan: Plan) -> anyhow::Result<String> {
+/// Runs all rounds.
+pub(crate) async fn run(results: &mut Results, program: PathBuf, plan: Plan) -> anyhow::Result<()> {
     ensure!(program.exists(), "{} not found; run `cargo build --release --bin kvindex`", program.display());
-    let mut rows = String::new();
-    for (name, timeout) in [("none", None), ("10 s", Some(CALL_TIMEOUT))] {
+    results
+        .conditions
+        .set("tokens", TOKENS)
+        .set("workers", WORKERS)
+        .set("base load, queries/s", plan.load)
+        .set("open loop: connections", CONNECTIONS)
+        .set("closed loop: clients", MANY_CLIENTS)
+        .set("closed loop: connections", MANY_CLIENTS_CONNECTIONS)
+        .set("closed loop: timeout, s", MANY_CLIENTS_TIMEOUT.as_secs());
+    for timeout in [None, Some(CALL_TIMEOUT)] {
         let stage = OverloadSetup::set_up(program.clone(), CONNECTIONS, timeout).await?;
         stage.max_rate(plan.time / 4).await?;
         for round in 1..=plan.rounds {
@@ -209,55 +219,36 @@ pub(crate) async fn run(program: PathBuf, plan: Plan) -> anyhow::Result<String> 
             let load = plan.load.unwrap_or(best);
             let calm = stage.run_open_loop(load / 10.0, plan.time).await?;
             let crowd = stage.run_open_loop(load * 2.0, plan.time).await?;
-            let (calm_p99, crowd_p99) = (quantile(&calm.answered, 0.99), quantile(&crowd.answered, 0.99));
+            let (calm_p99, crowd_p99) =
+                (quantile_us(&calm.answered, 0.99), quantile_us(&crowd.answered, 0.99));
             let asked = crowd.answered.len() + crowd.refused.len() + crowd.lost;
-            rows += &format!(
-                "| {name} | {round} | {best:.0} | {} | {} | {} | {:.1} | {:.0} % | {} | {} | {} | {} |\n",
-                micros(quantile(&calm.answered, 0.5)),
-                micros(calm_p99),
-                micros(crowd_p99),
-                crowd_p99.as_secs_f64() / calm_p99.as_secs_f64().max(1e-9),
-                100.0 * crowd.answered.len() as f64 / asked.max(1) as f64,
-                micros(quantile(&crowd.refused, 0.5)),
-                micros(quantile(&crowd.refused, 0.99)),
-                crowd.lost,
-                micros(quantile(&crowd.late, 0.99)),
-            );
+            results
+                .row("open loop")
+                .set("timeout, s", timeout.map(|timeout| timeout.as_secs()))
+                .set("round", round)
+                .set("maximum, answers/s", best)
+                .set("p50 at 10 %, µs", quantile_us(&calm.answered, 0.5))
+                .set("p99 at 10 %, µs", calm_p99)
+                .set("p99 of answers at 200 %, µs", crowd_p99)
+                .set("p99 ratio", crowd_p99 / calm_p99)
+                .set("answered at 200 %, %", 100.0 * crowd.answered.len() as f64 / asked.max(1) as f64)
+                .set("p50 of rejections, µs", quantile_us(&crowd.refused, 0.5))
+                .set("p99 of rejections, µs", quantile_us(&crowd.refused, 0.99))
+                .set("failed", crowd.lost)
+                .set("p99 of the client's delay, µs", quantile_us(&crowd.late, 0.99));
         }
     }
     let crowd = OverloadSetup::set_up(program, MANY_CLIENTS_CONNECTIONS, Some(MANY_CLIENTS_TIMEOUT)).await?;
-    let mut crowd_rows = String::new();
     for round in 1..=plan.rounds {
         let calls = crowd.run_closed_loop(MANY_CLIENTS, MANY_CLIENTS_TIMEOUT, plan.time).await?;
-        crowd_rows += &format!(
-            "| {round} | {} | {} | {} | {} | {} |\n",
-            calls.answered.len(),
-            calls.refused.len(),
-            calls.lost,
-            micros(quantile(&calls.answered, 0.5)),
-            micros(quantile(&calls.answered, 0.99)),
-        );
+        results
+            .row("closed loop")
+            .set("round", round)
+            .set("answered", calls.answered.len())
+            .set("rejected", calls.refused.len())
+            .set("failed", calls.lost)
+            .set("p50 of answers, µs", quantile_us(&calls.answered, 0.5))
+            .set("p99 of answers, µs", quantile_us(&calls.answered, 0.99));
     }
-    let of_what = match plan.load {
-        Some(load) => format!("; 10 % and 200 % refer to {load:.0} queries/s, not to the maximum"),
-        None => String::new(),
-    };
-    Ok(format!(
-        "Queries of {TOKENS} tokens that {WORKERS} workers hold, over {CONNECTIONS} HTTP/2 connections; the node and \
-         the client have one core each; times in µs{of_what}.\n\n\
-         | timeout | round | maximum, answers/s | p50 at 10 % | p99 at 10 % | p99 of answers at 200 % | ratio | \
-         answered at 200 % | p50 of rejections | p99 of rejections | failed | p99 of the client's delay |\n\
-         |---|---|---|---|---|---|---|---|---|---|---|---|\n\
-         {rows}\n\
-         {MANY_CLIENTS} clients on {MANY_CLIENTS_CONNECTIONS} connections, with a timeout of {} s; each sends a new query as soon as \
-         the previous one has ended:\n\n\
-         | round | answered | rejected | failed | p50 of answers | p99 of answers |\n\
-         |---|---|---|---|---|---|\n\
-         {crowd_rows}",
-        MANY_CLIENTS_TIMEOUT.as_secs(),
-    ))
-}
-
-fn micros(time: Duration) -> u128 {
-    time.as_micros()
+    Ok(())
 }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use bytes::Bytes;
+use kvindex_bench_output::Results;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::query::Tokens;
 use kvindex_core::replication::ShardCommand;
@@ -17,7 +18,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 
-use crate::stopwatch::{median, p99, timed};
+use crate::stopwatch::{micros, p99, timed};
 
 pub(crate) const BLOCK: usize = 16;
 /// Model of all workers.
@@ -41,7 +42,7 @@ struct PromptTimes {
 
 /// Alternates between gRPC calls and queries in this process, so that disturbances affect both. The node uses its usual
 /// runtime and the client a separate one, like a separate process.
-pub(crate) fn run(tokens: usize, rounds: usize) -> anyhow::Result<()> {
+pub(crate) fn run(results: &mut Results, tokens: usize, rounds: usize) -> anyhow::Result<()> {
     let node = Runtime::new()?;
     let asker = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let server = node.block_on(async {
@@ -51,7 +52,8 @@ pub(crate) fn run(tokens: usize, rounds: usize) -> anyhow::Result<()> {
     let ids = some_tokens(tokens);
     node.block_on(fill(&server, &ids))?;
     let times = asker.block_on(measure_both(&server, &ids, rounds * CALLS))?;
-    print(tokens, times);
+    results.conditions.set("tokens", tokens).set("workers", WORKERS).set("calls", times.whole.len());
+    add_times(results, times);
     node.block_on(server.shutdown())?;
     Ok(())
 }
@@ -111,10 +113,8 @@ fn in_process(index: &KvIndex, packed: &[u8], times: &mut PromptTimes) -> anyhow
     Ok(())
 }
 
-fn print(tokens: usize, times: PromptTimes) {
-    println!("match of {tokens} tokens over gRPC, {WORKERS} workers, {} calls", times.whole.len());
-    println!("| part | median, µs | p99 | minimum | maximum |\n|---|---|---|---|---|");
-    let p99_of = |times: &[Duration]| p99(times.to_vec()).as_secs_f64();
+fn add_times(results: &mut Results, times: PromptTimes) {
+    let p99_of = |times: &[Duration]| micros(p99(times.to_vec()));
     let (whole, trip, inside) = (p99_of(&times.whole), p99_of(&times.round_trip), p99_of(&times.in_process));
     for (name, times) in [
         ("whole call", times.whole),
@@ -126,15 +126,10 @@ fn print(tokens: usize, times: PromptTimes) {
         ("in process: hash", times.in_process_hash),
         ("in process: match and respond", times.in_process_walk),
     ] {
-        let p99 = p99(times.clone()).as_micros();
-        let (middle, least, greatest) = median(times);
-        let (middle, least, greatest) = (middle.as_micros(), least.as_micros(), greatest.as_micros());
-        println!("| {name} | {middle} | {p99} | {least} | {greatest} |");
+        let row = results.row("prompt").set("part", name);
+        row.spread("µs", times.iter().copied().map(micros)).set("p99, µs", p99_of(&times));
     }
-    println!(
-        "p99 of the whole call, minus that of a call with one token, is {:.1} times the p99 in process",
-        (whole - trip) / inside.max(1e-9)
-    );
+    results.row("prompt p99").set("whole call minus one token, ÷ in process", (whole - trip) / inside);
 }
 
 /// Returns a prompt of `count` tokens.

@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use kvindex_bench_output::Results;
 use kvindex_core::{Command, KvIndex};
 
 use crate::hostile::{HOSTILE, crowded, next, spec};
@@ -14,8 +15,8 @@ const COMMANDS: usize = 12;
 /// Reads that take longer have waited for the writer.
 const MIN_WAIT: Duration = Duration::from_micros(5);
 
-/// Prints the longest waits in milliseconds.
-pub(crate) fn run(runs: u64, sequences: u64) {
+/// Measures the waits for the lock.
+pub(crate) fn run(results: &mut Results, runs: u64, sequences: u64) {
     let (index, is_done) = (crowded(runs), AtomicBool::new(false));
     let mut waits = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -33,14 +34,14 @@ pub(crate) fn run(runs: u64, sequences: u64) {
     let ms = |share: f64| {
         waits.get((waits.len() as f64 * share) as usize).map_or(0.0, |it| it.as_secs_f64() * 1e3)
     };
-    println!("{} waits for the lock, with {runs} runs of each of two other workers", waits.len());
-    println!(
-        "p50 {:.2} ms, p99 {:.2} ms, p99.9 {:.2} ms, longest {:.2} ms",
-        ms(0.5),
-        ms(0.01),
-        ms(0.001),
-        ms(0.0)
-    );
+    results.conditions.set("runs per other worker", runs).set("sequences", sequences);
+    results
+        .row("lock waits")
+        .set("waits", waits.len())
+        .set("p50, ms", ms(0.5))
+        .set("p99, ms", ms(0.01))
+        .set("p99.9, ms", ms(0.001))
+        .set("longest, ms", ms(0.0));
 }
 
 fn apply_sequence(index: &KvIndex, seed: u64) {

@@ -9,11 +9,9 @@ pub(crate) fn timed<T>(work: impl FnOnce() -> T) -> (Duration, T) {
     (started.elapsed(), done)
 }
 
-/// Returns median, minimum and maximum.
-pub(crate) fn median(mut times: Vec<Duration>) -> (Duration, Duration, Duration) {
-    times.sort_unstable();
-    let at = |i: usize| times.get(i).copied().unwrap_or_default();
-    (at(times.len() / 2), at(0), at(times.len().saturating_sub(1)))
+/// Returns a duration in microseconds.
+pub(crate) fn micros(time: Duration) -> f64 {
+    time.as_nanos() as f64 / 1e3
 }
 
 /// Returns the 99th percentile.

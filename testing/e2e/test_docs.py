@@ -3,6 +3,7 @@
 import functools
 import os
 import re
+import runpy
 from html.parser import HTMLParser
 from urllib.parse import unquote, urlsplit
 
@@ -116,3 +117,8 @@ def test_commands_succeed(page, own_network, folder):
     (folder / ".curlrc").write_text('fail\nnoproxy = "*"\nheader = "grpc-timeout: 60S"\n')
     env = {"PATH": f"{folder}:{tools.SHELL / 'bin'}:{os.environ['PATH']}", "CURL_HOME": folder}
     assert processes.start("shell", "bash", "-exo", "pipefail", "-c", commands, env=env).wait(timeout=300) == 0
+
+
+def test_benchmark_tables_and_plots_are_current():
+    files = runpy.run_path(str(ROOT / "bench/report.py"))["rendered_files"]()
+    assert [path.name for path, text in files if path.read_text() != text] == [], "run `python3 bench/report.py`"

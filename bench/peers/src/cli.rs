@@ -17,22 +17,22 @@ use crate::work::Scale;
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Option<Task>,
-    /// Run everything once on a tiny load and check the answers; write no files
+    /// Run everything once on a tiny load and check the answers
     #[arg(long)]
     pub(crate) smoke: bool,
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Task {
-    /// Measure everything; print the page and write it with the plot
+    /// Measure time and memory of all indexes
     Report(ReportArgs),
-    /// Count instructions under valgrind; print and write the page
+    /// Count instructions under valgrind
     Instructions(InstructionArgs),
-    /// Measure kvindex with two tiers and up to 10,000 engines; print the page
+    /// Measure kvindex with two tiers and up to 10,000 engines
     Fleets,
     /// Run only the semantics probes
     Probes,
-    /// Compare the kvindex server with Dynamo's: answers, latency and memory; print and write the page
+    /// Compare the kvindex server with Dynamo's: answers, latency and memory
     Service(ServiceArgs),
     /// Dynamo's server, started by `service`
     #[command(hide = true)]
@@ -80,15 +80,12 @@ pub(crate) struct ReportArgs {
     /// Implementations to measure
     #[arg(long, value_delimiter = ',', default_values_t = Implementation::ALL)]
     pub(crate) only: Vec<Implementation>,
-    /// Parts to measure; the page is written only if all are measured
+    /// Parts to measure
     #[arg(long, value_delimiter = ',', default_values_t = Part::ALL)]
     pub(crate) parts: Vec<Part>,
     /// Mooncake trace to replay as well (JSON lines, optionally gzipped)
     #[arg(long)]
     pub(crate) trace: Option<PathBuf>,
-    /// Output folder for README.md and ratios.svg
-    #[arg(long, default_value = DOCS)]
-    pub(crate) out: PathBuf,
 }
 
 #[derive(Args)]
@@ -104,9 +101,6 @@ pub(crate) struct InstructionArgs {
     /// Use a tiny load, as a quick check
     #[arg(long)]
     pub(crate) smoke: bool,
-    /// Output folder for instructions.md
-    #[arg(long, default_value = DOCS)]
-    pub(crate) out: PathBuf,
 }
 
 #[derive(Args)]
@@ -120,8 +114,6 @@ pub(crate) struct ChildArgs {
     pub(crate) smoke: bool,
 }
 
-/// Default output folder.
-pub(crate) const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../bench/results");
 /// Implementations whose instructions are counted.
 const COUNTED: [Implementation; 5] = [
     Implementation::Kvindex,

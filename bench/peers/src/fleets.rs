@@ -1,17 +1,16 @@
 //! kvindex at the size of real fleets, with two tiers: the whole query as a node runs it, and ingest while queries run.
 //! The peers have no tiers, so they are not compared here.
 
-use std::fmt::Write;
 use std::hint::black_box;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use kvindex_bench_output::{Results, median};
 use kvindex_core::hash::LocalBlockHash;
 use kvindex_core::{Command, IndexLimits, KvIndex, Matches, Prompt, Query, SequenceHash, Tier, WorkerSpec};
 
 use crate::allocator;
 use crate::indexes::kvindex::{BLOCK_SIZE, MODEL, NODE_SHARDS, command, removed, stored, stream};
-use crate::report::table::number;
 use crate::work::random::mix;
 use crate::work::stream::Block;
 
@@ -127,25 +126,11 @@ impl Fleet {
     }
 }
 
-/// Returns the page. Fails if an answer is wrong.
-pub(crate) fn run(smoke: bool) -> anyhow::Result<String> {
+/// Measures each fleet size. Fails if an answer is wrong.
+pub(crate) fn run(results: &mut Results, smoke: bool) -> anyhow::Result<()> {
     let (sizes, millis, commands) =
         if smoke { (&[64][..], 1, 256) } else { (&[64, 1000, 10_000][..], 500, 100_000) };
     let duration = Duration::from_millis(millis);
-    let mut page = format!(
-        "# Large fleets with two tiers\n\n\
-         Written by `cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets` on \
-         {}.\n\n\
-         Every engine holds one system prompt of {SYSTEM_BLOCKS} blocks and a conversation of {OWN_BLOCKS}, on the device \
-         and in host memory. A query is `KvIndex::find` by sequence hashes for one of the conversations; times are \
-         medians in µs. *Lengths* are steps 1 and 2, for all engines. *Best {TOP_K}* also describes that many; \
-         *allocations* are those of that query, its answer included. *Long* is the same for a cached prompt of 100,000 \
-         tokens. *Ingest* is the rate of one writer while {QUERY_THREADS} threads query without pause, divided by its \
-         rate while they spin on something else; the median of five rounds.\n\n\
-         | engines | shards | lengths | best {TOP_K} | allocations | long | all described | ingest |\n\
-         |---|---|---|---|---|---|---|---|\n",
-        crate::machine::describe()
-    );
     for (engines, shards) in sizes.iter().flat_map(|engines| [(*engines, 1), (*engines, NODE_SHARDS)]) {
         let mut fleet = Fleet::new(engines, shards);
         let prompts: Vec<_> = (1..64).map(|number| hashes(&conversation(number, OWN_BLOCKS))).collect();
@@ -161,17 +146,21 @@ pub(crate) fn run(smoke: bool) -> anyhow::Result<String> {
             "wrong answer: {found:?}"
         );
         let rounds = commands / 2 / u64::from(engines);
-        let mut ratios = [(); 5].map(|()| {
+        let ratios = [(); 5].map(|()| {
             let spinning = fleet.ingest_rate(rounds, |_, i| _ = black_box(mix(i as u64)));
             let query = |fleet: &Fleet, i: usize| drop(fleet.find(&prompts[i % prompts.len()], Some(TOP_K)));
             fleet.ingest_rate(rounds, query) / spinning
         });
-        ratios.sort_by(f64::total_cmp);
-        let [lengths, best, long, all, ingest] = [lengths, best, long, all, ratios[2]].map(number);
-        writeln!(
-            page,
-            "| {engines} | {shards} | {lengths} | {best} | {allocations} | {long} | {all} | {ingest} |"
-        )?;
+        results
+            .row("fleets")
+            .set("engines", engines)
+            .set("shards", shards)
+            .set("lengths, µs", lengths)
+            .set("best 16, µs", best)
+            .set("allocations", allocations)
+            .set("long, µs", long)
+            .set("all described, µs", all)
+            .set("ingest ratio", median(ratios));
     }
-    Ok(page)
+    Ok(())
 }

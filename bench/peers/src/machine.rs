@@ -76,9 +76,9 @@ pub(crate) fn resident_of(process: &str) -> i64 {
 }
 
 /// Returns the load average of the last minute.
-pub(crate) fn load() -> String {
+pub(crate) fn load() -> Option<f64> {
     let all = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    all.split(' ').next().unwrap_or_default().to_owned()
+    all.split(' ').next()?.parse().ok()
 }
 
 /// Returns the number of cores and the processor's name.

@@ -1,5 +1,5 @@
-//! Runs the same generated load on kvindex and on published indexes with the same purpose, and writes the results to
-//! `bench/results/`.
+//! Runs the same generated load on kvindex and on published indexes with the same purpose, and prints the results as
+//! JSON.
 //!
 //! `report` takes half an hour on an idle machine. `--smoke` takes seconds and fails if kvindex gives a wrong answer.
 //! Absolute times depend on the machine; compare the ratios.
@@ -7,28 +7,27 @@
 mod allocator;
 mod answers;
 mod cli;
+mod figures;
 mod fleets;
 mod indexes;
 mod instructions;
 mod machine;
-mod report;
 mod runs;
 mod samples;
 mod service;
+mod tables;
 mod threads;
 mod timing;
 mod work;
 
-use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context;
 use clap::Parser;
+use kvindex_bench_output::Results;
 
 use answers::Answers;
 use cli::{Cli, InstructionArgs, Part, ReportArgs, Task};
 use indexes::Implementation;
-use report::{figures, page, plot};
 use runs::Run;
 use samples::Samples;
 use work::Scale;
@@ -39,19 +38,27 @@ use work::zipf::ZipfLoad;
 static ALLOCATOR: allocator::Counting = allocator::Counting;
 
 fn main() -> anyhow::Result<()> {
-    let cli = Cli::parse();
+    let mut results = Results::default();
+    let outcome = run_command(&mut results, Cli::parse());
+    results.conditions.set("machine", machine::describe());
+    // Also after a failure, because the tables show the wrong answers.
+    results.print();
+    outcome
+}
+
+fn run_command(results: &mut Results, cli: Cli) -> anyhow::Result<()> {
     match cli.command {
-        None if cli.smoke => smoke(),
+        None if cli.smoke => smoke(results),
         None => {
             anyhow::bail!(
                 "missing command: use report, fleets, instructions, probes, service or --smoke; see --help"
             )
         }
-        Some(Task::Report(args)) => full_report(&args),
-        Some(Task::Instructions(args)) => count_instructions(&args),
-        Some(Task::Fleets) => fleets::run(false).map(|page| print!("{page}")),
-        Some(Task::Probes) => probes_only(),
-        Some(Task::Service(args)) => service::run(&args),
+        Some(Task::Report(args)) => full_report(results, &args),
+        Some(Task::Instructions(args)) => count_instructions(results, &args),
+        Some(Task::Fleets) => fleets::run(results, false),
+        Some(Task::Probes) => probes_only(results),
+        Some(Task::Service(args)) => service::run(results, &args),
         Some(Task::DynamoServer { threads }) => service::dynamo(threads),
         Some(Task::MemoryOf(args)) => runs::memory::child(args.which, &args.load, &args.scale(Scale::full)),
         Some(Task::PhasesOf(args)) => {
@@ -72,15 +79,8 @@ fn new_run(scale: Scale, rounds: usize, patience: Duration, only: &[Implementati
     }
 }
 
-/// The page, the plot, and kvindex's wrong answers.
-struct Written {
-    page: String,
-    plot: String,
-    bad: Vec<String>,
-}
-
-/// Runs all measurements in order.
-fn measure(run: &mut Run, parts: &[Part], smoke: bool) -> anyhow::Result<Written> {
+/// Runs all measurements in order. Fails if kvindex gives a wrong answer.
+fn measure(results: &mut Results, run: &mut Run, parts: &[Part], smoke: bool) -> anyhow::Result<()> {
     let probes = runs::probes::run(run)?;
     let load = ZipfLoad::new(&run.scale);
     if parts.contains(&Part::Zipf) {
@@ -105,63 +105,56 @@ fn measure(run: &mut Run, parts: &[Part], smoke: bool) -> anyhow::Result<Written
         run.samples.add(figures::WRONG, which, run.answers.wrong(which) as f64, 0.0);
     }
     let figures = figures::all();
+    tables::medians(results, &figures, &run.samples);
+    tables::spreads(results, &figures, &run.samples);
+    tables::answers(results, &run.answers);
+    tables::probes(results, &probes);
     let mut bad = run.answers.ours();
     bad.extend(probes.iter().filter(|p| p.which.is_ours() && !p.is_right()).map(|p| format!("{p:?}")));
-    let page = page::page(run, &figures, &probes);
-    Ok(Written { page, plot: plot::draw(&figures, &run.samples), bad })
-}
-
-fn full_report(args: &ReportArgs) -> anyhow::Result<()> {
-    let patience = Duration::from_millis(args.wait_ms);
-    let mut run = new_run(Scale::full(args.seed), args.rounds, patience, &args.only);
-    run.trace.clone_from(&args.trace);
-    let written = measure(&mut run, &args.parts, false)?;
-    println!("{}", written.page);
-    let has_all = Implementation::ALL.iter().all(|which| args.only.contains(which));
-    if has_all && Part::ALL.iter().all(|part| args.parts.contains(part)) {
-        write(&args.out, "README.md", &written.page)?;
-        write(&args.out, "ratios.svg", &written.plot)?;
-    }
-    refuse(&written.bad)
-}
-
-fn smoke() -> anyhow::Result<()> {
-    let mut run = new_run(Scale::smoke(42), 1, Duration::ZERO, &Implementation::ALL);
-    let written = measure(&mut run, &Part::ALL, true)?;
-    refuse(&written.bad)?;
-    fleets::run(true)?;
-    let complete = [&written.page, &written.plot].iter().all(|text| text.contains("zipf store"));
-    anyhow::ensure!(complete, "the report is incomplete");
-    println!("all implementations ran; all answers of kvindex were correct");
-    Ok(())
-}
-
-fn refuse(bad: &[String]) -> anyhow::Result<()> {
     anyhow::ensure!(bad.is_empty(), "wrong answers of kvindex:\n{}", bad.join("\n"));
     Ok(())
 }
 
-fn probes_only() -> anyhow::Result<()> {
-    let run = new_run(Scale::smoke(42), 1, Duration::ZERO, &Implementation::ALL);
-    for probe in runs::probes::run(&run)? {
-        let verdict = if probe.is_right() { "right" } else { "WRONG" };
-        println!("{verdict} {:<16} {}: {:?}", probe.which.name(), probe.story, probe.got);
-    }
+fn full_report(results: &mut Results, args: &ReportArgs) -> anyhow::Result<()> {
+    let patience = Duration::from_millis(args.wait_ms);
+    let mut run = new_run(Scale::full(args.seed), args.rounds, patience, &args.only);
+    run.trace.clone_from(&args.trace);
+    measure(results, &mut run, &args.parts, false)?;
+    results
+        .conditions
+        .set("rounds", run.rounds)
+        .set("seed", run.scale.seed)
+        .set("zipf entries", run.scale.entries)
+        .set("zipf workers", run.scale.workers)
+        .set("zipf system prompts", run.scale.prompts)
+        .set("blocks per chain", run.scale.depth)
+        .set("chaining, ns/block", indexes::kvindex::chaining_ns())
+        .set("trace", args.trace.as_ref().and_then(|path| path.file_name()?.to_str()));
     Ok(())
 }
 
-fn count_instructions(args: &InstructionArgs) -> anyhow::Result<()> {
-    let samples = instructions::run(&args.only, &args.loads, args.seed, args.smoke)?;
-    let figures = figures::instructions(&samples);
-    let page = page::instructions(&figures, &samples);
-    println!("{page}");
-    if args.smoke { Ok(()) } else { write(&args.out, "instructions.md", &page) }
+fn smoke(results: &mut Results) -> anyhow::Result<()> {
+    let mut run = new_run(Scale::smoke(42), 1, Duration::ZERO, &Implementation::ALL);
+    measure(results, &mut run, &Part::ALL, true)?;
+    let first_ratio = figures::all()[0].outcome(&run.samples).and_then(|outcome| outcome.ratio);
+    anyhow::ensure!(first_ratio.is_some(), "the report is incomplete");
+    fleets::run(results, true)
 }
 
-fn write(folder: &Path, name: &str, text: &str) -> anyhow::Result<()> {
-    std::fs::create_dir_all(folder).with_context(|| format!("folder {}", folder.display()))?;
-    let file = folder.join(name);
-    std::fs::write(&file, text).with_context(|| format!("file {}", file.display()))?;
-    eprintln!("wrote {}", file.display());
+fn probes_only(results: &mut Results) -> anyhow::Result<()> {
+    let run = new_run(Scale::smoke(42), 1, Duration::ZERO, &Implementation::ALL);
+    tables::probes(results, &runs::probes::run(&run)?);
+    Ok(())
+}
+
+fn count_instructions(results: &mut Results, args: &InstructionArgs) -> anyhow::Result<()> {
+    let samples = instructions::run(&args.only, &args.loads, args.seed, args.smoke)?;
+    let scale = if args.smoke { Scale::smoke(args.seed) } else { Scale::counted(args.seed) };
+    results
+        .conditions
+        .set("zipf entries", scale.entries)
+        .set("most workers of other loads", scale.most_workers)
+        .set("most chains of other loads", scale.most_chains);
+    tables::medians(results, &figures::instructions(&samples), &samples);
     Ok(())
 }

@@ -1,7 +1,8 @@
-//! Compares the scheduler with the best peer of each cell, and prints the tables of `bench/results/routing.md`.
+//! Compares the scheduler with the best peer of each cell, and prints the results as JSON.
 
 use anyhow::ensure;
 use clap::Parser;
+use kvindex_bench_output::Results;
 use kvindex_routing_bench::figures::Figures;
 use kvindex_routing_bench::replay::replay;
 use kvindex_routing_bench::setup::{Peer, Routing, Setup};
@@ -37,14 +38,9 @@ struct Cell<'a> {
 }
 
 /// The named values of a cell, for each table.
-type Rows = [Vec<(&'static str, f64)>; TITLES.len()];
+type Rows = [Vec<(&'static str, f64)>; TABLES.len()];
 
-const TITLES: [&str; 4] = [
-    "Mean time to first token in seconds",
-    "Scheduler ÷ best peer",
-    "Mean time to first token ÷ that of the scheduler with one replica",
-    "Goodput in requests per second",
-];
+const TABLES: [&str; 4] = ["mean, s", "÷ best peer", "mean ÷ one replica", "goodput, requests/s"];
 
 impl Cell<'_> {
     fn with(mut self, change: impl FnOnce(&mut Setup)) -> Self {
@@ -141,23 +137,18 @@ fn measure_trace(name: &str, requests: &[Request], args: &Args) -> Vec<(String, 
     })
 }
 
-fn print_table(table: usize, cells: &[(String, Rows)]) {
-    let columns = Vec::from_iter(cells[0].1[table].iter().map(|(name, _)| *name));
-    println!(
-        "\n### {}\n\n| cell | {} |\n|---|{}",
-        TITLES[table],
-        columns.join(" | "),
-        "---:|".repeat(columns.len())
-    );
-    let print_row = |name: &str, value: &dyn Fn(usize) -> f64| {
-        let values = Vec::from_iter((0..columns.len()).map(|column| format!("{:.2}", value(column))));
-        println!("| {name} | {} |", values.join(" | "));
-    };
+fn add_table(results: &mut Results, table: usize, cells: &[(String, Rows)]) {
     for (name, rows) in cells {
-        print_row(name, &|column| rows[table][column].1);
+        let row = results.row(TABLES[table]).set("cell", name.as_str());
+        for (column, value) in &rows[table] {
+            row.set(column, *value);
+        }
     }
-    let log_sum = |column: usize| cells.iter().map(|(_, rows)| rows[table][column].1.ln()).sum::<f64>();
-    print_row("**geometric mean**", &|column| (log_sum(column) / cells.len() as f64).exp());
+    let row = results.row(TABLES[table]).set("cell", "geometric mean");
+    for (i, (column, _)) in cells[0].1[table].iter().enumerate() {
+        let log_sum: f64 = cells.iter().map(|(_, rows)| rows[table][i].1.ln()).sum();
+        row.set(column, (log_sum / cells.len() as f64).exp());
+    }
 }
 
 fn main() -> anyhow::Result<()> {
@@ -173,6 +164,9 @@ fn main() -> anyhow::Result<()> {
         eprintln!("measuring {name}");
         cells.extend(measure_trace(&name, &requests, &args));
     }
-    (0..TITLES.len()).for_each(|table| print_table(table, &cells));
+    let mut results = Results::default();
+    results.conditions.set("engines", args.engines).set("seeds", args.seeds);
+    (0..TABLES.len()).for_each(|table| add_table(&mut results, table, &cells));
+    results.print();
     Ok(())
 }

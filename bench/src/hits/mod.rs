@@ -3,10 +3,10 @@
 mod index_feed;
 
 use std::collections::HashSet;
-use std::fmt::Write;
 use std::path::PathBuf;
 
 use clap::Args;
+use kvindex_bench_output::{Results, Row};
 use kvindex_core::worker::DEFAULT_TENANT;
 use kvindex_core::{DpRank, Query};
 use kvindex_server::hits::{
@@ -47,9 +47,6 @@ pub(crate) struct HitsArgs {
     /// Block copies in the history of each cluster node
     #[arg(long, default_value_t = 10_000)]
     history: usize,
-    /// Also write the page to this file
-    #[arg(long)]
-    pub(crate) out: Option<PathBuf>,
 }
 
 /// What the simulation knows about a request, in tokens.
@@ -187,36 +184,28 @@ fn observe(
     Ok(observer)
 }
 
-/// Rows of a table, with the largest errors of the single node and of the cluster.
+/// The largest errors in points, of the single node and of the cluster. `None` before the first comparison.
 #[derive(Default)]
-struct ErrorTable {
-    rows: String,
-    largest: [f64; 2],
-}
+struct LargestErrors([Option<f64>; 2]);
 
-impl ErrorTable {
-    fn add_cell(&mut self, truth: f64, estimates: [f64; 2]) {
-        let [single, cluster] = estimates.map(|estimate| 100.0 * (estimate - truth));
-        self.largest = [self.largest[0].max(single.abs()), self.largest[1].max(cluster.abs())];
-        self.rows += &format!(" {:.1} ({single:+.1}, {cluster:+.1}) |", 100.0 * truth);
-    }
-
-    fn markdown(&self, columns: &[&str]) -> String {
-        let ([single, cluster], rule) = (self.largest, "---:|".repeat(columns.len()));
-        format!(
-            "Largest error: **{single:.1}** points on the single node, **{cluster:.1}** in the cluster.\n\n| trace | blocks | routing | {} |\n|---|---:|---|{rule}{}",
-            columns.join(" | "),
-            self.rows
-        )
+impl LargestErrors {
+    /// Sets a column to the true share in per cent, followed by the errors of both estimates.
+    fn compare(&mut self, row: &mut Row, figure: &str, truth: f64, estimates: [f64; 2]) {
+        row.set(&format!("{figure}, %"), 100.0 * truth);
+        for (i, source) in ["node", "cluster"].into_iter().enumerate() {
+            let error = 100.0 * (estimates[i] - truth);
+            row.set(&format!("{figure}, % ({source})"), error);
+            self.0[i] = Some(error.abs().max(self.0[i].unwrap_or(0.0)));
+        }
     }
 }
 
 /// The errors of all cases.
 #[derive(Default)]
 struct Errors {
-    bins: ErrorTable,
-    routed: ErrorTable,
-    perfect: ErrorTable,
+    bins: LargestErrors,
+    routed: LargestErrors,
+    perfect: LargestErrors,
     false_alarms: usize,
 }
 
@@ -224,6 +213,7 @@ impl Errors {
     /// Replays a trace with each routing policy.
     fn add_trace(
         &mut self,
+        results: &mut Results,
         name: &str,
         requests: &[Request],
         blocks: usize,
@@ -233,73 +223,62 @@ impl Errors {
             let today = observe(requests, routing, blocks, Some(history))?;
             let estimates = today.estimates();
             self.false_alarms += estimates.iter().flat_map(findings).filter(|found| found.is_alarm).count();
-            let row = format!("\n| {name} | {blocks} | {router} |");
-            self.bins.rows += &row;
+            let mut row = Row::default();
+            row.set("trace", name).set("blocks", blocks).set("routing", router);
+            let (mut bins, mut routed, mut perfect) = (row.clone(), row.clone(), row);
             for (i, bin) in BINS.into_iter().enumerate() {
                 let truth = today.true_share(i + 1, 0) - today.true_share(i, 0);
-                self.bins.add_cell(truth, estimates.each_ref().map(|counts| counts.share(bin)));
+                let shares = estimates.each_ref().map(|counts| counts.share(bin));
+                self.bins.compare(&mut bins, bin.name(), truth, shares);
             }
-            self.bins.add_cell(
+            self.bins.compare(
+                &mut bins,
+                "recomputed",
                 today.recomputed_blocks as f64 / today.stored_blocks as f64,
                 estimates.each_ref().map(|counts| counts.computed.recomputed / counts.computed.all),
             );
+            *results.row("bins") = bins;
             let Some(first) = today.truths.iter().position(|truth| truth.met_full_caches) else { continue };
-            self.routed.rows += &row;
-            self.perfect.rows += &row;
             for points in estimates[0].curve().into_iter().zip(estimates[1].curve()).map(<[_; 2]>::from) {
                 let resized = observe(requests, routing, (blocks as f64 * points[0].size) as usize, None)?;
-                self.routed
-                    .add_cell(resized.true_share(1, first), points.map(|point| point.routed.unwrap_or(0.0)));
-                self.perfect.add_cell(resized.true_share(3, first), points.map(|point| point.perfect));
+                let size = format!("× {}", points[0].size);
+                let shares = points.map(|point| point.routed.unwrap_or(0.0));
+                self.routed.compare(&mut routed, &size, resized.true_share(1, first), shares);
+                let shares = points.map(|point| point.perfect);
+                self.perfect.compare(&mut perfect, &size, resized.true_share(3, first), shares);
             }
+            *results.row("cache size") = routed;
+            *results.row("perfect routing") = perfect;
         }
         Ok(())
     }
 }
 
-/// Runs all cases. Returns a Markdown page.
-pub(crate) fn run(args: &HitsArgs) -> anyhow::Result<String> {
+/// Runs all cases.
+pub(crate) fn run(results: &mut Results, args: &HitsArgs) -> anyhow::Result<()> {
     // The sampler is the only source of randomness.
     fastrand::seed(SEED);
     let mut errors = Errors::default();
     for path in &args.trace {
         let requests = trace::read(path)?;
         for blocks in &args.cache_blocks {
-            errors.add_trace(&trace::name(path), &requests, *blocks, args.history)?;
+            errors.add_trace(results, &trace::name(path), &requests, *blocks, args.history)?;
         }
     }
     let Errors { bins, routed, perfect, false_alarms } = errors;
-    let mut page = format!(
-        "# Accuracy of `kvindex hits`\n\nWritten by `kvindex-bench hits`. It replays the traces of [routing.md](routing.md) \
-         on {ENGINES} simulated prefill engines at a load of {LOAD}. The statistics are a node's own code, with a simulated \
-         clock and without the network.\n\n\
-         Each cell has the true share in per cent, then the errors in points of a single node and of a cluster. The \
-         single node samples nearly every query. The cluster stands for more traffic: its {CLUSTER} nodes get the queries \
-         {CLUSTER_SPEED_UP} times as fast, and their history is cut to {} block copies. False alarms: {false_alarms}.\n",
-        args.history
-    );
-    let (columns, sizes) =
-        ([&BINS.map(Bin::name)[..], &["recomputed"]].concat(), ["× ½", "× 1", "× 2", "× 4"]);
-    for (title, text, table) in [
-        (
-            "Bins",
-            "Target: 2 points. *Recomputed* is a share of the computed tokens, from events alone.",
-            bins.markdown(&columns),
-        ),
-        (
-            "Hit rate by cache size",
-            "Target: 3 points. The truth is another replay with that cache size, for the same requests.",
-            routed.markdown(&sizes),
-        ),
-        (
-            "With perfect routing",
-            "The truth is the longest match of any engine in those replays.",
-            perfect.markdown(&sizes),
-        ),
-    ] {
-        writeln!(page, "\n## {title}\n\n{text} {table}")?;
+    results
+        .conditions
+        .set("engines", ENGINES)
+        .set("load", LOAD)
+        .set("cluster nodes", CLUSTER)
+        .set("cluster speed-up", CLUSTER_SPEED_UP)
+        .set("cluster history, block copies", args.history);
+    for (table, largest) in [("bins", bins), ("cache size", routed), ("perfect routing", perfect)] {
+        let row = results.row("largest errors").set("table", table);
+        row.set("node, points", largest.0[0]).set("cluster, points", largest.0[1]);
     }
-    Ok(page)
+    results.row("alarms").set("false alarms", false_alarms);
+    Ok(())
 }
 
 #[cfg(test)]
@@ -332,12 +311,12 @@ mod tests {
             }
         };
         let requests = Vec::from_iter((0..3000).map(request));
-        let mut errors = Errors::default();
-        errors.add_trace("conversations", &requests, 200, 1000).expect("all requests fit");
+        let (mut errors, mut results) = (Errors::default(), Results::default());
+        errors.add_trace(&mut results, "conversations", &requests, 200, 1000).expect("all requests fit");
         assert_eq!(errors.false_alarms, 0);
         // Here a larger cache changes the routing more than on the published traces, which have a target of 3.
-        for (table, target) in [(&errors.bins, 2.0), (&errors.routed, 6.0), (&errors.perfect, 6.0)] {
-            assert!(table.rows.contains('(') && table.largest[0] <= target, "{}", table.rows);
+        for (largest, target) in [(&errors.bins, 2.0), (&errors.routed, 6.0), (&errors.perfect, 6.0)] {
+            assert!(largest.0[0].is_some_and(|error| error <= target), "{results:?}");
         }
     }
 }

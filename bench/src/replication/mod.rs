@@ -5,20 +5,21 @@ mod answers;
 mod engines;
 mod intake;
 mod load;
-mod page;
 mod pushed_fleet;
 mod returning;
 pub(crate) mod sizing;
 pub(crate) mod snapshots;
+mod tables;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::ensure;
+use kvindex_bench_output::Results;
 use kvindex_faults::cluster::Options;
 use kvindex_faults::network::Network;
 
-use intake::{IngestRound, Topology};
+use intake::Topology;
 use load::RecordedCase;
 
 /// Number of nodes of every cluster.
@@ -123,15 +124,6 @@ impl Bench {
     }
 }
 
-/// Results of all rounds.
-#[derive(Default)]
-struct ReplicationResults {
-    /// Per round, in the order of [`settings`].
-    ingest: Vec<Vec<IngestRound>>,
-    asked: Vec<answers::QueryRound>,
-    returned: Vec<returning::RejoinResults>,
-}
-
 /// Returns the configurations. The first is the single node that the others are compared with.
 fn settings(scale: &Scale) -> Vec<Topology> {
     let all = [Topology::Alone, Topology::Three("memory"), Topology::Three("fsync"), Topology::OneShard];
@@ -143,16 +135,27 @@ pub(crate) fn program() -> anyhow::Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name("kvindex"))
 }
 
-/// Runs all rounds of these parts. Returns a Markdown page.
+/// Runs all rounds of these parts.
 pub(crate) async fn run(
+    results: &mut Results,
     program: PathBuf,
     recording: &Path,
     scale: Scale,
     parts: &[Part],
-) -> anyhow::Result<String> {
+) -> anyhow::Result<()> {
     ensure!(program.exists(), "{} not found; run `cargo build --release --bin kvindex`", program.display());
     let bench = Bench { program, case: RecordedCase::open(recording)?, scale };
-    let mut measured = ReplicationResults::default();
+    results
+        .conditions
+        .set("cores", crate::machine::cores())
+        .set("file system", crate::machine::file_system(&std::env::temp_dir()))
+        .set("replication rounds", bench.scale.rounds)
+        .set("recording", bench.case.name())
+        .set("ingest: fleets", bench.scale.fleets)
+        .set("match: fleets", bench.scale.asked_fleets)
+        .set("match: interval, ms", bench.scale.ask_every.as_secs_f64() * 1e3)
+        .set("match: idle queries per round", bench.scale.asks);
+    let mut ingest = Vec::new();
     let wanted = |part| parts.is_empty() || parts.contains(&part);
     for round in (0..bench.scale.rounds).filter(|_| wanted(Part::Ingest)) {
         let mut row = Vec::new();
@@ -162,17 +165,19 @@ pub(crate) async fn run(
             row.push(taken);
         }
         intake::check_equal_entries(&row.iter().collect::<Vec<_>>())?;
-        measured.ingest.push(row);
+        ingest.push(row);
+    }
+    if wanted(Part::Ingest) {
+        tables::ingest(results, &settings(&bench.scale), &ingest);
     }
     if wanted(Part::Match) {
-        measured.asked = answers::rounds(&bench).await?;
-        eprintln!("match: {:?}", measured.asked);
+        eprintln!("measuring queries");
+        tables::queries(results, &answers::rounds(&bench).await?);
     }
     let names = if bench.scale.whole { &[true, false][..] } else { &[true] };
     for alike in names.iter().filter(|_| wanted(Part::Return)) {
-        let returned = returning::rounds(&bench, *alike).await?;
-        eprintln!("return: {returned:?}");
-        measured.returned.push(returned);
+        eprintln!("measuring restart and catch-up");
+        tables::rejoin(results, &returning::rounds(&bench, *alike).await?);
     }
-    Ok(page::of(&bench, &measured))
+    Ok(())
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use kvindex_bench_output::Results;
 use kvindex_demo::recording::Pace;
 use kvindex_faults::cluster::Cluster;
 use kvindex_proto::v1;
@@ -23,33 +24,34 @@ use crate::prompt::some_tokens;
 const TOKENS: usize = 2_000;
 
 /// Measures a node with `entries` entries, half of which arrive in `time` and half in the same time again while the
-/// node answers queries. Returns a Markdown page.
+/// node answers queries.
 pub(crate) async fn run(
+    results: &mut Results,
     program: PathBuf,
     recording: &Path,
     entries: usize,
     time: Duration,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<()> {
     ensure!(program.exists(), "{} not found; run `cargo build --release --bin kvindex`", program.display());
     let bench = Bench { program, case: RecordedCase::open(recording)?, scale: Scale::full() };
-    let mut page = format!(
-        "One node, {entries} entries of 64 engines, queries of {TOKENS} tokens. The last three columns are a load of \
-         events and queries at once.\n\n| engines' hashes | bytes/entry | µs/block | µs/query | blocks/s and queries/s \
-         | cores by the formula | cores measured |\n|---|---:|---:|---:|---:|---:|---:|\n"
-    );
+    results.conditions.set("entries", entries).set("tokens", TOKENS);
     for (name, alike) in [("equal", true), ("different", false)] {
-        page += &round(&bench, (name, alike), entries, time).await?;
+        round(results, &bench, (name, alike), entries, time).await?;
     }
-    page += "\nµs per query, if all engines hold its first 512 tokens.\n\n\
-             | engines | tiers | best 16 | best and all lengths | all rows |\n|---:|---:|---:|---:|---:|\n";
     for (engines, tiers) in [64, 1000, 4000].into_iter().flat_map(|engines| [(engines, 1), (engines, 2)]) {
-        page += &fleet_round(&bench, engines, &MEDIA[..tiers], time / 2).await?;
+        fleet_round(results, &bench, engines, &MEDIA[..tiers], time / 2).await?;
     }
-    Ok(page)
+    Ok(())
 }
 
 /// Measures the CPU time of a query in three forms, with these engines and tiers.
-async fn fleet_round(bench: &Bench, engines: u64, media: &[&str], time: Duration) -> anyhow::Result<String> {
+async fn fleet_round(
+    results: &mut Results,
+    bench: &Bench,
+    engines: u64,
+    media: &[&str],
+    time: Duration,
+) -> anyhow::Result<()> {
     const OWN_BLOCKS: u64 = 96;
     let cluster = started(Cluster::standalone(bench.options(&[]), "fleet")?, 1).await?;
     let (pid, mut fleet) = (cluster.pid(0)?, Vec::new());
@@ -58,28 +60,33 @@ async fn fleet_round(bench: &Bench, engines: u64, media: &[&str], time: Duration
         engine.publish(&engine.stored(Some(0), OWN_BLOCKS), media).await?;
         fleet.push(engine);
     }
-    let (mut row, mut client) =
-        (format!("| {engines} | {} |", media.len()), QueryServiceClient::new(cluster.channel(0)?));
-    for (top_k, lengths) in [(Some(16), false), (Some(1), true), (None, false)] {
+    let mut client = QueryServiceClient::new(cluster.channel(0)?);
+    let row = results.row("fleets").set("engines", engines).set("tiers", media.len());
+    for (column, top_k, lengths) in [
+        ("best 16, µs", Some(16), false),
+        ("best and all lengths, µs", Some(1), true),
+        ("all rows, µs", None, false),
+    ] {
         let query = v1::MatchRequest { top_k, lengths, ..fleet[5].query(0, OWN_BLOCKS) };
         let (before, started, mut calls) = (cpu_seconds(pid)?, Instant::now(), 0.0);
         while started.elapsed() < time {
             ensure!(fleet[5].holds_all_of(client.r#match(query.clone()).await?.get_ref()), "wrong answer");
             calls += 1.0;
         }
-        row += &format!(" {:.0} |", (cpu_seconds(pid)? - before) / calls * 1e6);
+        row.set(column, (cpu_seconds(pid)? - before) / calls * 1e6);
     }
-    Ok(row + "\n")
+    Ok(())
 }
 
 async fn round(
+    results: &mut Results,
     bench: &Bench,
     (name, alike): (&str, bool),
     entries: usize,
     time: Duration,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<()> {
     let cluster = started(Cluster::standalone(bench.options(&[]), name)?, 1).await?;
-    let server = Server { name: "kvindex", pid: cluster.pid(0)?, address: cluster.address(0) };
+    let server = Server { pid: cluster.pid(0)?, address: cluster.address(0) };
     let tokens = some_tokens(TOKENS);
     fill(cluster.channel(0)?, &tokens).await?;
     let query = queries(&tokens).pop().context("no query")?.body();
@@ -101,20 +108,25 @@ async fn round(
     let half = held()? - held_before;
     let (bytes, block) = ((resident_bytes(server.pid)? - empty) / half, cpu_of_half / half);
 
-    let servers = [&server];
-    let (cpu, answered) = run_load(&servers, query.clone(), time).await?;
+    let (cpu, answered) = run_load(&server, query.clone(), time).await?;
     let per_query = cpu / f64::from(answered);
 
     let (held_before, before) = (held()?, cpu_seconds(server.pid)?);
-    let (played, asked) = tokio::join!(engines.play_until(usize::MAX), run_load(&servers, query, time));
+    let (played, asked) = tokio::join!(engines.play_until(usize::MAX), run_load(&server, query, time));
     let (seconds, (_, answered)) = (played?.as_secs_f64(), asked?);
     engines.until_applied(&cluster, [0], records).await?;
     let measured = (cpu_seconds(server.pid)? - before) / seconds;
     let (blocks, queries) = ((held()? - held_before) / seconds, f64::from(answered) / seconds);
     let predicted = blocks * block + queries * per_query;
-    Ok(format!(
-        "| {name} | {bytes:.1} | {:.2} | {:.1} | {blocks:.0}, {queries:.0} | {predicted:.2} | {measured:.2} |\n",
-        block * 1e6,
-        per_query * 1e6,
-    ))
+    results
+        .row("constants")
+        .set("engines' hashes", name)
+        .set("bytes/entry", bytes)
+        .set("µs/block", block * 1e6)
+        .set("µs/query", per_query * 1e6)
+        .set("blocks/s", blocks)
+        .set("queries/s", queries)
+        .set("cores by the formula", predicted)
+        .set("cores measured", measured);
+    Ok(())
 }

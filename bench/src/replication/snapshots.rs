@@ -1,10 +1,10 @@
 //! How long queries and events wait while a large node writes snapshots and digests, and the node's peak memory.
 
-use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use kvindex_bench_output::Results;
 use kvindex_faults::cluster::{Channel, Cluster, Options};
 use kvindex_faults::network::Network;
 use kvindex_proto::v1;
@@ -69,8 +69,8 @@ impl Probe {
 }
 
 /// Fills a cluster of one node with about `entries` entries, and replaces conversations until it has written some
-/// snapshots. The load pauses during these, so that the times are not those of a busy machine. Returns a Markdown page.
-pub(crate) async fn run(program: PathBuf, entries: u64) -> anyhow::Result<String> {
+/// snapshots. The load pauses during these, so that the times are not those of a busy machine.
+pub(crate) async fn run(results: &mut Results, program: PathBuf, entries: u64) -> anyhow::Result<()> {
     let flags = ["--max-index", "0"].map(String::from).to_vec();
     let mut cluster = Cluster::start(Options { program, network: Network::Loopback, flags }, "snapshots", 1)?;
     cluster.run(0)?;
@@ -106,13 +106,12 @@ pub(crate) async fn run(program: PathBuf, entries: u64) -> anyhow::Result<String
     let until = Instant::now() + IDLE_TIME;
     rows.push(("nothing else", probe.run_while(|| Instant::now() < until).await?));
 
-    let mut page =
-        "| during | seconds | longest query, ms | longest event, ms |\n|---|---:|---:|---:|\n".to_owned();
     for (name, Waits { period, query, event }) in rows {
         let [period, query, event] = [period, query * 1000, event * 1000].map(|time| time.as_secs_f64());
-        writeln!(page, "| {name} | {period:.1} | {query:.1} | {event:.1} |")?;
+        let row = results.row("waits").set("during", name).set("seconds", period);
+        row.set("longest query, ms", query).set("longest event, ms", event);
     }
-    Ok(page + &memory_and_restart(&mut cluster, &folder).await?)
+    memory_and_restart(results, &mut cluster, &folder).await
 }
 
 fn is_writing(folder: &Path) -> bool {
@@ -120,7 +119,11 @@ fn is_writing(folder: &Path) -> bool {
     files.any(|file| file.path().extension().is_some_and(|extension| extension == "tmp"))
 }
 
-async fn memory_and_restart(cluster: &mut Cluster, folder: &Path) -> anyhow::Result<String> {
+async fn memory_and_restart(
+    results: &mut Results,
+    cluster: &mut Cluster,
+    folder: &Path,
+) -> anyhow::Result<()> {
     let metric = |name| cluster.metric(0, name).map(|value| value as f64).context("no metrics");
     let (entries, index) = (metric("kvindex_index_entries")?, metric("kvindex_index_bytes")?);
     let (peak, snapshots) = (peak_resident_bytes(cluster.pid(0)?)?, bytes_in(folder, ".snapshot")? as f64);
@@ -133,12 +136,13 @@ async fn memory_and_restart(cluster: &mut Cluster, folder: &Path) -> anyhow::Res
         cluster.metric(0, "kvindex_index_entries") == Some(entries as u64),
         "the restart changed the entries"
     );
-    Ok(format!(
-        "\n{entries} entries. Bytes per entry: {:.1} in the index, {:.1} in snapshots. Peak memory ÷ index: {:.2} with \
-         events and snapshots, {:.2} during a restart, which took {restart:.0} s.\n",
-        index / entries,
-        snapshots / entries,
-        peak / index,
-        peak_of_restart / index,
-    ))
+    results
+        .row("memory and restart")
+        .set("entries", entries)
+        .set("index, B/entry", index / entries)
+        .set("snapshots, B/entry", snapshots / entries)
+        .set("peak memory ÷ index", peak / index)
+        .set("peak memory of a restart ÷ index", peak_of_restart / index)
+        .set("restart, s", restart);
+    Ok(())
 }

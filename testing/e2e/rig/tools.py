@@ -53,7 +53,7 @@ class Tool:
         receipt = self / "installed.txt"
         if receipt.exists() and receipt.read_text() == repr(self):
             return
-        print(f"installing {self.name} into {self.folder}", flush=True)
+        print(f"installing {self.name} into {self.folder}", file=sys.stderr)
         shutil.rmtree(self.folder, ignore_errors=True)
         if self.conda:
             channel = ["--override-channels", "--channel", "conda-forge"]

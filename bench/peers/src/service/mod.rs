@@ -4,15 +4,16 @@
 mod answer;
 mod fleet;
 mod http;
-mod page;
 mod recorded;
 mod servers;
+mod tables;
 mod timed;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use kvindex_bench_output::Results;
 
 use fleet::Fleet;
 use recorded::Compared;
@@ -48,12 +49,9 @@ pub(crate) struct ServiceArgs {
     /// Maximum time in milliseconds that a measurement waits for an idle machine
     #[arg(long, default_value_t = 3000)]
     wait_ms: u64,
-    /// Run everything once on a tiny load; write no files
+    /// Run everything once on a tiny load
     #[arg(long)]
     smoke: bool,
-    /// Output folder for service.md
-    #[arg(long, default_value = crate::cli::DOCS)]
-    out: PathBuf,
 }
 
 impl ServiceArgs {
@@ -93,16 +91,23 @@ impl ServiceArgs {
 
 /// Compares answers on the recordings, then answers, latency and memory on a generated fleet. Fails if only the peer is
 /// correct in more cases than are known.
-pub(crate) fn run(args: &ServiceArgs) -> anyhow::Result<()> {
+pub(crate) fn run(results: &mut Results, args: &ServiceArgs) -> anyhow::Result<()> {
     let compared = compare(args)?;
-    println!("{}", page::answers(&compared));
-    let timed = timed::run(&args.kvindex, args.threads, &args.fleet(), args.effort())?;
-    println!("{}", page::times(&timed));
-    let page = page::page(args, &compared, &timed);
-    println!("{page}");
-    if !args.smoke {
-        crate::write(&args.out, "service.md", &page)?;
-    }
+    compared.iter().for_each(|compared| tables::answers(results, compared));
+    let (fleet, effort) = (args.fleet(), args.effort());
+    let timed = timed::run(&args.kvindex, args.threads, &fleet, effort)?;
+    tables::times_and_memory(results, &timed);
+    results
+        .conditions
+        .set("load average at the end", crate::machine::load())
+        .set("Dynamo's indexer threads", args.threads)
+        .set("engines", fleet.engines)
+        .set("conversations", fleet.conversations)
+        .set("blocks per conversation", fleet.depth)
+        .set("system prompts", fleet.systems)
+        .set("entries", timed.entries)
+        .set("queries per kind and round", effort.asked)
+        .set("rounds", effort.rounds);
     let worse = compared.iter().filter(|compared| compared.only_theirs > compared.known());
     let worse: Vec<&str> = worse.map(|compared| compared.case.as_str()).collect();
     anyhow::ensure!(worse.is_empty(), "only Dynamo answered correctly: {}", worse.join(", "));

@@ -25,26 +25,19 @@ const RESTLESS: Duration = Duration::from_secs(30);
 /// Maximum number of differences printed per recording.
 const TOLD: usize = 3;
 
-/// Known cases in which only the peer is correct: recording, maximum number of answers, and reason.
-pub(super) const KNOWN: [(&str, usize, &str); 9] = [
-    ("basic", 1, ADAPTER),
-    ("basic-pyhashseed0", 1, ADAPTER),
-    ("basic-v0.11.0", 101, SALTS),
-    ("bytes-cbor", 1, ADAPTER),
-    ("hybrid-swa-v0.20.2", 190, GROUPS),
-    ("sglang-v0.5.14", 12, EXTRA_KEYS),
-    ("sglang-v0.5.23", 5, EXTRA_KEYS),
-    ("sglang-v0.5.4", 86, CONTENT),
-    ("xxhash-cbor", 3, ADAPTER),
+/// Known cases in which only the peer is correct: recording and maximum number of answers.
+/// `bench/results/service.md` has the reasons.
+const KNOWN: [(&str, usize); 9] = [
+    ("basic", 1),
+    ("basic-pyhashseed0", 1),
+    ("basic-v0.11.0", 101),
+    ("bytes-cbor", 1),
+    ("hybrid-swa-v0.20.2", 190),
+    ("sglang-v0.5.14", 12),
+    ("sglang-v0.5.23", 5),
+    ("sglang-v0.5.4", 86),
+    ("xxhash-cbor", 3),
 ];
-const ADAPTER: &str =
-    "events do not show that an adapter's path changed under the same name (doubt `hidden_identity`)";
-const SALTS: &str = "events before vLLM 0.17 do not contain salts and images (doubt `hidden_identity`)";
-const GROUPS: &str = "events before vLLM 0.22 do not contain the kinds of a hybrid model's cache groups, and this \
-                      dialect's registrations cannot set them, so kvindex's answers are too low; native registrations \
-                      can set them";
-const EXTRA_KEYS: &str = "events do not contain a request's extra key (doubt `hidden_identity`)";
-const CONTENT: &str = "SGLang before 0.5.6 hashes pages by content only (doubt `content_hashes`)";
 
 /// Result of one recording.
 #[derive(Debug, Default)]

@@ -36,8 +36,6 @@ pub(crate) struct Outcome {
     pub(crate) best: Option<(Implementation, f64)>,
     /// kvindex's value divided by the best peer's; inverted if more is better. Below 1 means that kvindex is better.
     pub(crate) ratio: Option<f64>,
-    /// The target on the scale of `ratio`.
-    pub(crate) bar_ratio: Option<f64>,
     pub(crate) reached: Option<bool>,
 }
 
@@ -55,18 +53,16 @@ impl Figure {
         let medians = peers.filter_map(|which| Some((which, samples.kept(&self.samples, which)?.median)));
         let best =
             medians.min_by(|a, b| if more_is_better { b.1.total_cmp(&a.1) } else { a.1.total_cmp(&b.1) });
-        let to_best = |value: f64| {
-            let (_, peer) = best.filter(|(_, peer)| *peer > 0.0 && value > 0.0)?;
-            Some(if more_is_better { peer / value } else { value / peer })
+        let ratio = best
+            .filter(|(_, peer)| *peer > 0.0 && ours.median > 0.0)
+            .map(|(_, peer)| if more_is_better { peer / ours.median } else { ours.median / peer });
+        let reached = match self.bar {
+            Bar::Ratio(most) => ratio.map(|ratio| ratio <= most),
+            Bar::AtMost(most) => Some(ours.median <= most),
+            Bar::AtLeast(least) => Some(ours.median >= least),
+            Bar::Open => None,
         };
-        let ratio = to_best(ours.median);
-        let (bar_ratio, reached) = match self.bar {
-            Bar::Ratio(most) => (Some(most), ratio.map(|ratio| ratio <= most)),
-            Bar::AtMost(most) => (to_best(most), Some(ours.median <= most)),
-            Bar::AtLeast(least) => (to_best(least), Some(ours.median >= least)),
-            Bar::Open => (None, None),
-        };
-        Some(Outcome { ours, best, ratio, bar_ratio, reached })
+        Some(Outcome { ours, best, ratio, reached })
     }
 }
 

@@ -1,4 +1,4 @@
-//! The least that a gRPC server can do: empty messages, no middleware. What a query costs is compared with it.
+//! The least that a gRPC server can do: it receives a request, ignores its fields and sends an empty answer.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -19,18 +19,18 @@ pub(crate) async fn run() -> anyhow::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("{}", listener.local_addr()?);
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-    Ok(Server::builder().add_service(Empty).serve_with_incoming(incoming).await?)
+    Ok(Server::builder().add_service(Bare).serve_with_incoming(incoming).await?)
 }
 
 /// Answers every call of kvindex's query service.
 #[derive(Clone)]
-struct Empty;
+struct Bare;
 
-impl NamedService for Empty {
+impl NamedService for Bare {
     const NAME: &'static str = "kvindex.v1.QueryService";
 }
 
-impl Service<http::Request<Body>> for Empty {
+impl Service<http::Request<Body>> for Bare {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<Self::Response, Infallible>;
@@ -44,7 +44,7 @@ impl Service<http::Request<Body>> for Empty {
     }
 }
 
-impl UnaryService<()> for Empty {
+impl UnaryService<()> for Bare {
     type Response = ();
     type Future = Ready<Result<Response<()>, Status>>;
 

@@ -1,0 +1,146 @@
+"""Renders benchmark results. Without a file, updates the marked tables and the plots in bench/results/."""
+
+import argparse
+import json
+import math
+import re
+import sys
+from html import escape
+from itertools import groupby
+from pathlib import Path
+
+RESULTS = Path(__file__).parent / "results"
+MARKED = re.compile(r"(?P<mark><!-- (?P<file>\S+\.json): (?P<name>[^\n]+) -->).*?<!-- end -->", re.S)
+
+
+def print_results(conditions, tables):
+    """Prints the results of a script as the crate in output/ does, with one row per line."""
+    encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False).encode
+    body = ",\n".join(f"{encode(name)}: [\n" + ",\n".join(map(encode, rows)) + "\n]" for name, rows in tables.items())
+    print(f'{{"conditions": {encode(conditions)}, "tables": {{\n{body}\n}}}}')
+
+
+def load(file):
+    return json.loads((RESULTS / file).read_text())
+
+
+def show(value):
+    """Returns a value as text. Fractions keep three significant digits and at most three decimals."""
+    if value is None:
+        return "–"
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, float):
+        return f"{value:.0f}" if abs(value) >= 100 else f"{round(value, 3) or 0:.3g}"
+    return str(value)
+
+
+def cells(row):
+    """Yields headings and texts. The columns `x`, `x (a)` and `x (b)` share the cell `x (a, b)`."""
+    for name, columns in groupby(row, lambda column: column.partition(" (")[0]):
+        first, *details = columns
+        heading, text = first, show(row[first])
+        if details:
+            heading += f" ({', '.join(column.removeprefix(name).strip(' ()') for column in details)})"
+        if details and row[first] is not None:
+            text += f" ({', '.join(show(row[column]) for column in details)})"
+        yield heading, "**no**" if (heading, text) == ("reached", "no") else text
+
+
+def table(rows):
+    """Returns a Markdown table without the columns that have no values."""
+    columns = [column for column in rows[0] if any(row[column] is not None for row in rows)]
+    texts = [dict(cells({column: row[column] for column in columns})) for row in rows]
+    lines = [texts[0].keys(), ["---"] * len(texts[0]), *(row.values() for row in texts)]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def render(results, name):
+    if name == "conditions":
+        return table([{"condition": key, "value": text} for key, text in cells(results[name])])
+    return table(results["tables"][name])
+
+
+def fill(marked):
+    return f"{marked['mark']}\n\n{render(load(marked['file']), marked['name'])}\n\n<!-- end -->"
+
+
+def svg(width, height, font_size, parts):
+    size = f'width="{width}" height="{height}"'
+    font = f'font-family="sans-serif" font-size="{font_size}"'
+    head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" {size} {font}>'
+    return "\n".join([head, box(0, 0, width, height, "#fff"), *parts, "</svg>\n"])
+
+
+def label(x, y, text, anchor="start"):
+    return f'<text x="{x}" y="{y}" text-anchor="{anchor}">{escape(text)}</text>'
+
+
+def box(x, y, width, height, colour):
+    return f'<rect x="{x}" y="{y}" width="{width}" height="{height}" fill="{colour}"/>'
+
+
+def arena_plot(rows):
+    """Returns an SVG with a column of bars for each load."""
+    loads = [list(routers) for _, routers in groupby(rows, lambda row: row["load"])]
+    parts = [label(10, 22, "Mean time to first token, four vLLM servers")]
+    parts += [label(140, 74 + 24 * line, row["router"], "end") for line, row in enumerate(loads[0])]
+    for column, routers in enumerate(loads):
+        x, longest = 150 + 220 * column, max(row["mean, s"] for row in routers)
+        parts.append(label(x, 50, routers[0]["load"]))
+        for line, row in enumerate(routers):
+            width = round(155 * row["mean, s"] / longest)
+            parts.append(box(x, 60 + 24 * line, width, 18, "#0969da" if "kvindex" in row["router"] else "#afb8c1"))
+            parts.append(label(x + width + 5, 74 + 24 * line, f"{row['mean, s']:.2f} s"))
+    return svg(150 + 220 * len(loads), 66 + 24 * len(loads[0]), 13, parts)
+
+
+def ratios_plot(rows):
+    """Returns an SVG with a bar for each figure, on a logarithmic axis. Bars end at the edge of the axis."""
+    powers = range(-7, 5)
+
+    def x(ratio):
+        return round(680 + 50 * min(max(math.log2(ratio), powers[0]), powers[-1]))
+
+    rows = [row for row in rows if row["ratio"]]
+    parts = [label(8, 20, "kvindex ÷ best peer: below 1×, kvindex is better. Short vertical lines are targets.")]
+    for power in powers:
+        parts.append(box(x(2**power), 58, 1, 18 * len(rows) + 10, "#d8dee4" if power else "#1f2328"))
+        parts.append(label(x(2**power), 52, f"1/{2**-power}×" if power < 0 else f"{2**power}×", "middle"))
+    for line, row in enumerate(rows):
+        y, (left, right) = 73 + 18 * line, sorted([x(1), x(row["ratio"])])
+        colour = {True: "#1a7f37", False: "#cf222e", None: "#57606a"}[row["reached"]]
+        parts.append(label(320, y + 4, row["figure"], "end"))
+        parts.append(box(left, y - 4, max(right - left, 3), 8, colour))
+        parts.append(label(895, y + 4, f"{show(row['ratio'])}×"))
+        if target := row["target"]:
+            peer = row[row["best peer"]]
+            ratio = {"ratio ≤": target, "≤": target / peer, "≥": peer / target}[row["bound"]]
+            parts.append(box(x(ratio) - 1, y - 7, 2, 14, "#1f2328"))
+    return svg(960, 80 + 18 * len(rows), 11, parts)
+
+
+def rendered_files():
+    """Yields the path and the up-to-date text of each page and plot."""
+    for page in RESULTS.glob("*.md"):
+        yield page, MARKED.sub(fill, page.read_text())
+    yield RESULTS / "arena.svg", arena_plot(load("arena.json")["tables"]["routers"])
+    yield RESULTS / "ratios.svg", ratios_plot(load("indexes.json")["tables"]["figures"])
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("file", nargs="?", help="results to print as tables; - reads stdin")
+    if file := parser.parse_args().file:
+        results = json.loads(sys.stdin.read() if file == "-" else Path(file).read_text())
+        if results["conditions"]:
+            print(render(results, "conditions"))
+        for name, rows in results["tables"].items():
+            print(f"\n## {name}\n\n{table(rows)}")
+    else:
+        for path, text in rendered_files():
+            path.write_text(text)
+
+
+if __name__ == "__main__":
+    main()
