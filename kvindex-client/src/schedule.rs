@@ -14,11 +14,17 @@ use crate::prompt::{PromptHashes, PromptTokens};
 use crate::reports::LEASE_MS;
 use crate::routing::{Client, age_of_freshness};
 
-/// A node answers for a held request at this interval. Without an answer in twice that time, it counts as frozen.
+/// A node answers for a held request at this interval.
 const HEARTBEAT_MS: u32 = 250;
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(2 * HEARTBEAT_MS as u64);
 /// The protocol's default.
 const DEFAULT_MAX_HOLD_MS: u32 = 30_000;
+
+/// Returns the time without a heartbeat after which a node counts as frozen. A heartbeat may be late by one interval, or
+/// by as much as any routing call.
+fn heartbeat_timeout(routing_timeout: Duration) -> Duration {
+    let interval = Duration::from_millis(HEARTBEAT_MS.into());
+    interval + interval.max(routing_timeout)
+}
 
 impl From<&PromptTokens> for v1::ScheduleRequest {
     fn from(prompt: &PromptTokens) -> Self {
@@ -61,8 +67,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Returns an error if no node answers within the routing timeout, a held request gets no heartbeat for 500 ms, or
-    /// the request is refused. Choose an engine yourself then, and [announce](Self::announce) it.
+    /// Returns an error if no node answers within the routing timeout, a held request gets no heartbeat for 500 ms
+    /// (longer with a routing timeout above 250 ms), or the request is refused. Choose an engine yourself then, and
+    /// [announce](Self::announce) it.
     pub async fn schedule(
         &self,
         request: impl Into<v1::ScheduleRequest>,
@@ -120,7 +127,8 @@ impl Client {
         held: Duration,
     ) -> Result<v1::ScheduleResponse, CallError> {
         let max_hold = Duration::from_millis(request.max_hold_ms.unwrap_or(DEFAULT_MAX_HOLD_MS).into());
-        if held > max_hold + HEARTBEAT_TIMEOUT {
+        let timeout = heartbeat_timeout(self.config.routing_timeout);
+        if held > max_hold + timeout {
             return Err(CallError::TimedOut { after: held });
         }
         let max_hold_ms = Some(max_hold.saturating_sub(held).as_millis() as u32);
@@ -132,8 +140,8 @@ impl Client {
                 skip_hits: true,
                 ..request.clone()
             };
-            let mut service = self.schedule_service(endpoint.call_channel(Some(HEARTBEAT_TIMEOUT)));
-            match with_timeout(HEARTBEAT_TIMEOUT, service.schedule(request)).await {
+            let mut service = self.schedule_service(endpoint.call_channel(Some(timeout)));
+            match with_timeout(timeout, service.schedule(request)).await {
                 Err((CallError::Unreachable { .. }, _)) => tried.push(endpoint),
                 answered => return answered.map_err(|(error, _)| error),
             }
@@ -249,5 +257,15 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         self.progress.state = self.ending.into();
         self.client.balancer().reports.end(self.record.request_id, self.message());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frozen_node_is_noticed_after_500_ms_by_default() {
+        assert_eq!(heartbeat_timeout(crate::DEFAULT_ROUTING_TIMEOUT), Duration::from_millis(500));
     }
 }

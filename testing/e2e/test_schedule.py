@@ -21,6 +21,8 @@ pytestmark = pytest.mark.needs(tools.ENVOY)
 numbers = count(1000)
 # A prefill of this length does not expire during a test.
 LONG = 100_000
+# Long enough to be held. Each heartbeat sends and matches the prompt again.
+HELD = 3000
 
 
 def completion(tokens):
@@ -59,14 +61,14 @@ def test_long_prompt_waits_for_that_of_another_replica(node, first, second):
     running = begin(fronts.addresses[first], LONG, "before")
     until_requests(node, 1, 0)
 
-    leaving = begin(fronts.addresses[second], LONG, "before")
+    leaving = begin(fronts.addresses[second], HELD, "before")
     until_requests(node, 1, 1)
     leaving.close()
     until_requests(node, 1, 0)
 
-    held = begin(fronts.addresses[second], LONG, "before")
+    held = begin(fronts.addresses[second], HELD, "before")
     until_requests(node, 1, 1)
-    assert node.metric("schedule_waiting_tokens") == 2 * LONG
+    assert node.metric("schedule_waiting_tokens") == LONG + HELD
     assert "scheduler" in node.command("top", "--once").stdout
     with fronts.send(second, COMPLETIONS, completion(100)) as short:
         assert short.headers["x-kvindex-held-ms"] == "0"

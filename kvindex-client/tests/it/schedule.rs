@@ -36,11 +36,15 @@ async fn until_status(
     }
 }
 
-/// Returns once the request is held.
+/// Returns once the request is held, and its caller waits for heartbeats.
 async fn hold(client: &Client, text: u32) -> JoinHandle<Scheduled> {
     let caller = client.clone();
     let call = tokio::spawn(async move { caller.schedule(long(text)).await });
     until_status(client, |model| model.held_requests == 1).await;
+    // The node's first answer may still be on its way. That call has the routing timeout, and counts as outstanding.
+    while client.stats().endpoints[0].outstanding > 0 {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
     call
 }
 
@@ -160,11 +164,12 @@ async fn hold_ends_when_the_caller_leaves_the_engine_is_free_or_the_node_freezes
     first.first_token();
     let _second = held.await.unwrap().unwrap();
 
-    let held = hold(&client, 4).await;
+    let config = ClientConfig::new(link.url()).routing_timeout(Duration::from_secs(3));
+    let held = hold(&Client::connect(config.admin_timeout(PATIENT)).unwrap(), 4).await;
     link.set(Way::Held);
     let error = held.await.unwrap().unwrap_err();
     assert!(
-        matches!(error, CallError::TimedOut { after } if after == Duration::from_millis(500)),
+        matches!(error, CallError::TimedOut { after } if after == Duration::from_millis(3250)),
         "{error:?}"
     );
     // The reports no longer arrive, so the leases end.
@@ -219,6 +224,11 @@ async fn next_node_learns_the_open_requests() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let before = until_status(&client, |model| requests(model) == [9]).await.node_id;
+    // Two nodes are a majority, so the third may not have joined yet.
+    while nodes.iter().any(|node| node.cluster().replica().is_none()) {
+        assert!(Instant::now() < deadline, "a node does not join");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
     let position =
         nodes.iter().position(|node| node.cluster().replica().unwrap().identity().node.0 == before);
     nodes.remove(position.unwrap()).shutdown().await.unwrap();

@@ -47,6 +47,8 @@ pub struct Fleet {
     pub(crate) http: EngineClient,
     form: AddressForm,
     state: RwLock<FleetState>,
+    /// Held during a refresh, so that an older list cannot replace a newer one.
+    refreshing: tokio::sync::Mutex<()>,
     pub(crate) scheduler: Arc<LocalScheduler>,
     pub(crate) ejections: CountsByLabel,
 }
@@ -68,8 +70,8 @@ impl Fleet {
         for reason in Condition::FAILURES {
             ejections.get_or_create(&[("reason", reason)]).inc_by(0);
         }
-        let (http, state) = (EngineClient::default(), RwLock::default());
-        Arc::new(Self { client, http, form, state, scheduler: LocalScheduler::new(), ejections })
+        let (http, state, refreshing) = Default::default();
+        Arc::new(Self { client, http, form, state, refreshing, scheduler: LocalScheduler::new(), ejections })
     }
 
     /// Refreshes the list periodically, without end. Calls `on_refresh` after each success.
@@ -94,6 +96,7 @@ impl Fleet {
     /// # Errors
     /// If the index does not answer. The last list stays in use.
     pub async fn refresh(&self) -> Result<(), kvindex_client::CallError> {
+        let _refreshing = self.refreshing.lock().await;
         let request = v1::ListWorkersRequest { tenant: Some(String::new()), model: None };
         let mut listed = self.client.list_workers(request).await?;
         let (known, registered) = {

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::rig::{ENGINE, FRONTS, Rig, gateway_options, prompt, until};
+use super::rig::{ENGINE, FRONTS, Rig, gateway_options, prompt, until, wait_until_idle};
 use crate::GatewayOptions;
 use kvindex_demo::testbed::Reply;
 
@@ -59,6 +59,8 @@ async fn late_result_serves_the_next_request() {
         drop(held);
         let is_rendered = || rig.fleet.all().iter().all(|engine| engine.state.renders.lock().bytes == 0);
         until("the call ends", is_rendered).await;
+        // The call's task still has to remember the result.
+        wait_until_idle();
         let reply = rig.post(KEY, &prompt(&document())).await;
         assert_eq!(
             (outcome(&reply), rig.tokenize_calls()),

@@ -5,9 +5,9 @@ mod forwarding;
 
 use kvindex_client::{Answer, Client, PromptTokens};
 use kvindex_demo::engine::{Engine, EngineOptions};
-use kvindex_demo::testbed::{EngineSpec, Reply, Testbed, post, registration};
+use kvindex_demo::testbed::{EngineSpec, Reply, STEP_TIMEOUT, Testbed, post, registration};
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const ONE_AND_TWO: [EngineSpec; 2] = [("one", None, None), ("two", None, None)];
 
@@ -31,6 +31,19 @@ fn cached(usage: &Value) -> u64 {
     usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
 }
 
+/// Waits until the node knows that all requests have ended. The router reports that in the background.
+async fn until_no_load(stage: &Testbed) {
+    let began = Instant::now();
+    loop {
+        let status = stage.client.schedule_status(Default::default()).await.unwrap();
+        if status.models.iter().flat_map(|model| &model.engines).all(|engine| engine.requests == 0) {
+            return;
+        }
+        assert!(began.elapsed() < STEP_TIMEOUT, "{status:?}");
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_prompt_returns_to_its_engine_and_match_is_exact() {
     let stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
@@ -44,6 +57,7 @@ async fn repeated_prompt_returns_to_its_engine_and_match_is_exact() {
         let held = stage.wait_cached(&worker, &tokens, whole_blocks(&tokens)).await.unwrap();
         // Three times, so that the choice cannot be round robin.
         for _ in 0..3 {
+            until_no_load(&stage).await;
             let again = stage.post("/v1/chat/completions", &chat).await.unwrap();
             let body: Value = serde_json::from_str(&again.text()).unwrap();
             assert_eq!(again.header("x-kvindex-worker"), worker, "{name}");
@@ -110,6 +124,7 @@ async fn repeated_prompt_returns_to_its_data_parallel_rank() {
         let held = stage.wait_cached("one", &tokens, whole_blocks(&tokens)).await.unwrap();
         // Without a rank, the engine would use its ranks in turn.
         for _ in 0..3 {
+            until_no_load(&stage).await;
             let again = stage.post("/v1/chat/completions", &chat).await.unwrap();
             let body: Value = serde_json::from_str(&again.text()).unwrap();
             assert_eq!(cached(&body["usage"]), held, "{name}");
@@ -175,7 +190,14 @@ async fn requests_succeed_after_an_engine_stops() {
     let first = stage.post("/v1/chat/completions", &chat).await.unwrap();
     let worker = first.header("x-kvindex-worker").to_owned();
     stage.wait_cached(&worker, &tokens, whole_blocks(&tokens)).await.unwrap();
+    let address = stage.engines.iter().find(|(name, _)| *name == worker).unwrap().1.address();
     stage.engines.retain(|(name, _)| *name != worker);
+    // A dropped engine stops in the background.
+    let began = Instant::now();
+    while tokio::net::TcpStream::connect(address.as_str()).await.is_ok() {
+        assert!(began.elapsed() < STEP_TIMEOUT, "the engine does not stop");
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
     let again = stage.post("/v1/chat/completions", &chat).await.unwrap();
     assert_eq!(again.status, 200, "{}", again.text());
     assert_ne!(again.header("x-kvindex-worker"), worker);

@@ -171,6 +171,8 @@ class ScheduleCall:
 
     def __init__(self, reporter: Reporter, timeout: float) -> None:
         self.reservation, self.timeout = Reservation(reporter), timeout
+        # A heartbeat may be as late as any routing call.
+        self._heartbeat_timeout = max(_TIMEOUT_S, _HEARTBEAT_MS / 1000 + timeout)
 
     def begin(self, prompt: query_pb2.Prompt, candidates: Candidates, more: dict[str, Any]) -> None:
         named = _candidate_sets(candidates)
@@ -185,10 +187,10 @@ class ScheduleCall:
             self.reservation._report("sent", is_open=True)
             return True
         left_ms = int(self._max_hold_ms - self.reservation._elapsed_ms())
-        if left_ms < -1000 * _TIMEOUT_S:
+        if left_ms < -1000 * self._heartbeat_timeout:
             raise CallError("deadline_exceeded", "the node holds the request for longer than max_hold_ms", False)
         self.request.wait_ms, self.request.max_hold_ms, self.request.skip_hits = _HEARTBEAT_MS, max(left_ms, 0), True
-        self.timeout = _TIMEOUT_S
+        self.timeout = self._heartbeat_timeout
         return False
 
     def __enter__(self) -> ScheduleCall:
