@@ -22,7 +22,7 @@ fmt:
 test *filter:
     cargo test --workspace {{ filter }}
 
-# Play a recording of real engines and compare every answer with the engines' own.
+# Compare the scheduler with round robin, and the index with a recording of real engines.
 demo *args:
     cargo run --bin kvindex -- demo {{ args }}
 

@@ -19,7 +19,7 @@ from unittest import mock
 
 import grpc
 
-from kvindex import AsyncClient, CallError, Client, Known, Settings, Unknown, prompt_of_tokens, question, v1, word
+from kvindex import AsyncClient, CallError, Client, Known, Settings, Unknown, prompt_of_tokens, question, v1, word, words
 from kvindex._schedule import Reporter
 from kvindex.v1.schedule_pb2 import Progress
 
@@ -255,6 +255,12 @@ class WithANode(unittest.TestCase):
             other.process.kill()
             other.process.wait()
             self.assertFalse(client.match_tokens("llama", [1]))
+
+
+class Words(unittest.TestCase):
+    def test_enums_are_written_and_read_as_words(self) -> None:
+        self.assertEqual(word(question(prompt_of_tokens("m", [1]), consistency="lease"), "consistency"), "lease")
+        self.assertEqual(words(v1.WorkerMatch(doubts=[v1.DOUBT_SILENT_CLEAR]), "doubts"), ["silent_clear"])
 
 
 class WithoutANode(unittest.TestCase):

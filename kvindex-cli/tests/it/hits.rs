@@ -1,6 +1,7 @@
 //! `kvindex hits` on a simulated fleet with planted faults. Each fault has its own model on one real node.
 
 use kvindex_client::{Client, ClientConfig, v1};
+use kvindex_demo::model::BlockCache;
 use kvindex_demo::recording::splitmix64;
 use std::time::{Duration, Instant};
 
@@ -29,31 +30,22 @@ const FAULTS: [(&str, &str, &str); 12] = [
     ("no events", "no_blocks", "announced a block"),
 ];
 
-/// An LRU cache that pushes its events, so that no result depends on timing.
-#[derive(Default)]
+/// A cache that pushes its events, so that no result depends on timing.
 struct Engine {
-    /// Least recently used first.
-    blocks: Vec<u64>,
+    cache: BlockCache,
     next_seq: u64,
 }
 
 impl Engine {
     /// Returns the cached tokens and the events.
-    fn serve(
-        &mut self,
-        tokens: &[u32],
-        salt: Option<u64>,
-        capacity: usize,
-    ) -> (usize, Vec<v1::PublishEvent>) {
+    fn serve(&mut self, tokens: &[u32], salt: Option<u64>) -> (usize, Vec<v1::PublishEvent>) {
         let chain = tokens.chunks_exact(BLOCK).scan(salt.unwrap_or(0), |hash, block| {
             *hash = block.iter().fold(*hash, |hash, token| splitmix64(hash ^ u64::from(*token)));
             Some(*hash)
         });
         let chain: Vec<u64> = chain.collect();
-        let held = chain.iter().take_while(|block| self.blocks.contains(block)).count();
-        self.blocks.retain(|block| !chain.contains(block));
-        self.blocks.extend(chain.iter().rev());
-        let evicted = self.blocks.drain(..self.blocks.len().saturating_sub(capacity)).collect();
+        let held = self.cache.prefix(&chain);
+        let evicted = self.cache.touch(&chain);
         let stored = v1::PublishEvent {
             parent_block_hash: chain[..held].last().copied(),
             token_ids: tokens[held * BLOCK..chain.len() * BLOCK].into(),
@@ -76,7 +68,9 @@ fn text(seed: u64, tokens: u64) -> impl Iterator<Item = u32> {
 
 /// Sends conversations with a common system prompt. Returns the queried tokens and those that engines reused.
 async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
-    let (mut engines, mut queried, mut reused) = (<[Engine; WORKERS]>::default(), 0, 0);
+    let empty_cache = || BlockCache::new(if fault == "small cache" { 100 } else { 10_000 });
+    let mut engines = [(); WORKERS].map(|()| Engine { cache: empty_cache(), next_seq: 0 });
+    let (mut queried, mut reused) = (0, 0);
     for worker in 0..WORKERS {
         let worker = v1::RegisterRequest {
             worker_id: format!("{fault}-{worker}"),
@@ -119,10 +113,9 @@ async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
         if fault == "wrong template" {
             tokens[50] += 1;
         }
-        let (cached, mut events) =
-            engine.serve(&tokens, salt, if fault == "small cache" { 100 } else { 10_000 });
+        let (cached, mut events) = engine.serve(&tokens, salt);
         if fault == "cleared caches" {
-            engine.blocks.clear();
+            engine.cache = empty_cache();
             events.push(event("cleared", Vec::new()));
         }
         if fault != "no events" && !(fault == "stale stream" && number == 1 && turn > 0) {

@@ -35,7 +35,7 @@ impl Pipeline {
         // Both engines of a pair get the same request.
         let accepts = |target: &RouteTarget| {
             let ranks = &target.engine.ranks;
-            let is_rebuilding = target.scheduled.state == TrustState::Rebuilding.name();
+            let is_rebuilding = target.scheduled.state() == TrustState::Rebuilding;
             is_rebuilding && !ranks.is_empty() && ranks.iter().all(|rank| rank.accepts_reports)
         };
         let Some(caller) = matched.caller.filter(|_| route.targets().all(accepts)) else { return false };

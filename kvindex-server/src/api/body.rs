@@ -14,6 +14,7 @@ use super::arrived::Arrived;
 use super::call::CallSpec;
 use super::cost::SLOW_BYTE_WORK;
 use super::error::{ApiError, ApiErrorKind};
+use super::long_strings::{MAX_STRING_BYTES, ShortStrings};
 use super::message_limits::{check_json, limit_name, small_body_limit};
 use crate::access::{Caller, LONG_WORK};
 use crate::config::ApiLimits;
@@ -116,6 +117,13 @@ pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     if bytes.trim_ascii_start().first() != Some(&b'{') {
         return Err(ApiError::new(ApiErrorKind::Invalid, "the body must be a JSON object"));
     }
+    if bytes.len() > MAX_STRING_BYTES {
+        decode::<ShortStrings>(bytes)?;
+    }
+    decode(bytes)
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     // Tracking the field's path makes parsing about 50% slower, so it is done only after an error.
     serde_json::from_slice(bytes).or_else(|_| parse_with_path(bytes))
 }
@@ -151,6 +159,21 @@ mod tests {
         assert_eq!(field_of(r#"{"prompt":{"model":"m","tokens":[1]}}"#), "prompt.tokens");
         assert_eq!(field_of(r#"{"prompt":{"token_ids_le":"%%"}}"#), "prompt.token_ids_le");
         assert_eq!(field_of(r#"{"promt":{}}"#), "promt");
+    }
+
+    #[test]
+    fn only_prompts_may_be_long_strings() {
+        let long = "A".repeat(MAX_STRING_BYTES + 4);
+        let with =
+            |field| parse::<MatchRequest>(format!(r#"{{"prompt":{{"{field}":"{long}"}}}}"#).as_bytes());
+        with("token_ids_le").unwrap();
+        for field in ["token_ids", "block_size", "items"] {
+            let error = with(field).unwrap_err().to_message();
+            assert!(
+                error.field == format!("prompt.{field}") && error.message.contains("the limit"),
+                "{error:?}"
+            );
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::ops::RangeInclusive;
 
 use super::refusal::Refusal;
 use super::wire::WireFormat;
-use crate::api::{ApiError, check_json};
+use crate::api::{ApiError, MAX_STRING_BYTES, ShortStrings, check_json};
 use crate::config::ApiLimits;
 
 /// Maximum nesting of lists and maps. No valid request has more than two levels.
@@ -48,6 +48,9 @@ impl DialectBody<'_> {
     pub(super) fn parse<T: DeserializeOwned>(self) -> Result<T, Refusal> {
         if self.wire != WireFormat::MsgPack {
             check_json(self.bytes, self.limits)?;
+        }
+        if self.bytes.len() > MAX_STRING_BYTES {
+            self.decode::<ShortStrings>(None).map_err(|message| self.explain::<ShortStrings>(&message))?;
         }
         let parsed = if self.wire.is_conductor() {
             self.decode(None)
@@ -246,6 +249,15 @@ mod tests {
             assert_eq!(refusal.reason, "invalid_msgpack", "{behind:?}");
         }
         assert!(parse(WireFormat::MsgPack, b"\x82\xa1a\x07").is_err(), "an entry is missing");
+    }
+
+    #[test]
+    fn long_strings_are_refused_before_serde_quotes_them() {
+        let body = serde_json::json!({"a": "x".repeat(MAX_STRING_BYTES + 1)});
+        let (json, msgpack) = (body.to_string().into_bytes(), rmp_serde::to_vec(&body).unwrap());
+        for (wire, bytes) in [(WireFormat::Conductor, json), (WireFormat::MsgPack, msgpack)] {
+            assert!(parse(wire, &bytes).unwrap_err().message.contains("the limit"), "{wire:?}");
+        }
     }
 
     #[test]

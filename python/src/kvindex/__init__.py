@@ -19,7 +19,7 @@ from ._client import Client
 from ._question import prompt_of_hashes, prompt_of_tokens, question
 from ._schedule import Reservation
 from ._settings import Settings
-from ._words import word
+from ._words import word, words
 
 __all__ = [
     "Answer",
@@ -35,4 +35,5 @@ __all__ = [
     "question",
     "v1",
     "word",
+    "words",
 ]

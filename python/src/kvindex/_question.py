@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from array import array
-from typing import Any, Iterable, Mapping, Optional, Sequence, Union
+from typing import Any, Iterable, Literal, Mapping, Optional, Sequence, Union
 
 from .v1 import query_pb2
 
@@ -79,7 +79,7 @@ def question(
     top_k: Optional[int] = None,
     min_matched_blocks: int = 0,
     group_rollup: bool = False,
-    consistency: query_pb2.Consistency = query_pb2.CONSISTENCY_UNSPECIFIED,
+    consistency: Literal["local", "lease", "linearizable"] = "local",
     pool: bool = False,
     lengths: bool = False,
 ) -> query_pb2.MatchRequest:
@@ -91,7 +91,7 @@ def question(
         labels=dict(labels or {}),
         min_matched_blocks=min_matched_blocks,
         group_rollup=group_rollup,
-        consistency=consistency,
+        consistency=f"CONSISTENCY_{consistency.upper()}",
         pool=pool,
         lengths=lengths,
         **fields,

@@ -8,7 +8,16 @@ def word(message: Message, field: str) -> str:
 
     The word is empty if the value is unspecified, or unknown to this version.
     """
-    enum, number = message.DESCRIPTOR.fields_by_name[field].enum_type, getattr(message, field)
+    return _word_of(message, field, getattr(message, field))
+
+
+def words(message: Message, field: str) -> list[str]:
+    """Returns a repeated enum field as words: `words(worker, "doubts")`."""
+    return [_word_of(message, field, number) for number in getattr(message, field)]
+
+
+def _word_of(message: Message, field: str, number: int) -> str:
+    enum = message.DESCRIPTOR.fields_by_name[field].enum_type
     if enum is None:
         raise TypeError(f"{field} is no enum")
     if number == 0 or number not in enum.values_by_number:

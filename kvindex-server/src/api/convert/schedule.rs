@@ -299,7 +299,8 @@ impl<'a> ValidatedSchedule<'a> {
         }
         if let Some(matched) = known.matches.engines.get(&id) {
             described.device_tokens = matched.cached.device.into();
-            (described.block_size, described.state) = (matched.block_size, matched.state.name().into());
+            described.block_size = matched.block_size;
+            described.set_state(matched.state.into());
         }
         described
     }

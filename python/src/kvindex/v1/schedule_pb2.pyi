@@ -156,8 +156,8 @@ class ScheduledEngine(_message.Message):
     backlog_tokens: int
     device_tokens: int
     block_size: int
-    state: str
-    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[str] = ...) -> None: ...
+    state: _query_pb2.TrustState
+    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[_Union[_query_pb2.TrustState, str]] = ...) -> None: ...
 
 class Reservation(_message.Message):
     __slots__ = ("request_id", "model", "tenant", "worker_id", "dp_rank", "decode_worker_id", "decode_dp_rank", "prompt_tokens", "cached_tokens", "conversation", "lease_ms", "sample_id", "unmatched")
