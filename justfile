@@ -36,12 +36,12 @@ e2e *args:
 
 # Compares the index with others and three nodes with one, and measures the ingest of recorded engines; needs an idle machine; writes bench/results/.
 bench *args:
-    cargo run --profile dist -p kvindex-bench -- ingest > bench/results/ingest.json
-    cargo run --profile dist -p kvindex-bench -- consensus-bytes > bench/results/consensus-bytes.json
+    just _measure ingest cargo run --profile dist -p kvindex-bench -- ingest
+    just _measure consensus-bytes cargo run --profile dist -p kvindex-bench -- consensus-bytes
     cargo build --profile dist --bin kvindex
-    cargo run --profile dist -p kvindex-bench -- replication > bench/results/replication.json
-    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- report {{ args }} > bench/results/indexes.json
-    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets > bench/results/fleets.json
+    just _measure replication cargo run --profile dist -p kvindex-bench -- replication
+    just _measure indexes cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- report {{ args }}
+    just _measure fleets cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets
     python3 bench/report.py
 
 # Compares routing policies on traces: `just routing conversation_trace.jsonl`.
@@ -51,11 +51,16 @@ routing *args:
 # Compares answers, latency and memory of the server with Dynamo's standalone indexer; writes bench/results/service.json.
 bench-service *args:
     cargo build --profile dist --bin kvindex
-    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- service --kvindex target/dist/kvindex {{ args }} > bench/results/service.json
+    just _measure service cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- service --kvindex target/dist/kvindex {{ args }}
     python3 bench/report.py
 
 # Compares instruction counts of the index with others under valgrind; writes bench/results/instructions.json.
 bench-instructions *args:
-    cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- instructions {{ args }} > bench/results/instructions.json
+    just _measure instructions cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- instructions {{ args }}
     python3 bench/report.py
 
+# Replaces a published result, unless the run fails or is a smoke test.
+_measure name +command:
+    mkdir -p target
+    {{ command }} > target/{{ name }}.json
+    case "{{ command }}" in *--smoke*) ;; *) mv target/{{ name }}.json bench/results/ ;; esac

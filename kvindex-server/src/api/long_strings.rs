@@ -9,7 +9,7 @@ use std::fmt;
 /// Shorter bodies need no check.
 pub(crate) const MAX_STRING_BYTES: usize = 1 << 20;
 
-/// Fields that may be longer. They are strings in every body that has them.
+/// Fields that may be longer. They are strings in every HTTP body that has them.
 const LONG_FIELDS: [&str; 4] = ["token_ids_le", "payload", "text", "request"];
 
 /// Any value whose strings are within the limit.

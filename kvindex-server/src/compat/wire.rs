@@ -64,7 +64,9 @@ impl WireFormat {
         let is_ambiguous = served.dynamo && matches!(self, Self::Rfc | Self::Conductor);
         let has_marker =
             || serde_json::from_slice(body).is_ok_and(|it: DynamoMarker| it.model_name.is_some());
-        if is_ambiguous && has_marker() { Self::Dynamo } else { self }
+        // serde would copy a body that is one string into its error.
+        let is_object = body.trim_ascii_start().starts_with(b"{");
+        if is_ambiguous && is_object && has_marker() { Self::Dynamo } else { self }
     }
 
     pub(super) fn is_conductor(self) -> bool {
