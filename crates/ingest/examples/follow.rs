@@ -1,4 +1,4 @@
-//! Usage: `follow tcp://engine:5557,tcp://engine:5558 ...`, the publisher and the replay socket of each engine.
+//! Usage: `follow tcp://engine:5557,tcp://engine:6590 ...`, the publisher and the replay socket of each engine.
 //! Reads prompts as lines of token ids, and prints how many tokens each engine has cached.
 
 use kvindex_core::{Command, KvIndex, Query, WorkerId, WorkerSpec};

@@ -176,7 +176,7 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
                 "start the engine with KV events enabled, and let the node connect to it (NetworkPolicy, firewall)",
             ),
             TrustState::Suspect | TrustState::Rebuilding | TrustState::Unspecified => {
-                Finding::warning("streams", what, "see docs/consistency.md for the effect on answers")
+                Finding::warning("streams", what, "check that the engine runs, or unregister it; docs/answers.md explains the states")
             }
         });
     }

@@ -45,7 +45,7 @@ function requestGroups({ requests: groups, prompt_tokens: allTokens }) {
   const allRequests = groups.reduce((sum, { requests }) => sum + requests, 0);
   const entry = ({ kind, reason, requests, tokens }) =>
     `${kind}${reason && ` (${reason})`}: ${percent(requests / allRequests)} of the requests, ${percent(tokens / Math.max(1, allTokens))} of the tokens`;
-  return el("ul.muted", {}, groups.map((group) => el("li", {}, entry(group))));
+  return el("div.muted", {}, groups.map((group) => el("div", {}, entry(group))));
 }
 
 /** Creates one stacked bar for each period. */

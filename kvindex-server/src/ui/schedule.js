@@ -22,22 +22,22 @@ export function drawSchedule(schedule) {
 
 const engineRow = (engine) =>
   row(
-    ["Engine", "", nameOf(engine)],
-    ["In flight", ".num", `${engine.requests}`],
-    ["Held", ".num", `${engine.held_requests}`],
-    ["Of other clients", ".num", `${engine.other_requests}`],
-    ["Backlog tokens", ".num", compact(engine.backlog_tokens)],
-    ["Context tokens", ".num", compact(engine.context_tokens)],
-    ["Slowness", ".num", engine.slowness.toFixed(1)],
-    ["First token", ".num", engine.first_token_ms === null ? "-" : time(Math.round(engine.first_token_ms))]);
+    ["engine", "", nameOf(engine)],
+    ["in flight", ".num", `${engine.requests}`],
+    ["held", ".num", `${engine.held_requests}`],
+    ["of other clients", ".num", `${engine.other_requests}`],
+    ["backlog tokens", ".num", compact(engine.backlog_tokens)],
+    ["context tokens", ".num", compact(engine.context_tokens)],
+    ["slowness", ".num", engine.slowness.toFixed(1)],
+    ["first token", ".num", engine.first_token_ms === null ? "-" : time(Math.round(engine.first_token_ms))]);
 
 const decisionRow = (decision) =>
   row(
-    ["Request", "", `${time(decision.age_ms)} ago`],
-    ["Engine", "", nameOf(decision)],
-    ["Why", "", decision.reason.replaceAll("_", " ")],
-    ["Prompt tokens", ".num", compact(decision.prompt_tokens)],
-    ["Cached", ".num", compact(decision.cached_tokens)],
-    ["Best match", ".num", compact(decision.best_match_tokens)],
-    ["Backlog", ".num", compact(decision.backlog_tokens)],
-    ["Held", ".num", time(decision.held_ms)]);
+    ["request", "", `${time(decision.age_ms)} ago`],
+    ["engine", "", nameOf(decision)],
+    ["why", "", decision.reason.replaceAll("_", " ")],
+    ["prompt tokens", ".num", compact(decision.prompt_tokens)],
+    ["cached", ".num", compact(decision.cached_tokens)],
+    ["best match", ".num", compact(decision.best_match_tokens)],
+    ["backlog", ".num", compact(decision.backlog_tokens)],
+    ["held", ".num", time(decision.held_ms)]);
