@@ -126,7 +126,8 @@ pub(crate) fn explanations(response: &v1::ExplainResponse) -> String {
 /// Formats the response to `workers`, with a row for each stream.
 pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
     if response.workers.is_empty() {
-        return "no workers; `kvindex register` adds one".into();
+        return "no workers; `kvindex register` adds one; with discovery, run `kvindex discover --explain`"
+            .into();
     }
     let mut rows = table(&[
         "worker",

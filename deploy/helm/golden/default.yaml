@@ -117,7 +117,7 @@ data:
     size = 3
     
     [discovery]
-    pod_selector = "app.kubernetes.io/name!=kvindex"
+    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker)"
     source = "kubernetes"
     
     [server]

@@ -72,7 +72,7 @@ data:
     # Written by the Helm chart from its values.
     
     [discovery]
-    pod_selector = "app.kubernetes.io/name!=kvindex"
+    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker)"
     source = "kubernetes"
     
     [server]

@@ -50,7 +50,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) {
                 });
             }
             if listed.workers.is_empty() {
-                let next = "register workers, list them in the configuration file, or enable discovery";
+                let next = "register workers, list them in the configuration file, or use discovery (`kvindex discover --explain`)";
                 findings.push(Finding::warning("workers", "no workers are registered", next));
             }
         }

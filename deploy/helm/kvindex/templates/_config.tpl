@@ -71,7 +71,7 @@ its section in front, such as discovery.resync. */}}
 {{- if and (include "kvindex.discovers" .) (not (hasKey $config "discovery.pod_selector")) (not (hasKey $config "discovery.service_selector")) (not .Values.app.serviceDiscovery.labelSelector) -}}
   {{- if regexMatch "^[0-9]+$" (get $config "discovery.port" | toString) }}{{ fail "config.discovery.port needs config.discovery.pod_selector, or every pod would count as an engine" }}{{ end -}}
   {{- /* All other pods. Only those that publish KV events become workers. */ -}}
-  {{- $config = merge (dict "discovery.pod_selector" (printf "app.kubernetes.io/name!=%s" (include "kvindex.name" .))) $config -}}
+  {{- $config = merge (dict "discovery.pod_selector" (printf "app.kubernetes.io/name notin (%[1]s,%[1]s-picker)" (include "kvindex.name" .))) $config -}}
 {{- end -}}
 {{- merge (include "kvindex.ownKeys" . | fromJson) (include "kvindex.aliasKeys" . | fromJson) $config | toJson -}}
 {{- end -}}
@@ -129,6 +129,9 @@ its section in front, such as discovery.resync. */}}
   {{- fail (printf "replicaCount = %d without a cluster: the nodes would have separate indexes; set replicaCount to 1, or cluster.enabled to true" (int $v.replicaCount)) -}}
 {{- end -}}
 {{- range $key := list "discovery.pod_selector" "discovery.service_selector" -}}
+  {{- if regexMatch `[^\w\s./=!(),<>-]` (get $config $key | toString) -}}
+    {{- fail (printf "config.%s is no label selector: write it as a=b,c=d" $key) -}}
+  {{- end -}}
   {{- if and $alias.labelSelector (hasKey $config $key) -}}
     {{- fail (printf "app.serviceDiscovery.labelSelector and config.%s are both set: keep one of them" $key) -}}
   {{- end -}}
