@@ -28,8 +28,9 @@ MANIFESTS = Path(__file__).with_name("manifests")
 TIMEOUT = f"--timeout={PATIENCE}s"
 # Label selectors.
 NODES, PICKERS, ENGINES = "app.kubernetes.io/name=kvindex", "app.kubernetes.io/name=kvindex-picker", "app=vllm-llama"
-# The simulated engine has one token per byte, and 16 tokens per block.
-PROMPT_TOKENS = 128
+# The simulated engine has one token per byte, and 16 tokens per block. It always computes a prompt's last token.
+CACHED_TOKENS = 128
+PROMPT_TOKENS = CACHED_TOKENS + 1
 # While a shard changes its leader, the index answers, but marks the matches as uncertain.
 # On a busy machine, that can happen at any time.
 NEW_LEADER = "suspect"
@@ -125,7 +126,7 @@ def restart(kubernetes, workload, selector):
 
 
 def new_request():
-    return {"model": "simulated", "prompt": secrets.token_hex(PROMPT_TOKENS // 2), "max_tokens": 20}
+    return {"model": "simulated", "prompt": secrets.token_hex(PROMPT_TOKENS)[:PROMPT_TOKENS], "max_tokens": 20}
 
 
 def cache_prompt(kubernetes, engine):
@@ -137,7 +138,7 @@ def cache_prompt(kubernetes, engine):
 
     def has_prompt(node):
         rows = json.loads(web.call(node, "/v1/match", query))["workers"]
-        return any((row["matched_tokens"], row["trust"]["state"]) == (PROMPT_TOKENS, "live") for row in rows)
+        return any((row["matched_tokens"], row["trust"]["state"]) == (CACHED_TOKENS, "live") for row in rows)
 
     for node in addresses(kubernetes, NODES, 9590):
         until(f"{node} has the prompt of {engine}", lambda node=node: has_prompt(node))
@@ -167,7 +168,7 @@ def ask(envoy, request):
 
 def assert_picks_follow_the_index(kubernetes, envoy):
     for engine in addresses(kubernetes, ENGINES, 8000):
-        assert ask(envoy, cache_prompt(kubernetes, engine)) == Answer(engine, None, PROMPT_TOKENS, PROMPT_TOKENS)
+        assert ask(envoy, cache_prompt(kubernetes, engine)) == Answer(engine, None, CACHED_TOKENS, CACHED_TOKENS)
 
 
 @contextlib.contextmanager
@@ -224,7 +225,7 @@ def test_repeated_prompt_hits_the_cache_of_a_discovered_engine(kubernetes, envoy
     (worker,) = workers(addresses(kubernetes, NODES, 9590)[0])
     assert worker["worker_id"].startswith(f"default.{pod['metadata']['name']}.")
     request = new_request()
-    assert [ask(envoy, request).cached_tokens for _ in range(3)] == [0, PROMPT_TOKENS, PROMPT_TOKENS]
+    assert [ask(envoy, request).cached_tokens for _ in range(3)] == [0, CACHED_TOKENS, CACHED_TOKENS]
     assert_picks_follow_the_index(kubernetes, envoy)
 
 
@@ -245,7 +246,7 @@ def test_rolling_restart_of_the_index_fails_no_request_and_no_query(kubernetes, 
     with requests_flowing(envoy):
         restart(kubernetes, "statefulset/kvindex", NODES)
     assert_picks_follow_the_index(kubernetes, envoy)
-    assert ask(envoy, earlier).matched_tokens == PROMPT_TOKENS
+    assert ask(envoy, earlier).matched_tokens == CACHED_TOKENS
 
 
 @needs_installation
