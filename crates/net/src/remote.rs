@@ -92,6 +92,7 @@ impl Remote {
     }
 
     /// Returns the text for a connection that uses TLS although the listener does not, or the reverse.
+    #[cfg(feature = "http")]
     pub(crate) fn tls_mismatch(self, listener_has_tls: bool) -> &'static str {
         match (self, listener_has_tls) {
             (Self::Client, true) => "this port requires TLS: use https://",

@@ -17,8 +17,8 @@ use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::{self, ClientConfig, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use super::address::HostPort;
 use super::metrics::NetMetrics;
+use crate::address::HostPort;
 pub use explain::explain_tls_error;
 use files::{KeyMaterial, PemContents};
 pub use files::{TlsError, TlsFile, TlsFiles};

@@ -7,10 +7,10 @@ use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::certificates::{Authority, Files as Folder};
-use crate::metrics::NetMetrics;
-use crate::test_clock::ignore_stalls;
-use crate::tls::{ClientAuth, TlsFile, TlsFiles};
+use crate::http::certificates::{Authority, Files as Folder};
+use crate::http::metrics::NetMetrics;
+use crate::http::test_clock::ignore_stalls;
+use crate::http::tls::{ClientAuth, TlsFile, TlsFiles};
 
 /// Size of a response with several pieces, the last of which is short.
 const LARGE: usize = 100_000;

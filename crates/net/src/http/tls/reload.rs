@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::files::{PemContents, TlsError, TlsFiles};
 use crate::file_watcher::FileWatcher;
-use crate::metrics::NetMetrics;
+use crate::http::metrics::NetMetrics;
 
 /// Reloads certificates when their files change. The caller must run it. It never returns; drop it to stop.
 pub type CertificateReload = BoxFuture<'static, ()>;

@@ -8,7 +8,7 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 use super::*;
-use crate::certificates::{Authority, Files as Folder, Signed};
+use crate::http::certificates::{Authority, Files as Folder, Signed};
 
 fn files(folder: &Folder, with_ca: bool) -> TlsFiles {
     TlsFiles {

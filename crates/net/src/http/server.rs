@@ -23,9 +23,9 @@ use super::coalescing::coalesce_writes;
 use super::eager::EagerExecutor;
 use super::limiter::{ConnectionLimiter, ConnectionPermit, counted_address};
 use super::protocol_detection::{ClientProtocol, detect_protocol, reject_connection};
-use super::remote::Remote;
 use super::response_body::{ResponseBody, StallDetector};
 use super::tls::{PeerTls, PublicTls, explain_tls_error};
+use crate::remote::Remote;
 
 /// Time limit for detecting the protocol, including the TLS handshake; on HTTP/1 also for the first request. Slower
 /// clients would occupy connections that others could use.

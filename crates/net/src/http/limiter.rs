@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
-use super::address::canonical;
-use super::log_throttle::LogThrottle;
 use super::metrics::NetMetrics;
+use crate::address::canonical;
+use crate::log_throttle::LogThrottle;
 
 /// Maximum connections of an address per free connection. An address without competition gets nine tenths of the limit.
 const MAX_HELD_PER_FREE: usize = 9;

@@ -1,0 +1,30 @@
+//! The HTTP server and client, with TLS and connection limits. A program that only follows engines builds none of it.
+
+mod client;
+mod coalescing;
+mod eager;
+mod limiter;
+mod metrics;
+mod protocol_detection;
+mod response_body;
+mod server;
+mod tls;
+
+#[cfg(test)]
+#[path = "../../../../testing/support/certificates.rs"]
+mod certificates;
+#[cfg(test)]
+#[path = "../../../../testing/support/test_clock.rs"]
+mod test_clock;
+
+pub use client::HttpClient;
+pub use eager::detach;
+pub use limiter::{ConnectionLimiter, is_within_fair_share};
+pub use metrics::NetMetrics;
+pub use response_body::size_hint_with;
+pub use server::{ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve};
+pub use tls::{CertificateReload, ClientAuth, PeerTls, TlsError, TlsFile, TlsFiles, examine_certificates};
+pub use tls::{PublicTls, explain_tls_error};
+
+/// The style sheet that the status pages of node and gateway share.
+pub const PAGE_STYLE: &str = include_str!("page.css");
