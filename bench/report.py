@@ -103,7 +103,7 @@ def ratios_plot(rows):
         return round(680 + 50 * min(max(math.log2(ratio), powers[0]), powers[-1]))
 
     rows = [row for row in rows if row["ratio"]]
-    parts = [label(8, 20, "kvindex ÷ best peer: below 1×, kvindex is better. Short vertical lines are targets.")]
+    parts = [label(8, 20, "kvindex ÷ best peer: below 1×, kvindex is better. Black lines are targets: green meets one, red misses it.")]
     for power in powers:
         parts.append(box(x(2**power), 58, 1, 18 * len(rows) + 10, "#d8dee4" if power else "#1f2328"))
         parts.append(label(x(2**power), 52, f"1/{2**-power}×" if power < 0 else f"{2**power}×", "middle"))

@@ -51,6 +51,9 @@ pub(crate) enum Command {
     /// Show live statistics of a node's workers, shards and queries
     Top(Box<top::TopArgs>),
     /// List registered workers and their event streams
+    ///
+    /// The column "hash check" compares an engine's block hashes with the worker's optional hash_profile.
+    /// Without one it reads "unchecked", which is no fault.
     Workers(workers::WorkersArgs),
     /// Register an engine as a worker
     ///

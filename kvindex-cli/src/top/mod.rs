@@ -30,7 +30,7 @@ pub(crate) struct TopArgs {
     /// Time between updates
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = units::duration::<200, 3_600_000>)]
     interval: Duration,
-    /// Print the statistics once and exit, after one interval to measure rates
+    /// Print the statistics once and exit, after one interval to measure rates; in a pipe, COLUMNS sets the width
     #[arg(long)]
     once: bool,
     /// URL of the node's metrics, which contain its query rate and latency; the token is sent only to the host of

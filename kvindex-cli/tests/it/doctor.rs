@@ -137,23 +137,31 @@ fn configuration_and_machine_faults_are_reported() {
 }
 
 #[test]
-fn network_faults_are_reported() {
+fn used_port_is_a_fault_unless_the_node_runs() {
     let other = answering(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n", false).to_string();
-    // A port used by the node itself is no fault.
-    let node = Node::start(&[]);
-    let own = node.server.trim_start_matches("http://").to_owned();
-    for (listen, is_wrong) in [(other, true), (own, false)] {
-        let command =
-            kvindex(&["doctor", "--output", "json", "--offline", "--listen", &listen]).output().unwrap();
-        assert_eq!(command.status.code(), Some(i32::from(is_wrong)), "{listen}");
-        let found: Vec<Value> = serde_json::from_slice(&command.stdout).unwrap();
-        if is_wrong {
-            assert_contains(
-                &wrong((1, found), "server.listen"),
-                &[&listen, "other than kvindex", "another port"],
-            );
-        }
+    let folder = Folder::new("doctor-ports");
+    let (data, peer) = (folder.file("data"), reserved_address().to_string());
+    let node = Node::start(&["--cluster-listen", &peer, "--cluster-size", "1", "--data-dir", &data]);
+    let with = |listen: &str, peer: &str| -> (i32, Vec<Value>) {
+        let flags = ["--listen", listen, "--cluster-listen", peer];
+        let output = kvindex(&["doctor", "--output", "json", "--offline"]).args(flags).output().unwrap();
+        (output.status.code().unwrap(), serde_json::from_slice(&output.stdout).unwrap())
+    };
+
+    let (code, found) = with(node.server.trim_start_matches("http://"), &peer);
+    assert_eq!(code, 0, "{found:#?}");
+    for check in ["server.listen", "cluster.listen"] {
+        let finding = found.iter().find(|finding| finding["check"] == check).unwrap();
+        assert_eq!(finding["verdict"], "ok", "{finding}");
     }
+
+    let texts = [other.as_str(), "another program", "another port"];
+    assert_contains(&wrong(with(&other, "127.0.0.1:0"), "server.listen"), &texts);
+    assert_contains(&wrong(with("127.0.0.1:0", &other), "cluster.listen"), &texts);
+}
+
+#[test]
+fn network_faults_are_reported() {
     let cluster = ["--offline", "--cluster-listen", "127.0.0.1:0"];
     let with = |more: &[&str]| examined(&[&cluster[..], more].concat(), as_is);
     let peers = with(&["--cluster-peers", "dns:no-such-name.invalid:9591"]);

@@ -14,9 +14,10 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
     check_address_families(findings);
-    listen_address("server.listen", config.listen, findings).await;
+    let is_running = answers_as_kvindex(config.listen).await;
+    findings.push(listen_address("server.listen", config.listen, is_running).await);
     if let Some(listen) = config.cluster.listen {
-        listen_address("cluster.listen", listen, findings).await;
+        findings.push(listen_address("cluster.listen", listen, is_running).await);
         check_addresses(config, &config.cluster, findings).await;
         peers(&config.cluster.peers, findings).await;
     }
@@ -37,25 +38,17 @@ fn check_address_families(findings: &mut Vec<Finding>) {
     });
 }
 
-/// Checks that a listen address is free, or that a kvindex node already uses it.
-async fn listen_address(key: &'static str, address: SocketAddr, findings: &mut Vec<Finding>) {
-    let finding = match TcpListener::bind(address).await {
+/// Checks that a listen address is free, or that the node already runs. The peer port does not support HTTP/1, so only
+/// the public port can tell that.
+async fn listen_address(key: &'static str, address: SocketAddr, is_running: bool) -> Finding {
+    match TcpListener::bind(address).await {
         Ok(_) => Finding::ok(key, format!("{address} is free")),
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_running => {
+            Finding::ok(key, format!("{address} is in use, and a kvindex node already runs here"))
+        }
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            let dialled = if address.ip().is_unspecified() { loopback(address) } else { address };
-            match answers_as_kvindex(dialled).await {
-                true => Finding::ok(key, format!("a kvindex node already listens on {address}")),
-                // The peer port does not support HTTP/1, so the program there cannot be identified.
-                false if key == "cluster.listen" => Finding::warning(
-                    key,
-                    format!("{address} is in use"),
-                    "ignore this if the node is running; otherwise stop the other program",
-                ),
-                false => {
-                    let next = format!("stop the other program, or set {key} to another port");
-                    Finding::failed(key, format!("{address} is in use by a program other than kvindex"), next)
-                }
-            }
+            let next = format!("stop the other program, or set {key} to another port");
+            Finding::failed(key, format!("{address} is in use by another program"), next)
         }
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
             let next = format!("set {key} to an address of this machine, or to [::] for all");
@@ -64,8 +57,7 @@ async fn listen_address(key: &'static str, address: SocketAddr, findings: &mut V
         Err(error) => {
             Finding::failed(key, format!("{address}: {error}"), format!("set {key} to another address"))
         }
-    };
-    findings.push(finding);
+    }
 }
 
 fn loopback(address: SocketAddr) -> SocketAddr {
@@ -78,6 +70,7 @@ fn loopback(address: SocketAddr) -> SocketAddr {
 
 async fn answers_as_kvindex(address: SocketAddr) -> bool {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let address = if address.ip().is_unspecified() { loopback(address) } else { address };
     let probe = async {
         let mut stream = TcpStream::connect(address).await?;
         let request = format!("GET /readyz HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");

@@ -1,5 +1,5 @@
-//! The engine's API: vLLM's `/tokenize` and OpenAI's completions calls, streamed or whole, with vLLM's
-//! `kv_transfer_params` where another engine computes the prompt.
+//! The engine's API: vLLM's `/tokenize` and OpenAI's list of models and completions calls, streamed or whole, with
+//! vLLM's `kv_transfer_params` where another engine computes the prompt.
 
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
@@ -38,6 +38,7 @@ pub(super) fn routes(options: EngineOptions, events: &[Arc<Events>], address: So
     let engine = EngineState { options, ranks, address, requests: AtomicU64::new(0) };
     Router::new()
         .route("/tokenize", post(tokenize))
+        .route("/v1/models", get(models))
         .route("/v1/{*call}", post(complete))
         .route("/health", get(async || ""))
         .with_state(Arc::new(engine))
@@ -65,6 +66,11 @@ fn tokens_of(request: &Value) -> Option<Vec<u32>> {
         }
         _ => None,
     }
+}
+
+async fn models(State(engine): State<Arc<EngineState>>) -> Json<Value> {
+    let card = json!({"id": engine.options.model, "object": "model", "owned_by": "kvindex", "parent": null});
+    Json(json!({"object": "list", "data": [card]}))
 }
 
 async fn tokenize(Json(request): Json<Value>) -> Response {
