@@ -6,7 +6,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use std::error::Error;
 use std::fmt;
@@ -152,15 +152,25 @@ impl EngineClient {
         let EngineCall { method, path, mut headers, body } = call;
         let uri = Uri::builder().scheme(engine.scheme()).authority(&*engine.authority).path_and_query(path);
         let uri = uri.build().map_err(|error| EngineError::Unreachable(error.to_string()))?;
-        if !body.is_empty() {
+        let has_body = !body.is_empty();
+        if has_body {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         }
         let mut request = Request::new(Full::new(body));
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (method, uri, headers);
-        self.0.request(request).await.map_err(|error| {
+        let connection = capture_connection(&mut request);
+        let response = self.0.request(request).await.map_err(|error| {
             let kind = if error.is_connect() { EngineError::Unreachable } else { EngineError::Broken };
             kind(root_cause(&error))
-        })
+        })?;
+        // A server that rejects a request before it has read the body may close the connection without notice.
+        if has_body
+            && !response.status().is_success()
+            && let Some(connection) = &*connection.connection_metadata()
+        {
+            connection.poison();
+        }
+        Ok(response)
     }
 
     /// Sends a request, and returns the status and the whole body.
@@ -223,7 +233,31 @@ impl ServerCertVerifier for AnyCertificate {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+    use axum::extract::{ConnectInfo, Path};
+    use std::net::SocketAddr;
+
+    /// Regression test: the next call failed on a connection that the server was closing.
+    #[tokio::test]
+    async fn connection_is_reused_unless_a_body_was_rejected() {
+        let answer = async |Path(status), ConnectInfo::<SocketAddr>(from), _: Bytes| {
+            (StatusCode::from_u16(status).unwrap(), from.to_string())
+        };
+        let routes = axum::Router::new().route("/{status}", axum::routing::post(answer));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let engine = EngineAddress::parse(&listener.local_addr().unwrap().to_string()).unwrap();
+        let service = routes.into_make_service_with_connect_info::<SocketAddr>();
+        tokio::spawn(axum::serve(listener, service).into_future());
+        for (status, body, is_reused) in
+            [(200, "{}", true), (404, "", true), (401, "{}", false), (404, "{}", false), (503, "{}", false)]
+        {
+            let (client, call) = (EngineClient::default(), EngineCall::post(format!("/{status}"), body));
+            let (_, first) = client.fetch(&engine, call.clone(), 100).await.unwrap();
+            let (_, second) = client.fetch(&engine, call, 100).await.unwrap();
+            assert_eq!(first == second, is_reused, "status {status}, body {body:?}");
+        }
+    }
 
     #[test]
     fn address_is_a_host_and_a_port_with_an_optional_scheme() {
