@@ -5,7 +5,7 @@ use serde_json::Value;
 use std::path::PathBuf;
 
 use crate::doctor::Dropping;
-use crate::node::kvindex;
+use crate::node::{Folder, kvindex};
 
 const PODS: &str = "
 kind: Pod
@@ -40,6 +40,7 @@ spec: {selector: {app: proxy}}
 /// A fake API server, stopped on drop, and a kubeconfig for it.
 pub(crate) struct Kube {
     _runtime: tokio::runtime::Runtime,
+    folder: Folder,
     pub(crate) fake: Fake,
     pub(crate) kubeconfig: PathBuf,
 }
@@ -50,9 +51,10 @@ impl Kube {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let fake = runtime.block_on(Fake::start(crate::node::reserved_address())).unwrap();
         fake.apply(&Manifest::parse(PODS, "ai-inference").unwrap(), &Manifest::default());
-        let kubeconfig = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.kubeconfig"));
+        let folder = Folder::new(name);
+        let kubeconfig = PathBuf::from(folder.file("kubeconfig"));
         fake.write_kubeconfig(&kubeconfig, "ai-inference", None).unwrap();
-        Self { _runtime: runtime, fake, kubeconfig }
+        Self { _runtime: runtime, folder, fake, kubeconfig }
     }
 
     fn discover(&self, args: &[&str]) -> (i32, String, String) {
@@ -91,13 +93,13 @@ fn json_output_contains_all_pods() {
 #[test]
 fn configuration_file_of_a_node_is_accepted() {
     let kube = Kube::start("discover-file");
-    let file = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("discover-file.toml");
+    let file = kube.folder.file("kvindex.toml");
     let text = "cluster.listen = \"[::]:9591\"\ndiscovery.pod_selector = \"app=vllm\"\n";
     std::fs::write(&file, text).unwrap();
-    let (code, out, err) = kube.discover(&["--config", file.to_str().unwrap()]);
+    let (code, out, err) = kube.discover(&["--config", &file]);
     assert_eq!((code, err.as_str()), (0, ""), "{out}");
     std::fs::write(&file, format!("{text}discovery.pod_selektor = \"a\"\n")).unwrap();
-    let (code, _, err) = kube.discover(&["--config", file.to_str().unwrap()]);
+    let (code, _, err) = kube.discover(&["--config", &file]);
     assert!(code == 2 && err.contains("did you mean pod_selector in [discovery]?"), "{err}");
 }
 

@@ -5,7 +5,7 @@ use kubefake::{Fake, Key, Manifest, Resource};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::node::Node;
+use crate::node::{Folder, Node};
 
 const NAMESPACE: &str = "ai-inference";
 const ROUNDS: usize = 100;
@@ -46,7 +46,8 @@ fn memory_does_not_grow_over_100_rounds_of_pods() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let fake = runtime.block_on(Fake::start("127.0.0.1:0".parse().unwrap())).unwrap();
     let _inside = runtime.enter();
-    let kubeconfig = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("discover-memory.kubeconfig");
+    let folder = Folder::new("discover-memory");
+    let kubeconfig = PathBuf::from(folder.file("kubeconfig"));
     fake.write_kubeconfig(&kubeconfig, NAMESPACE, None).unwrap();
     let node = Node::start_with_env(
         &["--discovery-source", "kubernetes", "--discovery-pod-selector", "app=vllm"],
