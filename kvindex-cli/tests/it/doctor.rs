@@ -155,6 +155,10 @@ fn used_port_is_a_fault_unless_the_node_runs() {
         assert_eq!(finding["verdict"], "ok", "{finding}");
     }
 
+    let infernex = Node::start(&["--compat-dialects", "infernex"]);
+    let (code, found) = with(infernex.server.trim_start_matches("http://"), "127.0.0.1:0");
+    assert_eq!(code, 0, "{found:#?}");
+
     let texts = [other.as_str(), "another program", "another port"];
     assert_contains(&wrong(with(&other, "127.0.0.1:0"), "server.listen"), &texts);
     assert_contains(&wrong(with("127.0.0.1:0", &other), "cluster.listen"), &texts);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -11,6 +11,9 @@ use crate::config::{ClusterConfig, Config};
 
 /// Time limit for a DNS lookup or a connection, the same as between nodes.
 const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Texts in a node's response to `/readyz`: by default, with InferNex's dialect, and with TLS.
+const NODE_ANSWERS: [&str; 3] = ["ready", r#"{"status":"ok"}"#, "this port requires TLS"];
 
 pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
     check_address_families(findings);
@@ -44,11 +47,15 @@ async fn listen_address(key: &'static str, address: SocketAddr, is_running: bool
     match TcpListener::bind(address).await {
         Ok(_) => Finding::ok(key, format!("{address} is free")),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_running => {
-            Finding::ok(key, format!("{address} is in use, and a kvindex node already runs here"))
+            Finding::ok(key, format!("{address} is in use, probably by the kvindex node that runs here"))
         }
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let next = format!("stop the other program, or set {key} to another port");
-            Finding::failed(key, format!("{address} is in use by another program"), next)
+            Finding::failed(
+                key,
+                format!("{address} is in use by another program, or by a node that is starting"),
+                next,
+            )
         }
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
             let next = format!("set {key} to an address of this machine, or to [::] for all");
@@ -60,17 +67,12 @@ async fn listen_address(key: &'static str, address: SocketAddr, is_running: bool
     }
 }
 
-fn loopback(address: SocketAddr) -> SocketAddr {
-    let ip: IpAddr = match address {
-        SocketAddr::V4(_) => std::net::Ipv4Addr::LOCALHOST.into(),
-        SocketAddr::V6(_) => std::net::Ipv6Addr::LOCALHOST.into(),
-    };
-    SocketAddr::new(ip, address.port())
-}
-
-async fn answers_as_kvindex(address: SocketAddr) -> bool {
+async fn answers_as_kvindex(mut address: SocketAddr) -> bool {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let address = if address.ip().is_unspecified() { loopback(address) } else { address };
+    if address.ip().is_unspecified() {
+        // `[::]` also accepts IPv4, and binds even if the machine has no `::1`.
+        address.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
     let probe = async {
         let mut stream = TcpStream::connect(address).await?;
         let request = format!("GET /readyz HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
@@ -80,9 +82,8 @@ async fn answers_as_kvindex(address: SocketAddr) -> bool {
         io::Result::Ok(String::from_utf8_lossy(&answer).into_owned())
     };
     let answer = tokio::time::timeout(TIMEOUT, probe).await;
-    answer.is_ok_and(|answer| {
-        answer.is_ok_and(|answer| answer.contains("ready") || answer.contains("this port requires TLS"))
-    })
+    answer
+        .is_ok_and(|answer| answer.is_ok_and(|answer| NODE_ANSWERS.iter().any(|text| answer.contains(text))))
 }
 
 /// Checks that the advertised addresses can be resolved, and that other machines can reach them.
