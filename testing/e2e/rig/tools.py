@@ -106,7 +106,7 @@ GO = Tool("go", conda=("go-nocgo=1.26",))
 HELM = Tool("helm", conda=("kubernetes-helm=4.2",))
 KUBERNETES = Tool(
     "kubernetes",
-    conda=("kubernetes-server=1.34", "kubernetes-client=1.34", "etcd", "coredns", "openssl"),
+    conda=("kubernetes-server=1.34", "kubernetes-client=1.34", "etcd=3.4", "coredns=1.8", "openssl"),
     debian=("busybox-static", "containerd", "containernetworking-plugins", "iproute2", "nftables", "runc"),
     needs_root=True,
 )
