@@ -5,13 +5,14 @@ import hashlib
 import json
 import signal
 import time
+from itertools import pairwise
 
 import pytest
 
 from rig import KVINDEX, ROOT, processes, tools, web
 from rig.endpoints import SimulatedEngine
 from rig.node import Node, start_cluster
-from rig.processes import cpu_seconds, until
+from rig.processes import until
 
 pytestmark = pytest.mark.needs(tools.CHROMIUM)
 
@@ -274,25 +275,27 @@ def test_a_paused_node_causes_a_notice_until_it_continues(browser, node):
     until("the notice disappears", lambda: "no response within" not in browser.text("#notices"))
 
 
-def test_an_open_page_costs_little_and_a_hidden_one_nothing(browser, node):
+def test_an_open_page_polls_rarely_and_a_hidden_one_never(browser, node):
     for number in range(1000):
-        node.add_worker(f"worker-{number}", "m", list(range(32)), address=f"10.0.0.1:{8000 + number}")
+        node.add_worker(f"worker-{number}", "m", list(range(32)))
 
-    def share_of_a_core(seconds):
-        before = cpu_seconds(node.process)
-        time.sleep(seconds)
-        return (cpu_seconds(node.process) - before) / seconds
+    def calls(path=""):
+        entries = browser.run("return performance.getEntriesByType('resource').map(entry => entry.toJSON())")
+        return [entry for entry in entries if entry["initiatorType"] == "fetch" and entry["name"].endswith(path)]
 
     def listings():
         return node.metric('api_calls_total{method="list_workers",transport="http"}')
 
-    idle = share_of_a_core(5)
     browser.open(node)
     browser.wait_for("#worker-note", "more streams")
-    limit = 0.01 if KVINDEX.parent.name in ("release", "dist") else 0.05
-    # The page refreshes every 5 s at this size.
-    assert share_of_a_core(15) - idle < limit
-    assert listings() >= 2
+    until("the page has polled three times", lambda: len(calls("/v1/workers")) >= 3)
+    starts = [call["startTime"] for call in calls("/v1/workers")]
+    # A slow machine can only lengthen the pauses.
+    assert all(later - earlier >= 5000 for earlier, later in pairwise(starts)), starts
+    one_poll = [call for call in calls() if starts[0] <= call["startTime"] < starts[1]]
+    assert len(one_poll) < 10, "no call is made for each worker"
+    assert sum(call["decodedBodySize"] for call in one_poll) < 1 << 20
+    assert listings() >= 3
     page = browser.driver.current_window_handle
     browser.driver.switch_to.new_window("tab")
     before = listings()
