@@ -240,7 +240,8 @@ pub(crate) fn free_ports(count: u16) -> u16 {
     const RANGE: std::ops::Range<u16> = 10_000..32_000;
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let free = |port: u16| std::net::TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let width = RANGE.end - RANGE.start - count;
+    // The same for every count, or calls would overlap. The ports just above the range are not ephemeral either.
+    let width = RANGE.end - RANGE.start;
     loop {
         let taken = NEXT.fetch_add(count, Ordering::Relaxed);
         // Parallel test processes start at different ports.
@@ -249,5 +250,14 @@ pub(crate) fn free_ports(count: u16) -> u16 {
         if (first..first + count).all(free) {
             return first;
         }
+    }
+}
+
+#[test]
+fn free_ports_are_never_returned_twice() {
+    let mut seen = std::collections::HashSet::new();
+    for count in (1..=4).cycle().take(2_000) {
+        let first = free_ports(count);
+        assert!((first..first + count).all(|port| seen.insert(port)), "{count} ports from {first}");
     }
 }
