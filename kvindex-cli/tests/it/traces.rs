@@ -90,7 +90,8 @@ fn call_is_a_span_of_the_callers_trace() {
     let (address, taken) = collector();
     let node = Node::start_with_env(&[], &variables(&address));
     let ask = || ureq::post(format!("{}/v1/match", node.server)).header("content-type", "application/json");
-    let question = r#"{"prompt": {"model": "secret-model", "token_ids": [4711, 4712]}}"#;
+    // A short token id would appear by chance in the span's times.
+    let question = r#"{"prompt": {"model": "secret-model", "token_ids": [2047114711, 4712]}}"#;
     // A call starts no trace, but the caller's decision takes precedence.
     let _ = ask().send(question).unwrap();
     let trace = "0af7651916cd43dd8448eb211c80319c";
@@ -106,5 +107,5 @@ fn call_is_a_span_of_the_callers_trace() {
     assert_eq!(hex(&span.parent_span_id), "b7ad6b7169203331");
     let text = format!("{span:?}");
     assert!(text.contains("code") && text.contains("transport"), "{text}");
-    assert!(!text.contains("secret-model") && !text.contains("4711"), "{text}");
+    assert!(!text.contains("secret-model") && !text.contains("2047114711"), "{text}");
 }
